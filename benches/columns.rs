@@ -1,17 +1,19 @@
-//! How fast rows become Parquet files and come back: sealing, reading, merging, bulk loading.
+//! Throughput of the Parquet codec: sealing, reading, compaction and bulk loading.
 //!
-//! `cargo bench --bench columns`. Prints rows per second of wall time and of processor time, which is what one core
-//! does when the machine is busy with other things.
+//! Run with `cargo bench --bench columns`. Prints rows per second of wall time and of CPU time; the latter is less
+//! sensitive to other load.
 
 use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use streamcast_proto::schema::Schema;
-use streamcast_proto::wire::{FrameParser, Numbering};
+use streamcast_proto::wire::{PublishFrameParser, PublishMode};
 use streamcast_table::DataFile;
-use streamcast_table::columns::ingest::{ChunkWriter, ReadAhead};
-use streamcast_table::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions, ingest, merge};
+use streamcast_table::columns::ingest::{IngestReadAhead, IngestWriter};
+use streamcast_table::columns::{
+    FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, TableLayout, ingest, merge_files,
+};
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
     "price":{"type":"number"},"amount":{"type":"number"},"side":{"type":"integer","format":"int32"},
@@ -19,7 +21,7 @@ const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integ
 
 const ROUNDS: usize = 5;
 
-/// Canonical trades, one a line; prices walk, amounts are anything.
+/// Generates canonical JSON trades with random-walk prices and uniformly random amounts.
 fn trades(schema: &Schema, count: u64) -> Vec<Vec<u8>> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = move || {
@@ -29,7 +31,7 @@ fn trades(schema: &Schema, count: u64) -> Vec<Vec<u8>> {
         state
     };
     let mut prices = [60_000.0f64, 3_000.0, 150.0, 1.1, 0.5, 90.0, 12.0, 400.0];
-    let mut parser = FrameParser::new();
+    let mut parser = PublishFrameParser::new();
     let mut lines = Vec::with_capacity(count as usize);
     for index in 0..count {
         let which = (random() % 8) as usize;
@@ -43,17 +45,17 @@ fn trades(schema: &Schema, count: u64) -> Vec<Vec<u8>> {
             random() % 2,
             ["kraken", "coinbase", "binance"][(random() % 3) as usize],
         );
-        match parser.parse(Some(schema), Numbering::Plain, row.as_bytes()) {
+        match parser.parse(Some(schema), PublishMode::Plain, row.as_bytes()) {
             Ok(frame) => lines.push(frame.rows.row(0).to_vec()),
-            Err(refusal) => panic!("{refusal}"),
+            Err(error) => panic!("{error}"),
         }
     }
     lines
 }
 
-/// Processor time of this process, in user and system mode.
-fn processor_time() -> Duration {
-    // SAFETY: getrusage only writes to the struct it is given, for which all zeros are valid.
+/// Returns the user plus system CPU time of this process.
+fn cpu_time() -> Duration {
+    // SAFETY: all-zero bytes are a valid `rusage`, and `getrusage` only writes to the struct it is given.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
@@ -63,7 +65,7 @@ fn processor_time() -> Duration {
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// The most memory this process ever had, in MiB.
+/// Returns the peak resident memory of this process in MiB.
 fn peak_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -74,29 +76,35 @@ fn measure<T>(name: &str, rows: u64, mut work: impl FnMut() -> T) -> T {
     let mut best: Option<(Duration, Duration)> = None;
     let mut last = None;
     for _ in 0..ROUNDS {
-        let (start, processor) = (Instant::now(), processor_time());
+        let (start, cpu_start) = (Instant::now(), cpu_time());
         last = Some(black_box(work()));
-        let took = (start.elapsed(), processor_time().saturating_sub(processor));
+        let took = (start.elapsed(), cpu_time().saturating_sub(cpu_start));
         best = Some(best.map_or(took, |best| (best.0.min(took.0), best.1.min(took.1))));
     }
-    let (wall, processor) = best.unwrap_or_default();
+    let (wall, cpu_start) = best.unwrap_or_default();
     let rate = |time: Duration| rows as f64 / time.as_secs_f64() / 1e6;
     println!(
         "{name:<48} {:>7.2} M rows/s   {:>7.2} M rows/s of processor time   peak {} MiB",
         rate(wall),
-        rate(processor),
+        rate(cpu_start),
         peak_mib()
     );
     last.unwrap_or_else(|| panic!("no round was run"))
 }
 
-fn seal(layout: &Layout, directory: &Path, options: &WriteOptions, lines: &[Vec<u8>], first: i64) -> DataFile {
+fn seal(
+    layout: &TableLayout,
+    directory: &Path,
+    options: &ParquetWriteOptions,
+    lines: &[Vec<u8>],
+    first: i64,
+) -> DataFile {
     let run = || {
-        let mut sealer = Sealer::create(layout, directory, options)?;
+        let mut sealer = SealWriter::create(layout, directory, options)?;
         for (offset, line) in (first..).zip(lines) {
             sealer.push(offset, 1_700_000_000_000_000 + offset / 100, line)?;
         }
-        sealer.finish_named(FileName::Extent)
+        sealer.finish_named(FileNameFormat::StartAndEnd)
     };
     run().unwrap_or_else(|error| panic!("{error}"))
 }
@@ -105,21 +113,22 @@ fn path(file: &DataFile) -> PathBuf {
     PathBuf::from(file.uri.trim_start_matches("file://"))
 }
 
-fn read(layout: &Layout, file: &DataFile) -> usize {
+fn read(layout: &TableLayout, file: &DataFile) -> usize {
     let run = || {
-        let mut rows = FileRows::open(Source::file(&path(file))?, layout, i64::MIN, i64::MAX)?;
+        let mut rows = ParquetRowReader::open(ParquetSource::from_path(&path(file))?, layout, i64::MIN, i64::MAX)?;
         let mut bytes = 0;
         while let Some(row) = rows.peek()? {
             bytes += row.line.len();
             rows.advance();
         }
-        Ok::<_, streamcast_table::columns::ColumnsError>(bytes)
+        Ok::<_, streamcast_table::columns::ParquetCodecError>(bytes)
     };
     run().unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Writes the columns as another program would have them: a table without offsets and stamps.
-fn table(layout: &Layout, lines: &[Vec<u8>], path: &Path, times: usize) -> u64 {
+/// Writes NDJSON, Parquet and Arrow input files for the bulk load benchmarks. The latter two repeat the rows `times`
+/// times.
+fn write_input_files(layout: &TableLayout, lines: &[Vec<u8>], path: &Path, times: usize) -> u64 {
     use std::io::Write as _;
     let mut text = Vec::new();
     for line in lines {
@@ -137,7 +146,7 @@ fn table(layout: &Layout, lines: &[Vec<u8>], path: &Path, times: usize) -> u64 {
     let mut ipc = arrow::ipc::writer::FileWriter::try_new(ipc, &schema).unwrap_or_else(|e| panic!("{e}"));
     let mut rows = 0;
     for _ in 0..times {
-        let source = ingest::Source::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
+        let source = ingest::IngestSource::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
         for chunk in source {
             let chunk = chunk.unwrap_or_else(|error| panic!("{error}"));
             rows += chunk.rows as u64;
@@ -153,13 +162,13 @@ fn table(layout: &Layout, lines: &[Vec<u8>], path: &Path, times: usize) -> u64 {
     rows
 }
 
-fn load(layout: &Layout, path: &Path, directory: &Path, threads: usize) -> u64 {
+fn load(layout: &TableLayout, path: &Path, directory: &Path, threads: usize) -> u64 {
     let run = || {
-        let options = WriteOptions { threads, ..WriteOptions::new(&[]) };
-        let mut writer = ChunkWriter::create(layout, directory, &options)?;
+        let options = ParquetWriteOptions { threads, ..ParquetWriteOptions::new(&[]) };
+        let mut writer = IngestWriter::create(layout, directory, &options)?;
         let mut next = 1;
-        let source = ingest::Source::open(path, None, layout)?;
-        let ahead = ReadAhead::start(source).unwrap_or_else(|error| panic!("{error}"));
+        let source = ingest::IngestSource::open(path, None, layout)?;
+        let ahead = IngestReadAhead::start(source).unwrap_or_else(|error| panic!("{error}"));
         for chunk in ahead {
             let chunk = chunk?;
             writer.push(&chunk, next, 1_700_000_000_000_000)?;
@@ -175,16 +184,16 @@ fn load(layout: &Layout, path: &Path, directory: &Path, threads: usize) -> u64 {
 
 fn main() {
     let schema = Schema::compile_text(TRADES, true).unwrap_or_else(|error| panic!("{error}"));
-    let layout = Layout::new(&schema).unwrap_or_else(|error| panic!("{error}"));
+    let layout = TableLayout::new(&schema).unwrap_or_else(|error| panic!("{error}"));
     let directory = tempfile::tempdir().unwrap_or_else(|error| panic!("{error}"));
     let count: u64 = 200_000;
     let lines = trades(&schema, count);
     println!("a row: {} bytes as a line", lines.iter().map(Vec::len).sum::<usize>() as u64 / count);
 
-    let plain = WriteOptions::new(&[]);
+    let plain = ParquetWriteOptions::new(&[]);
     let file = measure("seal", count, || seal(&layout, directory.path(), &plain, &lines, 1));
     println!("    {} bytes a row in the file", file.size_bytes / count);
-    let sorted = WriteOptions::new(&["symbol".to_owned(), "event_ts".to_owned()]);
+    let sorted = ParquetWriteOptions::new(&["symbol".to_owned(), "event_ts".to_owned()]);
     let sorted_file =
         measure("seal, sorted by two columns", count, || seal(&layout, directory.path(), &sorted, &lines, 1));
     measure("read lines", count, || read(&layout, &file));
@@ -193,15 +202,15 @@ fn main() {
     let parts: Vec<DataFile> =
         (0..5).map(|part| seal(&layout, directory.path(), &plain, &lines, 1 + part * count as i64)).collect();
     measure("merge of five", count * 5, || {
-        let sources: Result<Vec<_>, _> = parts.iter().map(|file| Source::file(&path(file))).collect();
+        let sources: Result<Vec<_>, _> = parts.iter().map(|file| ParquetSource::from_path(&path(file))).collect();
         let sources = sources.unwrap_or_else(|error| panic!("{error}"));
-        merge(&sources, &layout, directory.path(), u64::MAX, &plain).unwrap_or_else(|error| panic!("{error}"))
+        merge_files(&sources, &layout, directory.path(), u64::MAX, &plain).unwrap_or_else(|error| panic!("{error}"))
     });
 
     drop(lines);
     let table_path = directory.path().join("source.parquet");
     let lines = trades(&schema, count);
-    let rows = table(&layout, &lines, &table_path, 10);
+    let rows = write_input_files(&layout, &lines, &table_path, 10);
     drop(lines);
     for threads in [1, 2] {
         measure(&format!("bulk load of Parquet, {threads} encoding"), rows, || {

@@ -1,14 +1,15 @@
-//! How long it takes to parse, validate and encode publish frames, to frame rows, and to run predicates.
+//! Benchmarks parsing, validating and encoding publish frames, framing rows, and evaluating predicates.
 //!
-//! `cargo bench --bench encode`. Prints nanoseconds per row: mean, p50, p99, p99.9 and max over many short rounds.
+//! Run with `cargo bench --bench encode`. Prints nanoseconds per row: mean, p50, p99, p99.9 and maximum over many short
+//! rounds.
 
 use std::hint::black_box;
 use std::time::Instant;
 
-use spread::{HEADS, spread};
-use streamcast_proto::schema::{Filter, Predicate, RowIndex, Schema};
+use spread::{PERCENTILE_HEADERS, format_percentiles};
+use streamcast_proto::schema::{CompiledFilter, RowFilter, RowIndex, Schema};
 use streamcast_proto::wire::row::{RowFramer, build_block};
-use streamcast_proto::wire::{FrameParser, Numbering, RowBatch, reply};
+use streamcast_proto::wire::{PublishFrameParser, PublishMode, RowBatch, reply};
 
 #[path = "../shards/benches/common/spread.rs"]
 mod spread;
@@ -19,7 +20,7 @@ const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integ
     "price":{"type":"number"},"amount":{"type":"number"},"side":{"type":"integer","format":"int32"},
     "venue":{"type":"string"}},"required":["event_ts","symbol","price","amount","side","venue"]}"#;
 
-/// Runs `work` in rounds of about 100 µs and prints the time per `items`.
+/// Runs `work` in rounds of about 100 µs and prints the time per item, for `items` items per call.
 fn measure(name: &str, items: usize, mut work: impl FnMut()) {
     let start = Instant::now();
     work();
@@ -34,7 +35,7 @@ fn measure(name: &str, items: usize, mut work: impl FnMut()) {
             start.elapsed().as_nanos() as f64 / (repeats * items) as f64
         })
         .collect();
-    println!("{name:<44}{}", spread(rounds));
+    println!("{name:<44}{}", format_percentiles(rounds));
 }
 
 fn trade(index: usize) -> String {
@@ -52,8 +53,8 @@ fn batch(rows: usize) -> String {
     format!("[{}]", (0..rows).map(trade).collect::<Vec<_>>().join(","))
 }
 
-fn parse(parser: &mut FrameParser, schema: Option<&Schema>, frame: &str) -> RowBatch {
-    match parser.parse(schema, Numbering::Plain, frame.as_bytes()) {
+fn parse(parser: &mut PublishFrameParser, schema: Option<&Schema>, frame: &str) -> RowBatch {
+    match parser.parse(schema, PublishMode::Plain, frame.as_bytes()) {
         Ok(frame) => frame.rows,
         Err(refusal) => panic!("{refusal}"),
     }
@@ -61,9 +62,9 @@ fn parse(parser: &mut FrameParser, schema: Option<&Schema>, frame: &str) -> RowB
 
 fn main() {
     let schema = Schema::compile_text(TRADES, true).unwrap_or_else(|error| panic!("{error}"));
-    let mut parser = FrameParser::new();
+    let mut parser = PublishFrameParser::new();
     println!("one row: {} bytes", trade(1).len());
-    println!("{:<44}{HEADS}", "ns");
+    println!("{:<44}{PERCENTILE_HEADERS}", "ns");
 
     for rows in [1, 10, 100, 1000] {
         let frame = if rows == 1 { trade(1) } else { batch(rows) };
@@ -101,15 +102,15 @@ fn main() {
     });
     measure("push_ok of 100, per row", 100, || {
         out.clear();
-        reply::push_ok(&mut out, &[], Some(1_000_000), 100);
+        reply::push_ok_reply(&mut out, &[], Some(1_000_000), 100);
         black_box(&out);
     });
 
-    let predicates: Vec<Predicate> = (0..100)
+    let predicates: Vec<CompiledFilter> = (0..100)
         .map(|index| {
-            let filter = Filter::parse(&format!("{{\"symbol\":\"S{index}\",\"side\":[0,1]}}"));
+            let filter = RowFilter::parse(&format!("{{\"symbol\":\"S{index}\",\"side\":[0,1]}}"));
             let filter = filter.unwrap_or_else(|error| panic!("{error}"));
-            Predicate::compile(&filter, Some(&schema)).unwrap_or_else(|error| panic!("{error}"))
+            CompiledFilter::compile(&filter, Some(&schema)).unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
     let mut index = RowIndex::new();

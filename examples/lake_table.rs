@@ -1,8 +1,9 @@
-//! Works on one table as a test from another program tells it: a JSON object a line on stdin, an answer a line on stdout.
+//! Drives one Iceberg table for interoperability tests: reads one JSON request per line from stdin and prints one JSON
+//! response per line.
 //!
-//! `{"op": "create", "location": URI, "schema": ICEBERG SCHEMA, "sort_by": [], "arrow_schema": HEX}`, then `append`,
-//! `replace`, `truncate`, `expire`, `sweep`, `retire`, `set`, `files`, `state`, `delete`. Settings of S3 come from the
-//! environment.
+//! Start with `{"op": "create", "location": URI, "schema": ICEBERG_SCHEMA, "sort_by": [], "arrow_schema": HEX}`, then
+//! send `append`, `replace`, `truncate`, `expire`, `sweep`, `retire`, `set`, `files`, `state` or `delete`. S3 settings
+//! come from the environment.
 
 use std::collections::BTreeMap;
 use std::io::BufRead as _;
@@ -11,12 +12,15 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use streamcast_table::DataFile;
-use streamcast_table::store::{Store, StoreConfig};
-use streamcast_table::table::{Commit, Committed, Expire, Retired, Sweep, Table, TableError, TableSpec, delete_all};
+use streamcast_table::store::{ObjectStoreClient, StoreConfig};
+use streamcast_table::table::{
+    CommitOptions, ExpiryOptions, IcebergTable, OrphanScanOptions, RetirementMarker, TableCommitResult, TableError,
+    TableSpec, delete_table,
+};
 
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-enum Request {
+enum TableRequest {
     Create {
         location: String,
         schema: Box<iceberg::spec::Schema>,
@@ -66,7 +70,7 @@ enum Request {
         from: String,
         to: String,
     },
-    /// Opens the table anew and lists its files: how long that takes, and what it leaves in memory.
+    /// Reopens the table and lists its files, reporting the elapsed time and peak memory.
     Measure {
         location: String,
     },
@@ -78,100 +82,107 @@ enum Request {
     },
 }
 
-struct Session {
-    store: Store,
-    table: Option<Table>,
+struct TableDriver {
+    store: ObjectStoreClient,
+    table: Option<IcebergTable>,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> std::io::Result<()> {
-    let mut session = Session { store: Store::new(StoreConfig::default()), table: None };
+    let mut driver = TableDriver { store: ObjectStoreClient::new(StoreConfig::default()), table: None };
     for line in std::io::stdin().lock().lines() {
-        let answer = match serde_json::from_str(&line?) {
-            Ok(request) => session.answer(request).await.unwrap_or_else(|error| {
+        let response = match serde_json::from_str(&line?) {
+            Ok(request) => driver.handle(request).await.unwrap_or_else(|error| {
                 let transient = error.is_transient();
                 json!({"error": error.to_string(), "transient": transient})
             }),
             Err(error) => json!({"error": format!("no request: {error}")}),
         };
-        println!("{answer}");
+        println!("{response}");
     }
     Ok(())
 }
 
-impl Session {
-    async fn answer(&mut self, request: Request) -> Result<Value, TableError> {
-        let now = |now_ms| Commit { now_ms, ..Commit::default() };
+impl TableDriver {
+    async fn handle(&mut self, request: TableRequest) -> Result<Value, TableError> {
+        let now = |now_ms| CommitOptions { now_ms, ..CommitOptions::default() };
         match request {
-            Request::Create { location, schema, sort_by, arrow_schema } => {
+            TableRequest::Create { location, schema, sort_by, arrow_schema } => {
                 let spec = TableSpec { location, schema: *schema, sort_by, arrow_schema, properties: BTreeMap::new() };
-                self.table = Some(match Table::open(&self.store, &spec.location).await? {
+                self.table = Some(match IcebergTable::open(&self.store, &spec.location).await? {
                     Some(table) => table,
-                    None => Table::create_or_open(&self.store, &spec).await?,
+                    None => IcebergTable::create_or_open(&self.store, &spec).await?,
                 });
                 self.state().await
             }
-            Request::Open { location } => {
-                self.table = Table::open(&self.store, &location).await?;
+            TableRequest::Open { location } => {
+                self.table = IcebergTable::open(&self.store, &location).await?;
                 if self.table.is_none() { Ok(json!(null)) } else { self.state().await }
             }
-            Request::Append { files, issued_through, writer_epoch, now_ms } => {
-                let commit = Commit { issued_through, writer_epoch, now_ms, ..Commit::default() };
+            TableRequest::Append { files, issued_through, writer_epoch, now_ms } => {
+                let commit = CommitOptions { issued_through, writer_epoch, now_ms, ..CommitOptions::default() };
                 Ok(committed(&self.table()?.append(&files, &commit).await?))
             }
-            Request::Replace { start, end, files, now_ms } => {
+            TableRequest::Replace { start, end, files, now_ms } => {
                 Ok(committed(&self.table()?.replace(start..end, &files, &now(now_ms)).await?))
             }
-            Request::Truncate { floor, now_ms } => Ok(committed(&self.table()?.truncate(floor, &now(now_ms)).await?)),
-            Request::Expire { retention_s, now_ms } => {
-                let expire = Expire { retention: Duration::from_secs(retention_s), now_ms, ..Expire::default() };
-                let expired = self.table()?.expire(&expire).await?;
+            TableRequest::Truncate { floor, now_ms } => {
+                Ok(committed(&self.table()?.truncate(floor, &now(now_ms)).await?))
+            }
+            TableRequest::Expire { retention_s, now_ms } => {
+                let expire =
+                    ExpiryOptions { retention: Duration::from_secs(retention_s), now_ms, ..ExpiryOptions::default() };
+                let expired = self.table()?.options(&expire).await?;
                 Ok(
                     json!({"snapshots": expired.snapshots, "data_files": expired.data_files, "metadata_files": expired.metadata_files}),
                 )
             }
-            Request::Sweep { dry_run, min_age_s } => {
-                let sweep = Sweep { min_age: Duration::from_secs(min_age_s), ..Sweep::default() };
-                let swept = self.table()?.orphans(&sweep).await?;
+            TableRequest::Sweep { dry_run, min_age_s } => {
+                let options =
+                    OrphanScanOptions { min_age: Duration::from_secs(min_age_s), ..OrphanScanOptions::default() };
+                let scan = self.table()?.find_orphans(&options).await?;
                 if !dry_run {
-                    swept.delete(&self.store).await?;
+                    scan.delete(&self.store).await?;
                 }
-                let orphans: Vec<_> = swept.orphans.iter().map(|object| &object.uri).collect();
-                Ok(json!({"orphans": orphans, "seen": swept.seen, "more": swept.more}))
+                let orphans: Vec<_> = scan.orphans.iter().map(|object| &object.uri).collect();
+                Ok(json!({"orphans": orphans, "seen": scan.scanned, "more": scan.is_truncated}))
             }
-            Request::Retire { through, at } => {
-                self.table()?.retire(&Retired { through, at }, None).await?;
+            TableRequest::Retire { through, at } => {
+                self.table()?.retire(&RetirementMarker { through, at }, None).await?;
                 self.state().await
             }
-            Request::Set { properties } => {
+            TableRequest::Set { properties } => {
                 self.table()?.set_properties(&properties, None).await?;
                 self.state().await
             }
-            Request::Upload { from, to } => Ok(json!(self.store.upload(from.as_ref(), &to).await?)),
-            Request::Download { from, to } => Ok(json!(self.store.download(&from, to.as_ref()).await?)),
-            Request::Measure { location } => {
-                let before = resident_kib();
-                let began = std::time::Instant::now();
-                let mut table = Table::open(&self.store, &location).await?.ok_or(TableError::Missing { location })?;
+            TableRequest::Upload { from, to } => Ok(json!(self.store.upload(from.as_ref(), &to).await?)),
+            TableRequest::Download { from, to } => Ok(json!(self.store.download(&from, to.as_ref()).await?)),
+            TableRequest::Measure { location } => {
+                let before = peak_resident_kib();
+                let started = std::time::Instant::now();
+                let mut table =
+                    IcebergTable::open(&self.store, &location).await?.ok_or(TableError::NotFound { location })?;
                 let files = table.files().await?.len();
-                let elapsed_ms = began.elapsed().as_secs_f64() * 1000.0;
+                let elapsed_ms = started.elapsed().as_secs_f64() * 1000.0;
                 drop(table);
-                Ok(json!({"files": files, "elapsed_ms": elapsed_ms, "before_kib": before, "after_kib": resident_kib()}))
+                Ok(
+                    json!({"files": files, "elapsed_ms": elapsed_ms, "before_kib": before, "after_kib": peak_resident_kib()}),
+                )
             }
-            Request::Files => Ok(json!(self.table()?.files_with_columns().await?)),
-            Request::State => {
+            TableRequest::Files => Ok(json!(self.table()?.files_with_columns().await?)),
+            TableRequest::State => {
                 self.table()?.repair().await?;
                 self.state().await
             }
-            Request::Delete { location, dry_run } => {
-                let deletion = delete_all(&self.store, &location, dry_run).await?;
+            TableRequest::Delete { location, dry_run } => {
+                let deletion = delete_table(&self.store, &location, dry_run).await?;
                 Ok(json!({"files": deletion.files, "bytes": deletion.bytes}))
             }
         }
     }
 
-    fn table(&mut self) -> Result<&mut Table, TableError> {
-        self.table.as_mut().ok_or(TableError::Missing { location: "(none is open)".to_owned() })
+    fn table(&mut self) -> Result<&mut IcebergTable, TableError> {
+        self.table.as_mut().ok_or(TableError::NotFound { location: "(none is open)".to_owned() })
     }
 
     async fn state(&mut self) -> Result<Value, TableError> {
@@ -191,13 +202,13 @@ impl Session {
     }
 }
 
-fn resident_kib() -> u64 {
+fn peak_resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
-fn committed(committed: &Committed) -> Value {
+fn committed(committed: &TableCommitResult) -> Value {
     json!({
         "version": committed.version,
         "snapshot": committed.snapshot_id,

@@ -1,4 +1,4 @@
-//! streamcast-uring: a durable fan-out server. See `docs/architecture.md` for the way of a row.
+//! streamcast-uring: a durable fan-out server. See `docs/internals/architecture.md` for the path of a row.
 
 pub mod broker;
 pub mod cli;

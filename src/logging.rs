@@ -1,4 +1,4 @@
-//! Structured logs on standard error: text for a person at a terminal, one JSON object a line for everybody else.
+//! Structured logging to standard error: text on a terminal, otherwise one JSON object per line.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -14,71 +14,74 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
-/// The variable that overrides the level, with `tracing_subscriber::EnvFilter` directives.
-pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";
+/// Environment variable with `tracing_subscriber::EnvFilter` directives that refine the log level.
+pub const LOG_FILTER_ENV: &str = "STREAMCAST_LOG";
 
-/// How long a line waits for whoever reads standard error. The next ones do not wait, until there is room again.
-pub const PATIENCE_MS: i32 = 500;
+/// Time that a log line waits for a blocked standard error. After one timeout, lines are dropped without waiting until
+/// a write succeeds.
+pub const WRITE_TIMEOUT_MS: i32 = 500;
 
-/// Whether a short line can be written to an output within the time that the log would wait for it.
+/// Whether `output` becomes writable within [`WRITE_TIMEOUT_MS`].
 #[must_use]
-pub fn has_room(output: &impl AsRawFd) -> bool {
-    !stays_full(output, PATIENCE_MS)
+pub fn is_writable(output: &impl AsRawFd) -> bool {
+    !stays_blocked(output, WRITE_TIMEOUT_MS)
 }
 
-/// Whether an output takes nothing for so long.
+/// Whether `output` remains unwritable for `for_ms` milliseconds.
 #[must_use]
-pub fn stays_full(output: &impl AsRawFd, for_ms: i32) -> bool {
-    let mut wanted = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
-    // SAFETY: the one entry is valid for the call.
-    let mut look = || unsafe { libc::poll(&raw mut wanted, 1, for_ms) };
+pub fn stays_blocked(output: &impl AsRawFd, for_ms: i32) -> bool {
+    let mut poll_fd = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
+    // SAFETY: the pointer refers to one `pollfd` that outlives the call.
+    let mut poll = || unsafe { libc::poll(&raw mut poll_fd, 1, for_ms) };
     loop {
-        match look() {
+        match poll() {
             -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             ready => return ready == 0,
         }
     }
 }
 
-/// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.
-struct Impatient {
-    /// Standard error once more, if it is a terminal: one that says it has room may have it for a byte, and keep a writer for the rest.
+/// Standard error writer that drops lines instead of blocking when the reader stalls. It is unbuffered, so logged lines
+/// survive a kill.
+struct TimeoutStderr {
+    /// Non-blocking handle to standard error if that is a terminal. A terminal may poll as writable, accept one byte
+    /// and then block.
     terminal: Option<File>,
     is_stalled: bool,
-    /// Whether a line was begun and not ended.
-    is_torn: bool,
+    /// Whether the last line was only partly written and needs a newline.
+    has_partial_line: bool,
 }
 
-impl Impatient {
+impl TimeoutStderr {
     fn new() -> Self {
-        Self { terminal: own_terminal(), is_stalled: false, is_torn: false }
+        Self { terminal: reopen_terminal(), is_stalled: false, has_partial_line: false }
     }
 
     fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
-        for mut rest in [if self.is_torn { &b"\n"[..] } else { &[] }, line] {
+        for mut rest in [if self.has_partial_line { &b"\n"[..] } else { &[] }, line] {
             while !rest.is_empty() {
-                // A pipe with any room takes a piece of this size at once.
+                // A pipe that polls as writable accepts `PIPE_BUF` bytes without blocking.
                 let written = self.write_some(&rest[..rest.len().min(libc::PIPE_BUF)])?;
-                self.is_torn = !rest[..written].ends_with(b"\n");
+                self.has_partial_line = !rest[..written].ends_with(b"\n");
                 rest = &rest[written..];
             }
         }
         Ok(())
     }
 
-    /// Writes at least a byte.
+    /// Writes at least one byte, or fails with `WouldBlock` after the timeout.
     fn write_some(&mut self, piece: &[u8]) -> io::Result<usize> {
-        let (began, patience_ms) = (Instant::now(), if self.is_stalled { 0 } else { PATIENCE_MS });
-        while !stays_full(&io::stderr(), patience_ms) {
+        let (began, timeout_ms) = (Instant::now(), if self.is_stalled { 0 } else { WRITE_TIMEOUT_MS });
+        while !stays_blocked(&io::stderr(), timeout_ms) {
             let written = match &mut self.terminal {
                 Some(terminal) => terminal.write(piece),
                 None => io::stderr().write_all(piece).map(|()| piece.len()),
             };
             match written {
                 Ok(0) => break,
-                // Somebody else writes to it, or there is too little room for the end of a line.
+                // Another process is writing to the terminal, or its buffer cannot take a line ending.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.terminal.is_some() => {
-                    if began.elapsed().as_millis() >= patience_ms as u128 {
+                    if began.elapsed().as_millis() >= timeout_ms as u128 {
                         break;
                     }
                     std::thread::sleep(Duration::from_millis(1));
@@ -94,17 +97,18 @@ impl Impatient {
     }
 }
 
-/// The terminal of standard error, opened so that it never waits. The descriptor that is there shares such a flag with the shell.
-fn own_terminal() -> Option<File> {
+/// Reopens standard error's terminal with `O_NONBLOCK`. Setting the flag on the inherited descriptor would also affect
+/// the shell.
+fn reopen_terminal() -> Option<File> {
     let open = |path| File::options().write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path).ok();
-    // SAFETY: the call takes a number only.
+    // SAFETY: `tcgetsid` takes no pointers.
     let is_controlling = || unsafe { libc::tcgetsid(libc::STDERR_FILENO) } != -1;
     io::stderr().is_terminal().then_some(())?;
-    // After `su` it is another user's, and can be had only by this name.
+    // After `su` the terminal belongs to another user and can be opened only as /dev/tty.
     open("/proc/self/fd/2").or_else(|| open("/dev/tty").filter(|_| is_controlling()))
 }
 
-impl Write for Impatient {
+impl Write for TimeoutStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.write_line(line).is_err() {
             LOST_LOG_LINES_TOTAL.fetch_add(1, Relaxed);
@@ -117,8 +121,8 @@ impl Write for Impatient {
     }
 }
 
-/// A text that may come from anybody, as one line that tells a terminal to do nothing: control characters other than the tab are
-/// written as JSON writes them. So a line of JSON means the same afterwards.
+/// Escapes control characters other than tab, so that untrusted text cannot inject log lines or terminal sequences. The
+/// escapes are JSON's, so a line of JSON keeps its meaning.
 #[must_use]
 pub fn printable(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
@@ -134,7 +138,7 @@ pub fn printable(text: &str) -> String {
     line
 }
 
-/// The fields of a line of text, [`printable`]: errors quote what peers have sent.
+/// Field formatter that applies [`printable`], because error messages may quote client input.
 struct PrintableFields;
 
 impl<'w> FormatFields<'w> for PrintableFields {
@@ -145,56 +149,58 @@ impl<'w> FormatFields<'w> for PrintableFields {
     }
 }
 
-/// The form of a line.
+/// Output format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum LogForm {
+pub enum LogFormat {
     /// Text if standard error is a terminal, else JSON.
     #[default]
     Auto,
-    /// Text with colours where the terminal has them.
+    /// Human-readable text, coloured on a terminal.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why there are no logs.
+/// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
-    /// The variable does not hold directives.
-    #[error("{FILTER_VARIABLE} is not a list of log directives: {0}; write for example info or streamcast_uring=debug")]
+    /// The log filter contains an invalid directive.
+    #[error("{LOG_FILTER_ENV} is not a list of log directives: {0}; write for example info or streamcast_uring=debug")]
     Filter(#[from] tracing_subscriber::filter::ParseError),
-    /// Somebody set up logging before.
+    /// A global `tracing` subscriber is already installed.
     #[error("logging is set up already")]
-    Twice,
+    AlreadyInitialized,
 }
 
-/// Sets up logging for the process: `level` (error, warn, info, debug, trace) unless [`FILTER_VARIABLE`] says otherwise.
+/// Installs the global logger at `level` (error, warn, info, debug or trace), refined by [`LOG_FILTER_ENV`].
 ///
 /// # Errors
-/// If the variable makes no sense, or logging was set up before.
-pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
-    let directives = std::env::var(FILTER_VARIABLE).unwrap_or_default();
-    // They add to the level: alone, a module, or a word such as `warning` that is taken for one, would silence all others.
+/// Fails if a filter directive is invalid or a logger is already installed.
+pub fn init_logging(level: &str, format: LogFormat) -> Result<(), LoggingError> {
+    let directives = std::env::var(LOG_FILTER_ENV).unwrap_or_default();
+    // Directives are added to the level. On its own, a module directive, or a typo such as `warning` that parses as
+    // one, would silence all other modules.
     let directives = directives.split(',').map(str::trim).collect::<Vec<_>>().join(",");
-    // The executor warns of buffers that it may not lock, and that nobody uses. rustls quotes what strangers send, at any length.
+    // glommio warns that it cannot lock buffers that the broker never uses. rustls logs client input of unbounded
+    // length.
     let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,{directives}"))?;
     let terminal = std::io::stderr().is_terminal();
-    // Errors of the subscriber would go to standard error past its writer, and could wait or panic there.
+    // The subscriber's internal errors would bypass the writer, and could block or panic on standard error.
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Mutex::new(Impatient::new()))
+        .with_writer(Mutex::new(TimeoutStderr::new()))
         .log_internal_errors(false);
-    let json = match form {
-        LogForm::Auto => !terminal,
-        LogForm::Text => false,
-        LogForm::Json => true,
+    let json = match format {
+        LogFormat::Auto => !terminal,
+        LogFormat::Text => false,
+        LogFormat::Json => true,
     };
     if json {
         builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init()
     } else {
         builder.fmt_fields(PrintableFields).with_ansi(terminal).with_target(false).try_init()
     }
-    .map_err(|_| LoggingError::Twice)
+    .map_err(|_| LoggingError::AlreadyInitialized)
 }
 
 #[cfg(test)]
@@ -202,21 +208,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_set_up_is_an_error_and_not_a_panic() {
-        // Whichever test of the process comes first, the second call here finds logging set up.
-        let _ = init("warn", LogForm::Json);
-        assert!(matches!(init("warn", LogForm::Text), Err(LoggingError::Twice)));
+    fn second_init_returns_an_error() {
+        // Another test may have initialised logging already; either way the second call fails.
+        let _ = init_logging("warn", LogFormat::Json);
+        assert!(matches!(init_logging("warn", LogFormat::Text), Err(LoggingError::AlreadyInitialized)));
     }
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
-        if std::env::var_os(FILTER_VARIABLE).is_none() {
-            assert!(matches!(init("trades=loud", LogForm::Auto), Err(LoggingError::Filter(_))));
+    fn invalid_level_is_rejected() {
+        if std::env::var_os(LOG_FILTER_ENV).is_none() {
+            assert!(matches!(init_logging("trades=loud", LogFormat::Auto), Err(LoggingError::Filter(_))));
         }
     }
 
     #[test]
-    fn json_is_the_same_when_it_is_printable() {
+    fn escaping_preserves_json() {
         let text: String = ('\0'..'\u{200}').collect();
         let line = printable(&serde_json::to_string(&text).unwrap());
         assert!(!line.contains(char::is_control));
@@ -224,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_begins_a_line_of_text() {
+    fn fields_cannot_inject_log_lines() {
         let mut file = tempfile::tempfile().unwrap();
         let builder = tracing_subscriber::fmt().with_writer(file.try_clone().unwrap()).with_ansi(false);
         let error = "a\nINFO forged\x1b[2J";

@@ -1,4 +1,4 @@
-//! The program `streamcast-uring`; everything is in the library.
+//! Entry point of the `streamcast-uring` binary. The commands are implemented in the library's `cli` module.
 
 fn main() -> std::process::ExitCode {
     streamcast_uring::cli::main()

@@ -1,5 +1,4 @@
-//! Exit codes and messages of the commands, with the program itself. Nothing here needs a broker that runs;
-//! `cli_broker.rs` has what does.
+//! Exit codes and messages of the binary's commands. Tests that need a running broker are in `cli_broker.rs`.
 
 use std::fs::OpenOptions;
 use std::path::Path;
@@ -9,7 +8,7 @@ use serde_json::Value;
 
 const SCHEMA: &str = r#"{"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}"#;
 
-/// Runs the program in `directory`; its input is empty.
+/// Runs the binary in `directory` with an empty stdin.
 fn run(directory: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
     command.current_dir(directory).args(arguments).stdin(Stdio::null());
@@ -20,8 +19,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-/// Runs the program in a directory of its own with these files; checks the exit code and what stands on stdout and
-/// stderr.
+/// Runs the binary in a fresh directory that holds `files`. Asserts the exit code, and that stdout contains `out` and
+/// stderr contains `err`.
 #[track_caller]
 fn check(files: &[(&str, &str)], arguments: &[&str], code: i32, out: &str, err: &str) {
     let directory = tempfile::tempdir().expect("a directory");
@@ -38,7 +37,7 @@ fn check(files: &[(&str, &str)], arguments: &[&str], code: i32, out: &str, err: 
 }
 
 #[test]
-fn a_wrong_command_line_ends_with_2() {
+fn invalid_arguments_exit_2() {
     for (arguments, err) in [
         (&["--bogus"][..], "--bogus"),
         (&["subscribe"], "URI"),
@@ -66,7 +65,7 @@ fn a_wrong_command_line_ends_with_2() {
 }
 
 #[test]
-fn help_and_version_end_with_0() {
+fn help_and_version_exit_0() {
     check(&[], &["--version"], 0, env!("CARGO_PKG_VERSION"), "");
     for command in ["serve", "demo", "create", "streams", "publish", "subscribe", "doctor", "schema"] {
         check(&[], &[command, "--help"], 0, "Usage: streamcast-uring", "");
@@ -74,14 +73,14 @@ fn help_and_version_end_with_0() {
 }
 
 #[test]
-fn a_configuration_is_checked() {
+fn check_validates_the_configuration() {
     let good = format!("[[stream]]\nname = \"r\"\nschema = '''{SCHEMA}'''\n");
     check(&[("streamcast.toml", &good)], &["--check"], 0, "durable, 2 columns", "");
     check(&[("c.toml", &good)], &["serve", "--config", "c.toml", "--check", "--listen", "[::1]:0"], 0, "[::1]:0", "");
     check(&[], &["--check"], 0, "no file, defaults", "");
     let unknown = good.replace("schema", "shcema");
-    let place = "streamcast.toml:3:1: unknown key `shcema` in a [[stream]]; did you mean `schema`?";
-    check(&[("streamcast.toml", &unknown)], &["--check"], 2, "", place);
+    let position = "streamcast.toml:3:1: unknown key `shcema` in a [[stream]]; did you mean `schema`?";
+    check(&[("streamcast.toml", &unknown)], &["--check"], 2, "", position);
     check(&[("streamcast.toml", &unknown)], &[], 2, "", "3 | shcema");
     check(&[], &["--config", "none.toml"], 2, "", "none.toml: cannot be read: No such file");
     check(&[("streamcast.toml", "listen = \"0.0.0.0:0\"\n")], &[], 2, "", "--insecure");
@@ -102,9 +101,9 @@ fn a_configuration_is_checked() {
     check(&[], &["--check", "--cores", "8000"], 2, "", "8000");
 }
 
-/// What only shows when something is looked at that the configuration names: the check refuses it as the start does.
+/// `--check` and a real start reject the same problems in the files that the configuration refers to.
 #[test]
-fn the_check_refuses_what_a_start_would() {
+fn check_rejects_what_startup_rejects() {
     const CERT: &str = include_str!("fixtures/tls/cert.pem");
     const KEY: &str = include_str!("fixtures/tls/key.pem");
     const OTHER_KEY: &str = include_str!("fixtures/jwt/ec.pem");
@@ -119,7 +118,7 @@ fn the_check_refuses_what_a_start_would() {
         (vec![], &secured[..], "cert.pem: No such file"),
         (vec![("cert.pem", KEY), ("key.pem", KEY)], &secured, "cert.pem: there is no certificate in it"),
         (vec![("cert.pem", CERT), ("key.pem", OTHER_KEY)], &secured, "belongs to another certificate"),
-        // The file adds to the options, and is nothing without them.
+        // The `[tls]` section complements the command-line options and is incomplete without them.
         (
             vec![("streamcast.toml", KERNEL), ("cert.pem", CERT), ("key.pem", OTHER_KEY)],
             &secured,
@@ -139,14 +138,14 @@ fn the_check_refuses_what_a_start_would() {
             check(&files, &[arguments, more].concat(), 2, "", err);
         }
     }
-    // The sockets of a service manager are not passed to the check that runs before the start.
+    // Only a warning, because a pre-start `--check` does not see the sockets that systemd passes to the broker.
     let err = "warning: `control_listen` is 127.0.0.1:8765";
     check(&[], &["--control-listen", "127.0.0.1:8765", "--check"], 0, "no file, defaults", err);
     check(&[("cert.pem", CERT), ("key.pem", KEY)], &[&secured[..], &["--check"]].concat(), 0, "TLS with cert.pem", "");
 }
 
 #[test]
-fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
+fn check_warns_of_conditions_that_may_change_before_startup() {
     let dir = tempfile::tempdir().expect("a directory");
     let stream = |published: &str| format!("[[stream]]\nname = 'r'\ndurable = true\npublished = '{published}'\n");
     let (bucket, tables) = (stream("s3://b"), format!("file://{}/tables", dir.path().display()));
@@ -154,15 +153,15 @@ fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
     std::fs::create_dir_all(dir.path().join("tables/r")).expect("a directory");
     std::fs::write(dir.path().join("tables/r/.claim"), r#"{"stream_id":"x","host":"h","data_root":"/d"}"#)
         .expect("a claim");
-    let told = |config: &str| {
+    let stderr = |config: &str| {
         std::fs::write(dir.path().join("streamcast.toml"), config).expect("a file");
         let output = run(dir.path(), &["--check", "--insecure"]);
         assert_eq!(output.status.code(), Some(0), "{config}: {output:?}");
         text(&output.stderr)
     };
-    let profile = |place: &str| format!("[registry.profiles.far]\nrevision = '1'\npublished = '{place}'\n");
-    for (config, place, what) in [
-        // An address of no host (RFC 5737).
+    let profile = |position: &str| format!("[registry.profiles.far]\nrevision = '1'\npublished = '{position}'\n");
+    for (config, position, expected) in [
+        // 192.0.2.1 is reserved for documentation (RFC 5737), so no host has it.
         ("listen = '192.0.2.1:80'".to_owned(), "1:10", "cannot listen on 192.0.2.1"),
         ("control_listen = '192.0.2.1:80'".to_owned(), "1:18", "cannot listen on 192.0.2.1"),
         ("root = 'link/data'".to_owned(), "1:8", "link is a link to nothing"),
@@ -172,24 +171,27 @@ fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
         (profile("file:///dev/null/tables"), "3:13", "cannot keep tables there"),
         (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "set allow_http"),
     ] {
-        let told = told(&config);
-        assert!(told.starts_with(&format!("warning: streamcast.toml:{place}: ")) && told.contains(what), "{told}");
+        let stderr = stderr(&config);
+        assert!(
+            stderr.starts_with(&format!("warning: streamcast.toml:{position}: ")) && stderr.contains(expected),
+            "{stderr}"
+        );
     }
-    // Neither the port nor the claim of the broker that runs stands in the way of its next start.
+    // The port and the claim file of a running broker do not cause warnings about its own restart.
     let running = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     std::fs::create_dir_all(dir.path().join("data/r")).expect("a directory");
-    assert_eq!(told(&format!("listen = '{}'\n{}", running.local_addr().expect("an address"), stream(&tables))), "");
-    assert_eq!(told(&format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'\nallow_http = true")), "");
+    assert_eq!(stderr(&format!("listen = '{}'\n{}", running.local_addr().expect("an address"), stream(&tables))), "");
+    assert_eq!(stderr(&format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'\nallow_http = true")), "");
 }
 
 #[test]
-fn a_start_on_cores_that_are_not_there_ends_with_2() {
+fn unavailable_cores_exit_2() {
     check(&[], &["--cores", "8000"], 2, "", "8000");
     check(&[], &["demo", "--cores", "8000"], 2, "", "8000");
 }
 
 #[test]
-fn the_printed_configuration_passes_the_check() {
+fn printed_configuration_passes_check() {
     let directory = tempfile::tempdir().expect("a directory");
     let printed = run(directory.path(), &["--print-config"]);
     let printed = text(&printed.stdout);
@@ -197,7 +199,7 @@ fn the_printed_configuration_passes_the_check() {
 }
 
 #[test]
-fn a_restore_that_finds_nothing_leaves_nothing() {
+fn failed_restore_leaves_no_data_root() {
     let directory = tempfile::tempdir().expect("a directory");
     let output = run(directory.path(), &["restore", "r", "--published", "file:///nowhere"]);
     let shown = text(&output.stderr);
@@ -231,9 +233,9 @@ fn streams_are_created_and_listed() {
         ("create c --schema none.json", 2, "cannot be read"),
         ("streams nope", 1, "no stream `nope`"),
     ] {
-        let (found, _, told) = run(line);
-        assert_eq!(found, code, "{line}: {told}");
-        assert!(told.contains(err), "{line}: {told}");
+        let (found, _, stderr) = run(line);
+        assert_eq!(found, code, "{line}: {stderr}");
+        assert!(stderr.contains(err), "{line}: {stderr}");
     }
     let (code, listed, _) = run("streams --json");
     let listed: Vec<Value> = listed.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
@@ -243,9 +245,9 @@ fn streams_are_created_and_listed() {
     assert_eq!((&listed[0]["exactly_once"], &listed[1]["exactly_once"]), (&Value::Bool(true), &Value::Bool(false)));
 }
 
-/// Whichever is first, the signal or the end of the load: what it says is what there is.
+/// Whether the signal or the end of the load comes first, the printed summary matches the stored rows.
 #[test]
-fn a_load_that_is_interrupted_says_what_is_loaded() {
+fn interrupted_ingest_reports_loaded_rows() {
     const ROWS: usize = 400_000;
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");
@@ -255,13 +257,13 @@ fn a_load_that_is_interrupted_says_what_is_loaded() {
     let mut load = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
     load.current_dir(directory.path()).args(["ingest", "a", "rows.ndjson"]).stdin(Stdio::null());
     let mut load = load.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
-    // It has taken rows when it writes a file of them.
-    while !has_begun(&directory.path().join("data/a")) && load.try_wait().expect("waited").is_none() {
+    // The load is under way once its first Parquet file appears.
+    while !has_ingested_file(&directory.path().join("data/a")) && load.try_wait().expect("waited").is_none() {
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
-    // That it has ended meanwhile is no failure.
+    // The load may already have finished, which is fine.
     if load.try_wait().expect("waited").is_none() {
-        // SAFETY: it takes no pointer, and the number is the child's until that is waited for.
+        // SAFETY: `kill` takes no pointers, and the child has not been reaped, so the pid is still the child's.
         assert_eq!(unsafe { libc::kill(load.id().cast_signed(), libc::SIGINT) }, 0);
     }
     let output = load.wait_with_output().expect("it ends");
@@ -274,14 +276,16 @@ fn a_load_that_is_interrupted_says_what_is_loaded() {
     }
 }
 
-/// Whether there is a file in a folder that is called `ingested`, anywhere below.
-fn has_begun(folder: &Path) -> bool {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.into_iter().any(|entry| folder.ends_with("ingested") || (entry.path().is_dir() && has_begun(&entry.path())))
+/// Whether any directory named `ingested` below `directory` contains a file.
+fn has_ingested_file(directory: &Path) -> bool {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries
+        .into_iter()
+        .any(|entry| directory.ends_with("ingested") || (entry.path().is_dir() && has_ingested_file(&entry.path())))
 }
 
 #[test]
-fn commands_beside_a_broker_work_on_its_data_root() {
+fn offline_commands_use_the_configured_data_root() {
     let directory = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).expect("a file");
     write("s.json", SCHEMA);
@@ -299,14 +303,14 @@ fn commands_beside_a_broker_work_on_its_data_root() {
         }
     }
     assert!(!directory.path().join("data").exists());
-    // Whoever names the root needs no configuration that can be read.
+    // With `--root`, an invalid configuration file is not read.
     write("streamcast.toml", "root = 1\n");
     assert_eq!(run(directory.path(), &["streams"]).status.code(), Some(2));
     assert!(run(directory.path(), &["streams", "--root", "third"]).status.success());
 }
 
 #[test]
-fn schemas_are_shown_as_they_are_published() {
+fn schema_prints_the_canonical_form() {
     let canonical = r#"{"type":"object","properties":{"id":{"type":"integer","format":"int64"},"note":{"type":["string","null"]}},"required":["id"]}"#;
     check(&[("s.json", SCHEMA)], &["schema", "--source", "s.json"], 0, canonical, "");
     let list = format!("[{SCHEMA}, {{}}, 1]");
@@ -317,7 +321,7 @@ fn schemas_are_shown_as_they_are_published() {
 }
 
 #[test]
-fn the_doctor_reports_in_text_and_json() {
+fn doctor_reports_in_text_and_json() {
     let directory = tempfile::tempdir().expect("a directory");
     let json = run(directory.path(), &["doctor", "--json", "--root", "new/root"]);
     let report: Value = serde_json::from_slice(&json.stdout).expect("a document");
@@ -352,7 +356,7 @@ fn the_doctor_reports_in_text_and_json() {
 }
 
 #[test]
-fn output_that_cannot_be_written_is_an_error_and_one_that_nobody_reads_is_none() {
+fn full_stdout_exits_4_and_closed_stdout_exits_0() {
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");
     assert!(run(directory.path(), &["create", "a", "--schema", "s.json"]).status.success());
@@ -373,9 +377,9 @@ fn output_that_cannot_be_written_is_an_error_and_one_that_nobody_reads_is_none()
         "--print-config",
     ] {
         let output = program(line).stdout(full()).output().expect("it runs");
-        let told = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(4), "{line}: {told}");
-        assert!(told.contains("the output cannot be written: No space left"), "{line}: {told}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(4), "{line}: {stderr}");
+        assert!(stderr.contains("the output cannot be written: No space left"), "{line}: {stderr}");
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let output = program(line).stdout(writer).output().expect("it runs");
@@ -386,7 +390,7 @@ fn output_that_cannot_be_written_is_an_error_and_one_that_nobody_reads_is_none()
 }
 
 #[test]
-fn too_little_locked_memory_ends_a_start_before_it_says_that_it_serves() {
+fn low_memlock_limit_fails_before_announcing_readiness() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut command = Command::new("sh");
     command.args(["-c", r#"ulimit -l 64; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
@@ -398,8 +402,8 @@ fn too_little_locked_memory_ends_a_start_before_it_says_that_it_serves() {
 }
 
 #[test]
-fn nobody_there_ends_with_3() {
-    // A port that was free a moment ago.
+fn unreachable_broker_exits_3() {
+    // Bind and drop a listener to find a port that is closed.
     let port =
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
     let uri = format!("ws://127.0.0.1:{port}/r");
@@ -410,9 +414,9 @@ fn nobody_there_ends_with_3() {
 }
 
 #[test]
-fn a_value_that_cannot_be_used_is_told_with_its_line() {
+fn unusable_value_is_reported_with_its_line() {
     let second = |keys: &str| format!("[[stream]]\nname = 'a'\n[[stream]]\ndurable = true\n{keys}\n");
-    for (text, told) in [
+    for (text, expected) in [
         ("\n[auth]\npolicy = 'none'\n", "3:10: none: No such file"),
         ("[auth]\nkeys = 'none'\n", "2:8: none: there is no such file of keys"),
         ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
@@ -436,47 +440,53 @@ fn a_value_that_cannot_be_used_is_told_with_its_line() {
         ),
     ] {
         for how in [&["--check"][..], &["--listen", "127.0.0.1:0"]] {
-            check(&[("streamcast.toml", text), ("file", "")], how, 2, "", &format!("error: streamcast.toml:{told}"));
+            check(
+                &[("streamcast.toml", text), ("file", "")],
+                how,
+                2,
+                "",
+                &format!("error: streamcast.toml:{expected}"),
+            );
         }
     }
     check(&[("streamcast.toml", "listen = '[::]:0'")], &[], 2, "", "streamcast.toml:1:10: not listening on [::]:0");
-    // An address of no host (RFC 5737).
-    let elsewhere = [("streamcast.toml", "listen = '192.0.2.1:0'")];
-    check(&elsewhere, &["--insecure"], 1, "", "streamcast.toml:1:10: cannot listen on 192.0.2.1:0");
+    // 192.0.2.1 is reserved for documentation (RFC 5737), so no host has it.
+    let unassigned = [("streamcast.toml", "listen = '192.0.2.1:0'")];
+    check(&unassigned, &["--insecure"], 1, "", "streamcast.toml:1:10: cannot listen on 192.0.2.1:0");
 }
 
 #[test]
-fn the_file_is_not_blamed_for_an_option_in_the_place_of_its_key() {
-    for (text, option, value, told) in [
+fn error_in_an_overriding_option_has_no_file_position() {
+    for (text, option, value, expected) in [
         ("[auth]\npolicy = 'file'\n", "--policy", "none", "error: none: No such file"),
         ("cores = 'all'\n", "--cores", "8000", "error: none of the cores 8000 "),
         ("root = 'data'\n", "--root", "file", "error: file: the data root is no directory"),
         ("listen = '127.0.0.1:0'\n", "--listen", "0.0.0.0:0", "error: not listening on"),
     ] {
-        check(&[("streamcast.toml", text), ("file", "")], &["--check", option, value], 2, "", told);
+        check(&[("streamcast.toml", text), ("file", "")], &["--check", option, value], 2, "", expected);
     }
 }
 
 #[test]
-fn a_declaration_that_the_data_root_refuses_is_told_with_its_line() {
+fn conflict_with_the_data_root_is_reported_with_its_line() {
     let directory = tempfile::tempdir().expect("a directory");
     let write = |name, text: &str| std::fs::write(directory.path().join(name), text).expect("a file");
     write("s.json", SCHEMA);
     write("other.json", &SCHEMA.replace("note", "remark"));
     assert!(run(directory.path(), &["create", "r", "--schema", "s.json"]).status.success());
-    for (keys, told) in [
+    for (keys, expected) in [
         ("schema_file = 'other.json'", "3:15: stream \"r\" is declared with schema"),
         ("schema_file = 's.json'\nsort_by = ['id']", "4:11: stream \"r\" is declared with sort_by"),
         ("durable = false", "3:11: stream \"r\" has a log"),
     ] {
         write("streamcast.toml", &format!("[[stream]]\nname = 'r'\n{keys}\n"));
-        let said = text(&run(directory.path(), &["--listen", "127.0.0.1:0"]).stderr);
-        assert!(said.contains(&format!("error: streamcast.toml:{told}")), "{said}");
+        let stderr = text(&run(directory.path(), &["--listen", "127.0.0.1:0"]).stderr);
+        assert!(stderr.contains(&format!("error: streamcast.toml:{expected}")), "{stderr}");
     }
 }
 
 #[test]
-fn the_check_warns_of_a_data_root_that_its_user_cannot_write() {
+fn check_warns_of_an_unwritable_data_root() {
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     use std::os::unix::process::CommandExt as _;
 
@@ -487,7 +497,7 @@ fn the_check_warns_of_a_data_root_that_its_user_cannot_write() {
     std::fs::create_dir(&locked).expect("made");
     allow(directory.path(), 0o755);
     allow(&file, 0o644);
-    // Through its descriptor: another user may not be let into the directory that it was built in.
+    // Execute the binary through its descriptor, because the unprivileged user may lack access to the build directory.
     let program = std::fs::File::open(env!("CARGO_BIN_EXE_streamcast-uring")).expect("the program");
     for (mode, warns) in [(0o555, true), (0o777, false)] {
         allow(&locked, mode);
@@ -497,14 +507,14 @@ fn the_check_warns_of_a_data_root_that_its_user_cannot_write() {
             command.uid(65_534).gid(65_534);
         }
         let output = command.output().expect("the program runs");
-        let said = text(&output.stderr);
+        let stderr = text(&output.stderr);
         let warning = "warning: streamcast.toml:1:8: locked/data: this user cannot write the data root";
-        assert_eq!((output.status.code(), said.contains(warning)), (Some(0), warns), "{said}");
+        assert_eq!((output.status.code(), stderr.contains(warning)), (Some(0), warns), "{stderr}");
     }
 }
 
 #[test]
-fn files_that_fail_end_with_4() {
+fn file_errors_exit_4() {
     let uri = "ws://127.0.0.1:9/r";
     check(&[], &["publish", uri, "none"], 4, "", "none: No such file");
     check(&[("rows", "{}\n")], &["publish", uri, "rows", "--refused", "./rows"], 2, "", "names the input");
@@ -523,7 +533,7 @@ fn files_that_fail_end_with_4() {
 }
 
 #[test]
-fn a_key_that_cannot_be_shown_is_not_kept() {
+fn key_is_not_stored_if_it_cannot_be_printed() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut add = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
     add.current_dir(directory.path()).args(["keys", "add", "lost", "--file", "keys.json"]);
@@ -534,7 +544,7 @@ fn a_key_that_cannot_be_shown_is_not_kept() {
 }
 
 #[test]
-fn a_secret_in_a_wrong_place_is_not_repeated() {
+fn misplaced_secret_is_redacted() {
     for (option, file, err) in [
         ("--policy", "principal = ['ops:$argon2id$v=19$x']", r#"line 1: invalid type: string "ops:…", expected"#),
         ("--policy", "[[principal]]\nname = 'ops:$argon2id$v=19$x'", r#"principal "ops:…": a name has"#),
@@ -545,14 +555,14 @@ fn a_secret_in_a_wrong_place_is_not_repeated() {
 }
 
 #[test]
-fn a_key_that_is_given_whole_is_revoked_and_not_repeated() {
+fn revoke_accepts_a_whole_key_and_prints_only_its_id() {
     let file = format!(r#"{{"keys":[{{"id":"1","name":"a","sha256":"{}","created":0}}]}}"#, "0".repeat(64));
     check(&[("keys.json", &file)], &["keys", "revoke", "sck_1_secret"], 0, "revoked 1\n", "");
     check(&[("keys.json", &file)], &["keys", "revoke", "sck_2_secret"], 1, "", r#"there is no key "2";"#);
 }
 
 #[test]
-fn no_key_is_revoked_in_a_link_and_left_in_its_file() {
+fn revoke_rejects_a_symlinked_key_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let key = text(&run(directory.path(), &["keys", "add", "leaked", "--file", "real.json"]).stdout);
     std::os::unix::fs::symlink("real.json", directory.path().join("keys.json")).expect("a link");
@@ -563,17 +573,17 @@ fn no_key_is_revoked_in_a_link_and_left_in_its_file() {
 }
 
 #[test]
-fn no_table_is_begun_where_readers_would_find_no_rows() {
+fn data_root_paths_that_break_iceberg_readers_are_rejected() {
     for root in ["a#b", "a\"b", "a\tb"] {
         check(&[("s.json", SCHEMA)], &["create", "t", "--schema", "s.json", "--root", root], 4, "", "readers");
-        for has_document in [false, true] {
+        for has_metadata in [false, true] {
             let directory = tempfile::tempdir().expect("a directory");
             std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");
             assert!(run(directory.path(), &["create", "t", "--schema", "s.json"]).status.success());
-            assert!(!has_document || run(directory.path(), &["retain", "t", "--max-age", "1d"]).status.success());
+            assert!(!has_metadata || run(directory.path(), &["retain", "t", "--max-age", "1d"]).status.success());
             std::fs::rename(directory.path().join("data"), directory.path().join(root)).expect("moved");
             let refused = text(&run(directory.path(), &["flush", "t", "--root", root]).stderr);
-            assert!(refused.contains("readers"), "{root:?} {has_document}: {refused}");
+            assert!(refused.contains("readers"), "{root:?} {has_metadata}: {refused}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `publish` and `subscribe` against a broker that runs, each test with one of its own.
+//! Tests of `publish`, `subscribe`, `remote` and `serve`. Each test starts its own broker.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Output,
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use streamcast_sys::cores::{allowed_cores, parse_list};
+use streamcast_sys::cores::{allowed_cores, parse_core_list};
 
 #[path = "cli_broker/clients.rs"]
 mod clients;
@@ -34,26 +34,26 @@ max_message_bytes = 300
 name = "live"
 "#;
 
-/// The columns of a stream of [`CONFIG`].
+/// The schema keys that the durable streams in [`CONFIG`] share.
 const COLUMNS: &str = r#"schema.properties = { id = { type = "integer" }, note = { type = ["string", "null"] } }
 schema.required = ["id"]
 "#;
 
-/// How long anything may take before a test gives up.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound on every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_streamcast-uring"))
 }
 
-/// A broker on a free port, ended with the test.
-struct Broker {
+/// A broker child process on a free port, killed on drop.
+struct BrokerProcess {
     child: Child,
     directory: tempfile::TempDir,
     port: u16,
 }
 
-impl Broker {
+impl BrokerProcess {
     fn start() -> Self {
         Self::with(CONFIG)
     }
@@ -65,7 +65,7 @@ impl Broker {
         Self { child, directory, port }
     }
 
-    /// Kills the broker and starts it again on the same port.
+    /// Kills the broker with SIGKILL and restarts it on the same port.
     fn restart(&mut self) {
         self.child.kill().expect("killed");
         self.child.wait().expect("ended");
@@ -86,7 +86,7 @@ impl Broker {
     fn publish(&self, stream: &str, options: &[&str], input: &str) -> (i32, String) {
         let mut child = self.command("publish", stream, options).spawn().expect("the program runs");
         let mut stdin = child.stdin.take().expect("an input");
-        // A publisher that has stopped takes no more input.
+        // The write fails if the publisher has already exited.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let output = child.wait_with_output().expect("it ends");
@@ -98,7 +98,7 @@ impl Broker {
         (status.code().unwrap_or(-1), text(&stdout).lines().map(str::to_owned).collect(), text(&stderr))
     }
 
-    /// The ids of the first `rows` rows of a stream.
+    /// Reads the `id` column of the first `rows` rows of a stream.
     fn ids(&self, stream: &str, rows: u64) -> Vec<i64> {
         let limit = rows.to_string();
         let (code, lines, err) = self.subscribe(stream, &["--offset", "earliest", "--rows", "--limit", &limit]);
@@ -107,19 +107,19 @@ impl Broker {
     }
 }
 
-impl Drop for Broker {
+impl Drop for BrokerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Starts a broker and waits until it says where it listens.
+/// Starts a broker on core 0 and waits for it to print its listen address.
 fn serve(directory: &Path, port: u16) -> (Child, u16) {
     serve_on(directory, port, "0")
 }
 
-/// The same on these cores.
+/// Starts a broker on `cores` and returns the process and its port.
 fn serve_on(directory: &Path, port: u16, cores: &str) -> (Child, u16) {
     let mut command = program();
     command.current_dir(directory).args(["--cores", cores, "--log", "error", "--listen", &format!("127.0.0.1:{port}")]);
@@ -146,17 +146,17 @@ fn rows(ids: impl IntoIterator<Item = i64>) -> String {
 }
 
 fn signal(child: &Child, signal: libc::c_int) {
-    // SAFETY: it takes no pointer, and the number is the child's until that is waited for.
+    // SAFETY: `kill` takes no pointers, and the child has not been reaped, so the pid is still the child's.
     assert_eq!(unsafe { libc::kill(child.id().cast_signed(), signal) }, 0);
 }
 
-fn ended(child: &mut Child) -> ExitStatus {
-    let begun = Instant::now();
+fn wait_for_exit(child: &mut Child) -> ExitStatus {
+    let started = Instant::now();
     loop {
         if let Some(status) = child.try_wait().expect("waited") {
             return status;
         }
-        assert!(begun.elapsed() < PATIENCE, "it does not end");
+        assert!(started.elapsed() < TIMEOUT, "it does not end");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -168,11 +168,11 @@ fn next_line(out: &mut BufReader<ChildStdout>) -> String {
 }
 
 #[test]
-fn rows_go_in_and_come_out() {
-    let broker = Broker::start();
-    let (code, told) = broker.publish("r", &[], &rows(1..=1_000));
-    assert_eq!(code, 0, "{told}");
-    assert!(told.contains("1000 rows stored"), "{told}");
+fn published_rows_reach_subscribers() {
+    let broker = BrokerProcess::start();
+    let (code, stderr) = broker.publish("r", &[], &rows(1..=1_000));
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("1000 rows stored"), "{stderr}");
     assert_eq!(broker.ids("r", 1_000), (1..=1_000).collect::<Vec<_>>());
     let (code, lines, _) = broker.subscribe("r", &["--offset", "998", "--limit", "2"]);
     assert_eq!((code, lines.iter().map(|line| id(line)).collect::<Vec<_>>()), (0, vec![998, 999]));
@@ -182,76 +182,76 @@ fn rows_go_in_and_come_out() {
 }
 
 #[test]
-fn refused_rows_are_told_by_line_and_the_rest_is_stored() {
-    let broker = Broker::start();
+fn rejected_rows_are_reported_by_line_and_the_rest_is_stored() {
+    let broker = BrokerProcess::start();
     let input = "{\"id\":1}\n\n{\"id\":\"x\"}\n{\"id\":2},{\"id\":3}\nnonsense\n{\"id\":4,\"note\":\"é\"}\n{\"id\":5,\"z\":1}\n";
-    let (code, told) = broker.publish("r", &["--refused", "aside"], input);
-    assert_eq!(code, 1, "{told}");
+    let (code, stderr) = broker.publish("r", &["--refused", "aside"], input);
+    assert_eq!(code, 1, "{stderr}");
     for line in ["line 3: refused: ", "line 4: refused: ", "line 5: refused: ", "line 7: refused: ", "2 rows stored"] {
-        assert!(told.contains(line), "{told}");
+        assert!(stderr.contains(line), "{stderr}");
     }
-    assert!(told.contains("4 refused"), "{told}");
+    assert!(stderr.contains("4 refused"), "{stderr}");
     assert_eq!(broker.ids("r", 2), [1, 4]);
-    let aside = std::fs::read_to_string(broker.directory.path().join("aside")).expect("the file");
+    let dead_letters = std::fs::read_to_string(broker.directory.path().join("aside")).expect("the file");
     let mut lines: Vec<u64> =
-        aside.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()?["line"].as_u64()).collect();
+        dead_letters.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()?["line"].as_u64()).collect();
     lines.sort_unstable();
     assert_eq!(lines, [3, 4, 5, 7]);
 }
 
 #[test]
-fn rows_too_large_for_the_stream_are_refused_and_batches_divided() {
-    let broker = Broker::start();
+fn oversized_rows_are_rejected_and_batches_split() {
+    let broker = BrokerProcess::start();
     let large = format!("{{\"id\":51,\"note\":\"{}\"}}\n", "x".repeat(400));
-    let (code, told) = broker.publish("small", &[], &(rows(1..=50) + &large + &rows(52..=60)));
-    assert_eq!(code, 1, "{told}");
-    assert!(told.contains("line 51: refused: a row of 419 bytes"), "{told}");
+    let (code, stderr) = broker.publish("small", &[], &(rows(1..=50) + &large + &rows(52..=60)));
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("line 51: refused: a row of 419 bytes"), "{stderr}");
     let mut ids = broker.ids("small", 59);
     ids.sort_unstable();
     assert_eq!(ids, (1..=50).chain(52..=60).collect::<Vec<_>>());
 }
 
 #[test]
-fn numbered_rows_are_stored_once_however_often_they_are_published() {
-    let broker = Broker::start();
-    let (code, told) = broker.publish("once", &["--publisher", "p"], &rows(1..=300));
-    assert_eq!(code, 0, "{told}");
-    let (code, told) = broker.publish("once", &["--publisher", "p"], &rows(1..=350));
-    assert_eq!(code, 0, "{told}");
-    assert!(told.contains("300 rows of this publisher already"), "{told}");
-    let (code, told) = broker.publish("once", &["--publisher", "p"], &rows(1..=5));
-    assert_eq!(code, 1, "another input: {told}");
-    let (code, told) = broker.publish("once", &["--publisher", "p", "--continue"], &rows(351..=355));
-    assert_eq!(code, 0, "{told}");
-    let (code, told) = broker.publish("once?publisher=p", &["--continue"], &rows(356..=360));
-    assert_eq!(code, 0, "{told}");
+fn exactly_once_reruns_store_no_duplicates() {
+    let broker = BrokerProcess::start();
+    let (code, stderr) = broker.publish("once", &["--publisher", "p"], &rows(1..=300));
+    assert_eq!(code, 0, "{stderr}");
+    let (code, stderr) = broker.publish("once", &["--publisher", "p"], &rows(1..=350));
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("300 rows of this publisher already"), "{stderr}");
+    let (code, stderr) = broker.publish("once", &["--publisher", "p"], &rows(1..=5));
+    assert_eq!(code, 1, "another input: {stderr}");
+    let (code, stderr) = broker.publish("once", &["--publisher", "p", "--continue"], &rows(351..=355));
+    assert_eq!(code, 0, "{stderr}");
+    let (code, stderr) = broker.publish("once?publisher=p", &["--continue"], &rows(356..=360));
+    assert_eq!(code, 0, "{stderr}");
     assert_eq!(broker.ids("once", 360), (1..=360).collect::<Vec<_>>());
-    let (code, told) = broker.publish("r", &["--publisher", "p"], &rows(1..=1));
-    assert_eq!(code, 3, "{told}");
-    assert!(told.contains("takes no numbered rows"), "{told}");
+    let (code, stderr) = broker.publish("r", &["--publisher", "p"], &rows(1..=1));
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("takes no numbered rows"), "{stderr}");
 }
 
 #[test]
-fn a_numbered_run_stops_at_a_bad_row_unless_it_is_set_aside() {
-    let broker = Broker::start();
+fn exactly_once_run_stops_at_a_rejected_row_without_a_dead_letter_file() {
+    let broker = BrokerProcess::start();
     let input = rows(1..=150) + "{\"id\":\"bad\"}\n" + &rows(151..=250) + "junk\n" + &rows(251..=300);
-    let (code, told) = broker.publish("once", &["--publisher", "p"], &input);
-    assert_eq!(code, 1, "{told}");
-    assert!(told.contains("line 151: refused: ") && told.contains("stopped at the refused row"), "{told}");
-    let aside = ["--publisher", "p", "--refused", "aside"];
-    let (code, told) = broker.publish("once", &aside, &input);
-    assert_eq!(code, 1, "{told}");
-    assert!(told.contains("2 refused"), "{told}");
-    // The same input once more: the rows set aside have no numbers, so everything is known.
-    let (code, told) = broker.publish("once", &aside, &input);
-    assert_eq!(code, 0, "{told}");
-    assert!(told.contains("0 rows stored") && told.contains("300 known before"), "{told}");
+    let (code, stderr) = broker.publish("once", &["--publisher", "p"], &input);
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("line 151: refused: ") && stderr.contains("stopped at the refused row"), "{stderr}");
+    let dead_letters = ["--publisher", "p", "--refused", "aside"];
+    let (code, stderr) = broker.publish("once", &dead_letters, &input);
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("2 refused"), "{stderr}");
+    // Rerun the same input: dead-lettered rows have no sequence numbers, so every other row is skipped as stored.
+    let (code, stderr) = broker.publish("once", &dead_letters, &input);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("0 rows stored") && stderr.contains("300 known before"), "{stderr}");
     assert_eq!(broker.ids("once", 300), (1..=300).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_cursor_goes_on_behind_the_last_row_printed() {
-    let broker = Broker::start();
+fn cursor_resumes_after_the_last_printed_row() {
+    let broker = BrokerProcess::start();
     assert_eq!(broker.publish("r", &[], &rows(1..=30)).0, 0);
     let mut seen = Vec::new();
     for _ in 0..3 {
@@ -261,27 +261,27 @@ fn a_cursor_goes_on_behind_the_last_row_printed() {
         seen.extend(lines.iter().map(|line| id(line)));
     }
     assert_eq!(seen, (1..=30).collect::<Vec<_>>());
-    // From now on: the position is kept although no row came.
+    // Without `--offset`, the cursor is saved even before the first row arrives.
     let mut waiting = broker.command("subscribe", "r", &["--cursor", "now"]).spawn().expect("it runs");
     let cursor = broker.directory.path().join("now");
-    let begun = Instant::now();
+    let started = Instant::now();
     while !cursor.exists() {
-        assert!(begun.elapsed() < PATIENCE, "no cursor is written");
+        assert!(started.elapsed() < TIMEOUT, "no cursor is written");
         std::thread::sleep(Duration::from_millis(5));
     }
     signal(&waiting, libc::SIGTERM);
-    assert_eq!(ended(&mut waiting).code(), Some(0));
+    assert_eq!(wait_for_exit(&mut waiting).code(), Some(0));
     assert_eq!(broker.publish("r", &[], &rows(31..=32)).0, 0);
     let (code, lines, err) = broker.subscribe("r", &["--cursor", "now", "--limit", "2"]);
     assert_eq!((code, lines.iter().map(|line| id(line)).collect::<Vec<_>>()), (0, vec![31, 32]), "{err}");
-    // A cursor of another stream is not this stream's.
+    // A cursor file from a different stream is rejected.
     let (code, _, err) = broker.subscribe("once", &["--cursor", "now", "--limit", "1"]);
     assert_eq!(code, 3, "{err}");
 }
 
 #[test]
-fn both_ends_outlive_a_killed_broker() {
-    let mut broker = Broker::start();
+fn publisher_and_subscriber_survive_broker_kills() {
+    let mut broker = BrokerProcess::start();
     let mut publisher =
         broker.command("publish", "once", &["--publisher", "p", "--linger", "1"]).spawn().expect("it runs");
     let mut subscriber = broker.command("subscribe", "once", &["--offset", "earliest"]).spawn().expect("it runs");
@@ -292,7 +292,7 @@ fn both_ends_outlive_a_killed_broker() {
         let ids = part * 100 + 1..=part * 100 + 100;
         input.write_all(rows(ids.clone()).as_bytes()).expect("taken");
         if part > 0 {
-            // Some of the part may be on its way now.
+            // Some of the rows just written may be in flight during the restart.
             broker.restart();
         }
         for _ in ids {
@@ -300,34 +300,34 @@ fn both_ends_outlive_a_killed_broker() {
         }
     }
     drop(input);
-    assert_eq!(ended(&mut publisher).code(), Some(0));
+    assert_eq!(wait_for_exit(&mut publisher).code(), Some(0));
     assert_eq!(seen, (1..=400).collect::<Vec<_>>());
     signal(&subscriber, libc::SIGINT);
-    assert_eq!(ended(&mut subscriber).code(), Some(0));
+    assert_eq!(wait_for_exit(&mut subscriber).code(), Some(0));
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("read");
     assert_eq!(rest, "", "nothing comes twice");
 }
 
 #[test]
-fn an_output_nobody_reads_is_no_error() {
-    let broker = Broker::start();
+fn closed_stdout_exits_0() {
+    let broker = BrokerProcess::start();
     assert_eq!(broker.publish("r", &[], &rows(1..=20_000)).0, 0);
-    // With rows left to write, and with none.
+    // Close stdout once while rows remain to be written, and once when none do.
     for first in [1, 20_000] {
         let mut subscriber =
             broker.command("subscribe", "r", &["--offset", &first.to_string()]).spawn().expect("it runs");
         let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
         assert_eq!(id(&next_line(&mut out)), first);
         drop(out);
-        assert_eq!(ended(&mut subscriber).code(), Some(0));
+        assert_eq!(wait_for_exit(&mut subscriber).code(), Some(0));
     }
 }
 
 #[test]
-fn refusals_of_the_broker_end_with_3() {
-    let broker = Broker::start();
-    for (stream, options, told) in [
+fn broker_rejections_exit_3() {
+    let broker = BrokerProcess::start();
+    for (stream, options, stderr) in [
         ("nope", &[][..], "no such stream; the broker serves live, once, r, small"),
         ("r", &["--offset", "99"], "offset 99 lies beyond the end of the stream, 1"),
         ("live", &["--offset", "earliest"], "keeps no rows"),
@@ -336,32 +336,32 @@ fn refusals_of_the_broker_end_with_3() {
     ] {
         let (code, _, err) = broker.subscribe(stream, options);
         assert_eq!(code, 3, "{stream} {options:?}: {err}");
-        assert!(err.contains(told), "{stream} {options:?}: {err}");
+        assert!(err.contains(stderr), "{stream} {options:?}: {err}");
     }
     let (code, _, err) = broker.subscribe("r", &["--where", &format!(r#"{{"id":[{}1]}}"#, "1,".repeat(20_000))]);
     assert!(code == 2 && err.contains("64 KiB are taken"), "{code}: {err}");
-    let (code, told) = broker.publish("nope", &[], &rows(1..=1));
-    assert_eq!(code, 3, "{told}");
+    let (code, stderr) = broker.publish("nope", &[], &rows(1..=1));
+    assert_eq!(code, 3, "{stderr}");
 }
 
 #[test]
 fn live_streams_carry_any_objects() {
-    let broker = Broker::start();
+    let broker = BrokerProcess::start();
     let mut subscriber = broker.command("subscribe", "live", &["--limit", "2", "--rows"]).spawn().expect("it runs");
     let mut notes = BufReader::new(subscriber.stderr.take().expect("notes"));
     let mut note = String::new();
     notes.read_line(&mut note).expect("a note");
     assert!(note.contains("connected to live"), "{note}");
-    let (code, told) = broker.publish("live", &[], "{\"b\":1,\"a\":[true]}\n{ \"x\" : 1e400 }\n{\"c\":{}}\n");
-    assert_eq!(code, 1, "{told}");
-    assert!(told.contains("line 2: refused: "), "{told}");
+    let (code, stderr) = broker.publish("live", &[], "{\"b\":1,\"a\":[true]}\n{ \"x\" : 1e400 }\n{\"c\":{}}\n");
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("line 2: refused: "), "{stderr}");
     let output = subscriber.wait_with_output().expect("it ends");
     assert_eq!(text(&output.stdout), "{\"b\":1,\"a\":[true]}\n{\"c\":{}}\n");
 }
 
 #[test]
-fn serving_ends_with_0_on_a_signal_and_with_1_when_it_cannot_start() {
-    let mut broker = Broker::start();
+fn serve_exits_0_on_sigterm_and_1_if_startup_fails() {
+    let mut broker = BrokerProcess::start();
     let port = format!("127.0.0.1:{}", broker.port);
     let mut second = program();
     second.current_dir(broker.directory.path()).args(["--cores", "0", "--listen", "127.0.0.1:0"]);
@@ -373,62 +373,62 @@ fn serving_ends_with_0_on_a_signal_and_with_1_when_it_cannot_start() {
     let output = third.output().expect("it runs");
     assert_eq!(output.status.code(), Some(1), "{}", text(&output.stderr));
     signal(&broker.child, libc::SIGTERM);
-    assert_eq!(ended(&mut broker.child).code(), Some(0));
+    assert_eq!(wait_for_exit(&mut broker.child).code(), Some(0));
 }
 
 #[test]
-fn a_broker_whose_data_root_is_taken_away_writes_nothing_more() {
-    let mut broker = Broker::start();
+fn broker_exits_if_its_data_root_is_moved() {
+    let mut broker = BrokerProcess::start();
     let (root, moved) = (broker.directory.path().join("data"), broker.directory.path().join("moved"));
     std::fs::rename(&root, &moved).expect("moved");
-    assert_eq!(ended(&mut broker.child).code(), Some(1));
+    assert_eq!(wait_for_exit(&mut broker.child).code(), Some(1));
     assert!(!root.exists(), "it has made another one");
 }
 
-/// The names of a process's threads, each with the list of the cores that it may run on.
+/// The name and the CPU affinity list of each thread of a process.
 fn threads(process: u32) -> Vec<(String, String)> {
     let tasks = std::fs::read_dir(format!("/proc/{process}/task")).expect("a process");
-    let told = |task: std::fs::DirEntry| {
+    let describe = |task: std::fs::DirEntry| {
         let name = std::fs::read_to_string(task.path().join("comm")).ok()?.trim().to_owned();
         let status = std::fs::read_to_string(task.path().join("status")).ok()?;
         let cores = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?.trim().to_owned();
         Some((name, cores))
     };
-    tasks.filter_map(|task| told(task.ok()?)).collect()
+    tasks.filter_map(|task| describe(task.ok()?)).collect()
 }
 
 #[test]
-fn nothing_but_a_shard_runs_on_its_core_when_there_is_another() {
+fn background_threads_avoid_shard_cores() {
     let allowed = allowed_cores();
     let &[shard, writer, ..] = allowed.as_slice() else { return };
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("streamcast.toml"), format!("[registry]\n{CONFIG}")).expect("a file");
     let (child, port) = serve_on(directory.path(), 0, &format!("{shard},{writer}"));
-    let broker = Broker { child, directory, port };
-    // A thread that has begun names itself, and then it goes where it belongs.
-    let began = Instant::now();
+    let broker = BrokerProcess { child, directory, port };
+    // Poll, because a new thread sets its name before it sets its affinity.
+    let started = Instant::now();
     loop {
         let found = threads(broker.child.id());
         let names = ["registry", "http", "doorbell", "sc-checkpoint", "sc-reader-0", "sc-lake", "sc-writer", "shard-0"];
         let missing = names.iter().find(|name| !found.iter().any(|(found, _)| found == *name));
         if let Some(name) = missing {
-            assert!(began.elapsed() < PATIENCE, "no {name} in {found:?}");
+            assert!(started.elapsed() < TIMEOUT, "no {name} in {found:?}");
             std::thread::sleep(Duration::from_millis(10));
             continue;
         }
-        // The first thread only waits for signals.
-        let works = |name: &str| name.starts_with("sc-") || ["registry", "http", "doorbell"].contains(&name);
-        let astray = |(name, cores): &&(String, String)| {
-            works(name) && parse_list(cores, &allowed).expect("a list").contains(&shard)
+        // The main thread is exempt: it only waits for signals.
+        let is_worker = |name: &str| name.starts_with("sc-") || ["registry", "http", "doorbell"].contains(&name);
+        let misplaced = |(name, cores): &&(String, String)| {
+            is_worker(name) && parse_core_list(cores, &allowed).expect("a list").contains(&shard)
         };
-        let Some(astray) = found.iter().find(astray) else { break };
-        assert!(began.elapsed() < PATIENCE, "{astray:?} may run where shard {shard} does");
+        let Some(misplaced) = found.iter().find(misplaced) else { break };
+        assert!(started.elapsed() < TIMEOUT, "{misplaced:?} may run where shard {shard} does");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// `remote` with `arguments` against the broker: its exit code, and what it said.
-fn remote(broker: &Broker, arguments: &[&str]) -> (i32, String) {
+/// Runs `remote` against the broker and returns the exit code and the combined stdout and stderr.
+fn remote(broker: &BrokerProcess, arguments: &[&str]) -> (i32, String) {
     let url = format!("http://127.0.0.1:{}", broker.port);
     let output = program()
         .current_dir(broker.directory.path())
@@ -441,59 +441,62 @@ fn remote(broker: &Broker, arguments: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn streams_are_declared_served_and_stopped_from_elsewhere() {
+fn remote_declares_serves_and_stops_streams() {
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("streamcast.toml"), "[registry]\n").expect("a file");
     let schema = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
     std::fs::write(directory.path().join("schema.json"), schema).expect("a file");
     let (child, port) = serve(directory.path(), 0);
-    let mut broker = Broker { child, directory, port };
-    let (code, said) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
-    assert_eq!((code, said.as_str()), (0, "declared, revision 1\nserved, revision 2\n"));
-    let (code, said) = broker.publish("orders", &["-"], "{\"id\":1}\n");
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
-    assert!(code == 3 && said.contains("there is such a stream already"), "{code} {said}");
-    let (code, said) = remote(&broker, &["streams"]);
-    assert!(code == 0 && said.starts_with("orders ") && said.contains("serving, wanted serving, revision 2"), "{said}");
+    let mut broker = BrokerProcess { child, directory, port };
+    let (code, output) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
+    assert_eq!((code, output.as_str()), (0, "declared, revision 1\nserved, revision 2\n"));
+    let (code, output) = broker.publish("orders", &["-"], "{\"id\":1}\n");
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
+    assert!(code == 3 && output.contains("there is such a stream already"), "{code} {output}");
+    let (code, output) = remote(&broker, &["streams"]);
+    assert!(
+        code == 0 && output.starts_with("orders ") && output.contains("serving, wanted serving, revision 2"),
+        "{output}"
+    );
     assert_eq!(remote(&broker, &["stop", "orders"]), (0, "stopped, revision 3\n".to_owned()));
     assert_eq!(remote(&broker, &["stop", "orders"]), (0, "stopped, revision 3\n".to_owned()));
     broker.restart();
-    let (code, said) = remote(&broker, &["streams", "orders"]);
-    assert!(code == 0 && said.contains("\"state\": \"stopped\""), "{said}");
+    let (code, output) = remote(&broker, &["streams", "orders"]);
+    assert!(code == 0 && output.contains("\"state\": \"stopped\""), "{output}");
     assert_eq!(remote(&broker, &["serve", "orders"]), (0, "served, revision 4\n".to_owned()));
-    let (code, said) = remote(&broker, &["serve", "nope"]);
-    assert!(code == 3 && said.contains("404 unknown_stream"), "{code} {said}");
-    let (code, said) = remote(&broker, &["create", "a b", "--schema", "schema.json"]);
-    assert!(code == 3 && said.contains("422 invalid_name"), "{code} {said}");
+    let (code, output) = remote(&broker, &["serve", "nope"]);
+    assert!(code == 3 && output.contains("404 unknown_stream"), "{code} {output}");
+    let (code, output) = remote(&broker, &["create", "a b", "--schema", "schema.json"]);
+    assert!(code == 3 && output.contains("422 invalid_name"), "{code} {output}");
     let (code, _) = remote(&broker, &["create", "x", "--schema", "missing.json"]);
     assert_eq!(code, 2);
 }
 
 #[test]
-fn whoever_manages_a_broker_without_a_registry_is_told_what_is_missing() {
-    let broker = Broker::start();
+fn remote_explains_a_missing_registry() {
+    let broker = BrokerProcess::start();
     for arguments in [&["streams"][..], &["stop", "r"]] {
-        let (code, said) = remote(&broker, arguments);
-        assert!(code == 3 && said.contains("403 forbidden; ") && said.contains("[registry]"), "{code} {said}");
+        let (code, output) = remote(&broker, arguments);
+        assert!(code == 3 && output.contains("403 forbidden; ") && output.contains("[registry]"), "{code} {output}");
     }
 }
 
 #[test]
-fn whoever_manages_a_broker_at_the_address_of_its_rows_is_told_of_the_other() {
-    let broker = Broker::with("control_listen = \"127.0.0.1:0\"\n[registry]\n");
-    let (code, said) = remote(&broker, &["streams"]);
-    assert!(code == 3 && said.contains("`control_listen`, give that as --broker"), "{code} {said}");
+fn remote_on_the_data_port_points_to_control_listen() {
+    let broker = BrokerProcess::with("control_listen = \"127.0.0.1:0\"\n[registry]\n");
+    let (code, output) = remote(&broker, &["streams"]);
+    assert!(code == 3 && output.contains("`control_listen`, give that as --broker"), "{code} {output}");
 }
 
 #[test]
-fn keys_in_the_data_root_are_changed_while_it_is_served() {
-    let broker = Broker::start();
+fn key_file_in_a_locked_data_root_can_be_changed() {
+    let broker = BrokerProcess::start();
     let keys = broker.directory.path().join("data/keys.json");
     let mut add =
         program().args(["keys", "add", "a", "--file"]).arg(&keys).stdout(Stdio::null()).spawn().expect("started");
-    let began = Instant::now();
-    while !keys.exists() && began.elapsed() < PATIENCE {
+    let started = Instant::now();
+    while !keys.exists() && started.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(10));
     }
     let is_added = keys.exists();
@@ -503,39 +506,39 @@ fn keys_in_the_data_root_are_changed_while_it_is_served() {
 }
 
 #[test]
-fn tables_keep_their_order_through_a_migration_that_names_none() {
+fn migration_without_sort_by_keeps_the_sort_order() {
     let wider = r#"{"type":"object","properties":{"id":{"type":"integer"},"note":{"type":["string","null"]}},"required":["id"]}"#;
     let stream = "[[stream]]\nname = \"declared\"\nschema.required = [\"id\"]\n";
     let [narrow, wide] = [
         "schema.properties = { id = { type = \"integer\" } }\nsort_by = [\"id\"]\n",
         "schema.properties = { id = { type = \"integer\" }, note = { type = [\"string\", \"null\"] } }\nmigrate = true\n",
     ];
-    let mut broker = Broker::with(&format!("[registry]\n{stream}{narrow}"));
+    let mut broker = BrokerProcess::with(&format!("[registry]\n{stream}{narrow}"));
     std::fs::write(broker.directory.path().join("wider.json"), wider).expect("a file");
     std::fs::write(
         broker.directory.path().join("schema.json"),
         wider.replace(r#","note":{"type":["string","null"]}"#, ""),
     )
     .expect("a file");
-    let order = |broker: &Broker| -> Value {
-        let (code, said) = remote(broker, &["streams", "orders"]);
-        assert_eq!(code, 0, "{said}");
-        serde_json::from_str::<Value>(&said).expect("JSON")["definition"]["sort_by"].clone()
+    let order = |broker: &BrokerProcess| -> Value {
+        let (code, printed) = remote(broker, &["streams", "orders"]);
+        assert_eq!(code, 0, "{printed}");
+        serde_json::from_str::<Value>(&printed).expect("JSON")["definition"]["sort_by"].clone()
     };
     assert_eq!(remote(&broker, &["create", "orders", "--schema", "schema.json", "--sort-by", "id"]).0, 0);
     assert_eq!(remote(&broker, &["stop", "orders"]).0, 0);
-    let (code, said) = remote(&broker, &["migrate", "orders", "--schema", "wider.json"]);
-    assert_eq!((code, order(&broker)), (0, serde_json::json!(["id"])), "{said}");
-    let (code, said) = remote(&broker, &["migrate", "orders", "--schema", "wider.json", "--sort-by", ""]);
-    assert_eq!((code, order(&broker)), (0, serde_json::json!([])), "{said}");
+    let (code, printed) = remote(&broker, &["migrate", "orders", "--schema", "wider.json"]);
+    assert_eq!((code, order(&broker)), (0, serde_json::json!(["id"])), "{printed}");
+    let (code, printed) = remote(&broker, &["migrate", "orders", "--schema", "wider.json", "--sort-by", ""]);
+    assert_eq!((code, order(&broker)), (0, serde_json::json!([])), "{printed}");
 
     std::fs::write(broker.directory.path().join("streamcast.toml"), format!("[registry]\n{stream}{wide}"))
         .expect("a file");
     broker.restart();
-    let (code, said) = broker.publish("declared", &["-"], "{\"id\":1,\"note\":\"new\"}\n");
-    assert_eq!(code, 0, "{said}");
+    let (code, printed) = broker.publish("declared", &["-"], "{\"id\":1,\"note\":\"new\"}\n");
+    assert_eq!(code, 0, "{printed}");
 
-    // From here on it is declared elsewhere, without an order.
+    // Move the stream from the configuration file to the control API, declaring no sort order.
     std::fs::write(broker.directory.path().join("streamcast.toml"), "[registry]\n").expect("a file");
     broker.restart();
     let widest = wider.replace(r#","note""#, r#","more":{"type":["string","null"]},"note""#);
@@ -545,8 +548,8 @@ fn tables_keep_their_order_through_a_migration_that_names_none() {
         &["stop", "declared"],
         &["migrate", "declared", "--schema", "widest.json"],
     ] {
-        let (code, said) = remote(&broker, command);
-        assert_eq!(code, 0, "{command:?}: {said}");
+        let (code, printed) = remote(&broker, command);
+        assert_eq!(code, 0, "{command:?}: {printed}");
     }
     broker.child.kill().expect("killed");
     broker.child.wait().expect("ended");

@@ -1,4 +1,4 @@
-//! The broker as a service manager starts it: with a socket that is there already, and told of how it stands.
+//! The broker under a service manager: socket activation, `sd_notify` and the deployment scripts.
 
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
@@ -8,114 +8,116 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long anything may take before a test gives up.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound on every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// As systemd does: the socket is descriptor 3, and the process that it is for is named by its id.
-const AS_SYSTEMD: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec "$0" "$@" 3<&0 </dev/null"#;
+/// Shell command that imitates systemd socket activation: the listener is descriptor 3, and `LISTEN_PID` is the
+/// broker's pid.
+const ACTIVATE_ONE_SOCKET: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec "$0" "$@" 3<&0 </dev/null"#;
 
-/// The same with a second socket.
-const WITH_TWO: &str = r#"LISTEN_PID=$$ LISTEN_FDS=2 exec "$0" "$@" 3<&0 4<&2 </dev/null 2>/dev/null"#;
+/// Shell command that passes two listeners, as descriptors 3 and 4.
+const ACTIVATE_TWO_SOCKETS: &str = r#"LISTEN_PID=$$ LISTEN_FDS=2 exec "$0" "$@" 3<&0 4<&2 </dev/null 2>/dev/null"#;
 
-/// A broker that was started like that.
-struct Service {
+/// A socket-activated broker process and the socket that receives its `sd_notify` messages.
+struct SocketActivatedBroker {
     broker: Child,
-    told: UnixDatagram,
+    notifications: UnixDatagram,
     directory: tempfile::TempDir,
 }
 
-impl Service {
-    /// Starts one for a socket, by a line for the shell.
+impl SocketActivatedBroker {
+    /// Starts a broker through the shell command `line`, with `listener` as the shell's stdin.
     fn start(line: &str, listener: &TcpListener, change: impl FnOnce(&mut Command)) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let told = UnixDatagram::bind(directory.path().join("notify")).unwrap();
-        told.set_read_timeout(Some(PATIENCE)).unwrap();
+        let notifications = UnixDatagram::bind(directory.path().join("notify")).unwrap();
+        notifications.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", line, env!("CARGO_BIN_EXE_streamcast-uring"), "serve", "--cores", "0", "--log", "error"]);
-        // The address is the socket's: this one would be refused.
+        // The passed socket must take precedence over this unusable address.
         command.args(["--listen", "127.0.0.1:1", "--root"]).arg(directory.path().join("data"));
         command.current_dir(directory.path()).env("NOTIFY_SOCKET", directory.path().join("notify"));
         command.stdin(Stdio::from(OwnedFd::from(listener.try_clone().unwrap()))).stdout(Stdio::null());
         change(&mut command);
-        Self { broker: command.spawn().unwrap(), told, directory }
+        Self { broker: command.spawn().unwrap(), notifications, directory }
     }
 
-    /// What it says next of how it stands.
-    fn state(&self) -> String {
+    /// Receives the broker's next `sd_notify` message.
+    fn next_notification(&self) -> String {
         let mut bytes = [0; 256];
-        let count = self.told.recv(&mut bytes).unwrap();
+        let count = self.notifications.recv(&mut bytes).unwrap();
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     }
 
     fn stop(&mut self) {
-        // SAFETY: the child has not been waited for, so the id is still its own.
+        // SAFETY: the child has not been reaped, so the pid is still the child's.
         unsafe { libc::kill(self.broker.id() as libc::pid_t, libc::SIGTERM) };
-        assert_eq!(self.state(), "STOPPING=1");
+        assert_eq!(self.next_notification(), "STOPPING=1");
         assert!(self.broker.wait().unwrap().success());
     }
 }
 
-impl Drop for Service {
+impl Drop for SocketActivatedBroker {
     fn drop(&mut self) {
         let _ = self.broker.kill();
         let _ = self.broker.wait();
     }
 }
 
-fn ask(to: &TcpListener, path: &str) -> TcpStream {
+fn send_get(to: &TcpListener, path: &str) -> TcpStream {
     let mut client = TcpStream::connect(to.local_addr().unwrap()).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(format!("GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").as_bytes()).unwrap();
     client
 }
 
 #[track_caller]
-fn is_well(mut client: TcpStream) {
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+fn assert_http_200(mut client: TcpStream) {
+    let mut response = String::new();
+    client.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 }
 
 #[test]
-fn a_socket_that_is_passed_is_served_and_the_manager_is_told() {
+fn socket_activation_serves_and_notifies_readiness() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    // Before there is a broker: whoever comes early waits in the socket's queue. The first shard may answer before all are ready.
-    let early = ask(&listener, "/healthz");
-    let mut service = Service::start(AS_SYSTEMD, &listener, |_| {});
-    assert_eq!(service.state(), "READY=1");
-    is_well(early);
-    is_well(ask(&listener, "/readyz"));
+    // A client that connects before the broker starts waits in the accept queue. It asks for /healthz, because the
+    // first shard may answer before all shards are ready.
+    let early = send_get(&listener, "/healthz");
+    let mut service = SocketActivatedBroker::start(ACTIVATE_ONE_SOCKET, &listener, |_| {});
+    assert_eq!(service.next_notification(), "READY=1");
+    assert_http_200(early);
+    assert_http_200(send_get(&listener, "/readyz"));
     service.stop();
-    // The manager still holds the socket: nobody is refused until the next broker.
-    ask(&listener, "/readyz");
+    // The service manager still holds the socket, so connections queue until the next broker starts.
+    send_get(&listener, "/readyz");
 }
 
 #[test]
-fn a_start_that_waits_for_a_bucket_ends_when_it_is_asked() {
+fn sigterm_ends_a_startup_that_waits_for_s3() {
     let (listener, bucket) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let mut service = Service::start(AS_SYSTEMD, &listener, |command| {
+    let mut service = SocketActivatedBroker::start(ACTIVATE_ONE_SOCKET, &listener, |command| {
         let schema = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
         let stream = format!("[[stream]]\nname = \"t\"\npublished = \"s3://b/pre\"\nschema = '{schema}'\n");
         std::fs::write(command.get_current_dir().unwrap().join("streamcast.toml"), stream).unwrap();
         let endpoint = format!("http://{}", bucket.local_addr().unwrap());
         command.env("AWS_ENDPOINT_URL", endpoint).env("AWS_ACCESS_KEY_ID", "x").env("AWS_SECRET_ACCESS_KEY", "x");
     });
-    // It knows nothing of the stream, so it asks, and nobody answers.
+    // The stream is new, so the broker queries the bucket, which never responds.
     bucket.set_nonblocking(true).unwrap();
-    let _asked = loop {
-        if let Ok(asked) = bucket.accept() {
-            break asked;
+    let _connection = loop {
+        if let Ok(connection) = bucket.accept() {
+            break connection;
         }
         assert!(service.broker.try_wait().unwrap().is_none(), "it ended and asked nobody");
         std::thread::sleep(Duration::from_millis(10));
     };
-    // SAFETY: the child has not been waited for, so the id is still its own.
+    // SAFETY: the child has not been reaped, so the pid is still the child's.
     unsafe { libc::kill(service.broker.id() as libc::pid_t, libc::SIGTERM) };
     assert!(service.broker.wait().unwrap().success());
 }
 
 #[test]
-fn a_profile_for_containers_that_cannot_be_read_is_told_with_where_there_is_one() {
+fn seccomp_script_rejects_invalid_profiles_and_allows_io_uring() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/seccomp");
     let make = |profile: &std::path::Path| Command::new("python3").arg(script).arg(profile).output().unwrap();
     let directory = tempfile::tempdir().unwrap();
@@ -125,110 +127,110 @@ fn a_profile_for_containers_that_cannot_be_read_is_told_with_where_there_is_one(
             std::fs::write(&profile, text).unwrap();
         }
         let output = make(&profile);
-        let told = String::from_utf8(output.stderr).unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && output.stdout.is_empty(), "{text:?}");
-        assert!(told.starts_with("error: ") && told.contains("Docker's is in"), "{text:?}: {told}");
+        assert!(message.starts_with("error: ") && message.contains("Docker's is in"), "{text:?}: {message}");
     }
     std::fs::write(&profile, r#"{"syscalls": [{"names": ["read", "io_uring_setup"], "action": "X"}]}"#).unwrap();
-    let made: serde_json::Value = serde_json::from_slice(&make(&profile).stdout).unwrap();
-    assert_eq!(made["syscalls"][0]["names"], serde_json::json!(["read"]));
-    assert_eq!(made["syscalls"][1]["names"][2], "io_uring_setup");
+    let generated: serde_json::Value = serde_json::from_slice(&make(&profile).stdout).unwrap();
+    assert_eq!(generated["syscalls"][0]["names"], serde_json::json!(["read"]));
+    assert_eq!(generated["syscalls"][1]["names"][2], "io_uring_setup");
 }
 
 #[test]
-fn every_socket_that_is_passed_is_served_however_few_shards_there_are() {
+fn one_shard_serves_all_passed_sockets() {
     let (first, second) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let mut service = Service::start(WITH_TWO, &first, |command| {
+    let mut service = SocketActivatedBroker::start(ACTIVATE_TWO_SOCKETS, &first, |command| {
         command.stderr(Stdio::from(OwnedFd::from(second.try_clone().unwrap())));
     });
-    assert_eq!(service.state(), "READY=1");
+    assert_eq!(service.next_notification(), "READY=1");
     for listener in [&second, &first, &second] {
-        is_well(ask(listener, "/readyz"));
+        assert_http_200(send_get(listener, "/readyz"));
     }
     service.stop();
 }
 
 #[test]
-fn more_sockets_than_were_passed_are_an_error_however_many() {
-    // A list of so many would take 16 GiB, and the process may have 12.
+fn excessive_listen_fds_is_an_error() {
+    // A vector of that many descriptors would take 16 GiB, and the address space is limited to 12 GiB.
     let line = r#"ulimit -v 12582912; LISTEN_PID=$$ LISTEN_FDS=4294967295 exec "$0" "$@" 3<&0 4</dev/null </dev/null"#;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut service = Service::start(line, &listener, |command| {
+    let mut service = SocketActivatedBroker::start(line, &listener, |command| {
         command.stderr(Stdio::piped());
     });
-    let told = std::io::read_to_string(service.broker.stderr.take().unwrap()).unwrap();
-    assert!(told.contains("descriptor 4 from the service manager"), "{told}");
+    let message = std::io::read_to_string(service.broker.stderr.take().unwrap()).unwrap();
+    assert!(message.contains("descriptor 4 from the service manager"), "{message}");
 }
 
-/// The disk of the log is full, or who collected it has ended: a line that is lost is no reason to serve nobody.
+/// A full log disk or a dead log collector loses log lines but does not stop the broker.
 #[test]
-fn a_broker_serves_whatever_becomes_of_what_it_says() {
+fn broker_serves_when_log_writes_fail() {
     let full = || OpenOptions::new().write(true).open("/dev/full").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut service = Service::start(AS_SYSTEMD, &listener, |command| {
+    let mut service = SocketActivatedBroker::start(ACTIVATE_ONE_SOCKET, &listener, |command| {
         command.env("STREAMCAST_LOG", "trace").stdout(full()).stderr(full());
     });
-    assert_eq!(service.state(), "READY=1");
+    assert_eq!(service.next_notification(), "READY=1");
     for _ in 0..3 {
-        is_well(ask(&listener, "/readyz"));
+        assert_http_200(send_get(&listener, "/readyz"));
     }
     service.stop();
 }
 
-/// A pipe that is full, and its other end, which nobody reads.
-fn clogged() -> (std::io::PipeWriter, std::io::PipeReader) {
+/// Returns a pipe whose buffer is full, so that the next write blocks.
+fn full_pipe() -> (std::io::PipeWriter, std::io::PipeReader) {
     let (reader, mut writer) = std::io::pipe().unwrap();
-    // SAFETY: the descriptor is open, and the call takes nothing else.
+    // SAFETY: the descriptor is open, and `F_GETPIPE_SZ` takes no argument.
     let size = unsafe { libc::fcntl(writer.as_raw_fd(), libc::F_GETPIPE_SZ) };
     writer.write_all(&vec![b'x'; size as usize]).unwrap();
     (writer, reader)
 }
 
 #[test]
-fn outputs_that_nobody_reads_keep_a_broker_neither_from_telling_nor_from_ending() {
-    let ((out, _unread), listener) = (clogged(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let mut service = Service::start(AS_SYSTEMD, &listener, |command| {
+fn full_output_pipes_block_neither_notifications_nor_exit() {
+    let ((out, _unread), listener) = (full_pipe(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut service = SocketActivatedBroker::start(ACTIVATE_ONE_SOCKET, &listener, |command| {
         command.stdout(out.try_clone().unwrap()).stderr(out);
     });
-    assert_eq!(service.state(), "READY=1");
+    assert_eq!(service.next_notification(), "READY=1");
     let home = service.directory.path();
     std::fs::rename(home.join("data"), home.join("moved")).unwrap();
-    assert_eq!(service.state(), "STOPPING=1");
-    let began = std::time::Instant::now();
+    assert_eq!(service.next_notification(), "STOPPING=1");
+    let started = std::time::Instant::now();
     while service.broker.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < PATIENCE, "it goes on without its data root");
+        assert!(started.elapsed() < TIMEOUT, "it goes on without its data root");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
-fn a_broker_under_nohup_outlives_a_hangup() {
+fn broker_under_nohup_survives_sighup() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut service = Service::start(&format!("trap '' HUP; {AS_SYSTEMD}"), &listener, |_| ());
-    assert_eq!(service.state(), "READY=1");
-    // SAFETY: the child has not been waited for, so the id is still its own.
+    let mut service = SocketActivatedBroker::start(&format!("trap '' HUP; {ACTIVATE_ONE_SOCKET}"), &listener, |_| ());
+    assert_eq!(service.next_notification(), "READY=1");
+    // SAFETY: the child has not been reaped, so the pid is still the child's.
     unsafe { libc::kill(service.broker.id() as libc::pid_t, libc::SIGHUP) };
     std::thread::sleep(Duration::from_millis(500));
     assert!(service.broker.try_wait().unwrap().is_none());
-    is_well(ask(&listener, "/readyz"));
+    assert_http_200(send_get(&listener, "/readyz"));
     service.stop();
 }
 
 #[test]
-fn the_host_is_tuned_only_for_cores_and_interfaces_that_it_has() {
+fn tune_script_validates_cores_and_interfaces() {
     let tune = |arguments: &[&str]| {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/tune");
         Command::new(script).arg("--dry-run").args(arguments).output().unwrap()
     };
-    for (arguments, told) in [
-        (&["--cores", "0,x"][..], "invalid core list"),
-        (&["--cores", "0,3-1"], "invalid core range 3-1"),
-        (&["--cores", "0,9999"], "core 9999 is not online"),
-        (&["--cores", "0", "--nic", "nope"], "unknown network interface nope"),
+    for (arguments, message) in [
+        (&["--cores", "0,x"][..], "not a list of cores"),
+        (&["--cores", "0,3-1"], "the lower one comes first"),
+        (&["--cores", "0,9999"], "no core 9999"),
+        (&["--cores", "0", "--nic", "nope"], "no interface nope"),
     ] {
         let output = tune(arguments);
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(told), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
     }
     let output = tune(&["--cores", "0", "--nic", "lo"]);
     assert!(

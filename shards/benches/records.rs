@@ -1,10 +1,11 @@
-//! What it costs to send the same bytes to many encrypted connections: records made by rustls as a shard does it, and by the
-//! kernel; beside clear text. Prints CPU time (user and system) of the sending thread a send: mean, p50, p99, p99.9 and max over
-//! the rounds, in each of which every socket gets one.
+//! Measures the cost of sending the same bytes to many connections in plaintext, with userspace TLS (rustls, as a shard
+//! does) and with kTLS.
 //!
-//! `cargo bench -p streamcast-shards --bench records [-- SOCKETS ROUNDS]`. AES-128-GCM; the readers throw away what they get, on
-//! another core where there is one. Where the kernel has no TLS it says so: `tests/vm/run` has one that has.
-//! The finding is in docs/security.md.
+//! Prints the sender thread's CPU time (user and system) per send. Each round sends once to every socket. The cipher is
+//! AES-128-GCM. Readers discard their input and run on another core if there is one. The kTLS case is skipped if the
+//! kernel lacks it.
+//!
+//! Run with `cargo bench -p streamcast-shards --bench records [-- SOCKETS ROUNDS]`.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -15,9 +16,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
-use sockets::{begin, cpu_ns, drain, pairs};
-use spread::{HEADS, spread};
-use streamcast_shards::{BATCH_SENDS, Sender, Sent};
+use sockets::{drain, init_bench, socket_pairs, thread_cpu_ns};
+use spread::{PERCENTILE_HEADERS, format_percentiles};
+use streamcast_shards::{BatchSender, MAX_BATCH_SENDS, SendOutcome};
 
 #[path = "common/sockets.rs"]
 mod sockets;
@@ -29,8 +30,8 @@ const PAYLOADS: [(&str, usize); 5] =
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/tls");
 
-/// The server's end of a connection that has made its handshake in memory.
-fn handshaken(server: &Arc<ServerConfig>, client: &Arc<ClientConfig>) -> ServerConnection {
+/// Performs an in-memory TLS handshake and returns the server side.
+fn complete_handshake(server: &Arc<ServerConfig>, client: &Arc<ClientConfig>) -> ServerConnection {
     let mut server = ServerConnection::new(Arc::clone(server)).expect("a server");
     let name = "localhost".try_into().expect("a name");
     let mut client = ClientConnection::new(Arc::clone(client), name).expect("a client");
@@ -70,15 +71,15 @@ fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     (Arc::new(server), Arc::new(client))
 }
 
-/// Gives the kernel some keys for what is sent; the readers do not open it.
-fn give_keys(socket: &TcpStream) -> io::Result<()> {
-    // SAFETY: zeroes are valid: the structure is made of integers.
+/// Enables kTLS transmit with an all-zero key; the readers never decrypt.
+fn enable_ktls(socket: &TcpStream) -> io::Result<()> {
+    // SAFETY: the struct contains only integers, so all-zero is a valid value.
     let mut keys: libc::tls12_crypto_info_aes_gcm_128 = unsafe { std::mem::zeroed() };
     keys.info.version = libc::TLS_1_3_VERSION;
     keys.info.cipher_type = libc::TLS_CIPHER_AES_GCM_128;
     let length = size_of_val(&keys) as libc::socklen_t;
     let fd = socket.as_raw_fd();
-    // SAFETY: the kernel reads as many bytes as it is told.
+    // SAFETY: each option pointer is valid for the length passed with it.
     let done = unsafe {
         libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_ULP, c"tls".as_ptr().cast(), 3) == 0
             && libc::setsockopt(fd, libc::SOL_TLS, libc::TLS_TX, (&raw const keys).cast(), length) == 0
@@ -86,16 +87,16 @@ fn give_keys(socket: &TcpStream) -> io::Result<()> {
     if done { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Sends to all, and what a socket has not taken at once again.
-fn send(sender: &mut Sender, batch: &[(&TcpStream, &[u8])]) {
-    let mut taken = [0; BATCH_SENDS];
+/// Sends to every socket in the batch, retrying short writes.
+fn send(sender: &mut BatchSender, batch: &[(&TcpStream, &[u8])]) {
+    let mut taken = [0; MAX_BATCH_SENDS];
     loop {
         let mut more = false;
         for (index, (writer, bytes)) in
             batch.iter().enumerate().filter(|(index, (_, bytes))| taken[*index] < bytes.len())
         {
             more = true;
-            // SAFETY: the bytes outlive the submission below.
+            // SAFETY: the buffer outlives the `submit` call below.
             unsafe { sender.push(writer.as_raw_fd(), &bytes[taken[index]..], index as u64) };
         }
         if !more {
@@ -103,9 +104,9 @@ fn send(sender: &mut Sender, batch: &[(&TcpStream, &[u8])]) {
         }
         let mut full = false;
         let done = sender.submit(|index, sent| match sent {
-            Sent::Bytes(bytes) => taken[index as usize] += bytes,
-            Sent::Full => full = true,
-            Sent::Failed(error) => panic!("{}", io::Error::from_raw_os_error(error)),
+            SendOutcome::Bytes(bytes) => taken[index as usize] += bytes,
+            SendOutcome::Full => full = true,
+            SendOutcome::Failed(error) => panic!("{}", io::Error::from_raw_os_error(error)),
         });
         done.expect("a submission");
         if full {
@@ -114,22 +115,22 @@ fn send(sender: &mut Sender, batch: &[(&TcpStream, &[u8])]) {
     }
 }
 
-fn as_they_are(sender: &mut Sender, writers: &[TcpStream], bytes: &[u8]) {
-    for writers in writers.chunks(BATCH_SENDS) {
+fn send_plaintext(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8]) {
+    for writers in writers.chunks(MAX_BATCH_SENDS) {
         let batch: Vec<_> = writers.iter().map(|writer| (writer, bytes)).collect();
         send(sender, &batch);
     }
 }
 
-fn sealed(
-    sender: &mut Sender,
+fn send_encrypted(
+    sender: &mut BatchSender,
     writers: &[TcpStream],
     connections: &mut [ServerConnection],
     bytes: &[u8],
     batch_bytes: &mut Vec<u8>,
 ) {
-    // As many as stay in the core's cache, as shards do it.
-    let at_once = (192 * 1024 / bytes.len()).clamp(1, BATCH_SENDS);
+    // Limit the batch to what fits in the CPU cache, as shards do.
+    let at_once = (192 * 1024 / bytes.len()).clamp(1, MAX_BATCH_SENDS);
     for (writers, connections) in writers.chunks(at_once).zip(connections.chunks_mut(at_once)) {
         batch_bytes.clear();
         let mut ends = vec![0];
@@ -147,46 +148,49 @@ fn sealed(
 }
 
 fn main() {
-    let (sockets, rounds, _, reading) = begin(100);
+    let (sockets, rounds, _, reading) = init_bench(100);
     let (server, client) = configs();
     let mut columns = Vec::new();
-    for (way, label) in ["clear", "shard", "kernel"].into_iter().enumerate() {
-        let (writers, readers) = pairs(sockets);
-        if way == 2
-            && let Some(error) = writers.iter().find_map(|writer| give_keys(writer).err())
+    for (mode, label) in ["clear", "shard", "kernel"].into_iter().enumerate() {
+        let (writers, readers) = socket_pairs(sockets);
+        if mode == 2
+            && let Some(error) = writers.iter().find_map(|writer| enable_ktls(writer).err())
         {
             println!("no keys for the kernel: {error}");
             continue;
         }
-        let mut connections: Vec<_> =
-            writers.iter().take(if way == 1 { sockets } else { 0 }).map(|_| handshaken(&server, &client)).collect();
+        let mut connections: Vec<_> = writers
+            .iter()
+            .take(if mode == 1 { sockets } else { 0 })
+            .map(|_| complete_handshake(&server, &client))
+            .collect();
         let stop = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stop);
-        let thread = std::thread::spawn(move || drain(readers, reading, &told));
-        let mut sender = Sender::new().expect("a ring");
+        let stop_flag = Arc::clone(&stop);
+        let thread = std::thread::spawn(move || drain(readers, reading, &stop_flag));
+        let mut sender = BatchSender::new().expect("a ring");
         let mut batch_bytes = Vec::new();
         let results = PAYLOADS.map(|(_, length)| {
             let bytes = vec![b'x'; length];
             let mut took = Vec::new();
             for _ in 0..rounds + rounds / 10 {
-                let before = cpu_ns();
-                match way {
-                    1 => sealed(&mut sender, &writers, &mut connections, &bytes, &mut batch_bytes),
-                    _ => as_they_are(&mut sender, &writers, &bytes),
+                let before = thread_cpu_ns();
+                match mode {
+                    1 => send_encrypted(&mut sender, &writers, &mut connections, &bytes, &mut batch_bytes),
+                    _ => send_plaintext(&mut sender, &writers, &bytes),
                 }
-                took.push((cpu_ns() - before) as f64 / sockets as f64);
+                took.push((thread_cpu_ns() - before) as f64 / sockets as f64);
             }
-            // The first ones warm up.
-            spread(took.split_off(rounds / 10))
+            // Discard the warm-up rounds.
+            format_percentiles(took.split_off(rounds / 10))
         });
         columns.push((label, results));
         stop.store(true, Ordering::Relaxed);
         thread.join().expect("the readers");
     }
-    println!("{:<12} {:<12}{HEADS}", "payload", "way");
+    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "way");
     for (index, (name, _)) in PAYLOADS.iter().enumerate() {
-        for (way, results) in &columns {
-            println!("{name:<12} {way:<12}{}", results[index]);
+        for (mode, results) in &columns {
+            println!("{name:<12} {mode:<12}{}", results[index]);
         }
     }
 }

@@ -1,9 +1,10 @@
-//! How to hand the same bytes to many sockets: one `send()` each, the executor's stream writes, a batch of
-//! SEND entries on a ring of one's own, or `sendfile()` from a file in memory. Prints CPU time (user and system) of the
-//! sending thread a send: mean, p50, p99, p99.9 and max over the rounds, in each of which every socket gets one.
+//! Compares four ways to send the same bytes to many sockets: one `send()` each, glommio stream writes, batched
+//! io_uring `SEND` entries, and `sendfile()` from a memfd.
 //!
-//! `cargo bench -p streamcast-shards --bench send [-- SOCKETS ROUNDS]`. The readers run on another core where
-//! there is one. The finding is in docs/architecture.md.
+//! Prints the sender thread's CPU time (user and system) per send. Each round sends once to every socket. Readers run
+//! on another core if there is one.
+//!
+//! Run with `cargo bench -p streamcast-shards --bench send [-- SOCKETS ROUNDS]`.
 
 use std::net::TcpStream;
 use std::os::fd::{AsRawFd, IntoRawFd};
@@ -12,17 +13,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_lite::AsyncWriteExt;
 use glommio::{LocalExecutorBuilder, Placement};
-use sockets::{begin, cpu_ns, drain, pairs};
-use spread::{HEADS, spread};
-use streamcast_shards::mirror::Mirror;
-use streamcast_shards::{BATCH_SENDS, Sender};
+use sockets::{drain, init_bench, socket_pairs, thread_cpu_ns};
+use spread::{PERCENTILE_HEADERS, format_percentiles};
+use streamcast_shards::mirror::SendfileBuffer;
+use streamcast_shards::{BatchSender, MAX_BATCH_SENDS};
 
 #[path = "common/sockets.rs"]
 mod sockets;
 #[path = "common/spread.rs"]
 mod spread;
 
-const WAYS: [&str; 4] = ["send()", "executor", "batched", "sendfile()"];
+const METHODS: [&str; 4] = ["send()", "executor", "batched", "sendfile()"];
 
 const PAYLOADS: [(&str, usize); 7] = [
     ("1 frame", 120),
@@ -36,7 +37,7 @@ const PAYLOADS: [(&str, usize); 7] = [
 
 fn plain(writers: &[TcpStream], bytes: &[u8]) {
     for writer in writers {
-        // SAFETY: the slice is valid for the call.
+        // SAFETY: pointer and length come from a live slice.
         while unsafe {
             libc::send(writer.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
         } < 0
@@ -46,19 +47,19 @@ fn plain(writers: &[TcpStream], bytes: &[u8]) {
     }
 }
 
-fn batched(sender: &mut Sender, writers: &[TcpStream], bytes: &[u8]) {
-    for batch in writers.chunks(BATCH_SENDS) {
+fn batched(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8]) {
+    for batch in writers.chunks(MAX_BATCH_SENDS) {
         for (index, writer) in batch.iter().enumerate() {
-            // SAFETY: `bytes` outlives the submission below.
+            // SAFETY: `bytes` outlives the `submit` call below.
             unsafe { sender.push(writer.as_raw_fd(), bytes, index as u64) };
         }
         sender.submit(|_, _| {}).expect("a submission");
     }
 }
 
-fn mirrored(mirror: &mut Mirror, writers: &[TcpStream], source: u64, bytes: &[u8]) {
+fn via_sendfile(sendfile_buffer: &mut SendfileBuffer, writers: &[TcpStream], source: u64, bytes: &[u8]) {
     for writer in writers {
-        mirror.send(writer.as_raw_fd(), (source, 0), bytes, || true).expect("a file in memory");
+        sendfile_buffer.send(writer.as_raw_fd(), (source, 0), bytes, || true).expect("a file in memory");
     }
 }
 
@@ -68,7 +69,7 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [Vec<
         let mut streams: Vec<glommio::net::TcpStream> = writers
             .into_iter()
             .map(|writer| {
-                // SAFETY: the descriptor was just given up by its only owner.
+                // SAFETY: `into_raw_fd` transfers sole ownership of the descriptor.
                 unsafe { std::os::fd::FromRawFd::from_raw_fd(writer.into_raw_fd()) }
             })
             .collect();
@@ -76,11 +77,11 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [Vec<
         for (result, (_, length)) in results.iter_mut().zip(PAYLOADS) {
             let bytes = vec![b'x'; length];
             for _ in 0..rounds {
-                let before = cpu_ns();
+                let before = thread_cpu_ns();
                 for stream in &mut streams {
                     stream.write_all(&bytes).await.expect("a write");
                 }
-                result.push((cpu_ns() - before) as f64 / streams.len() as f64);
+                result.push((thread_cpu_ns() - before) as f64 / streams.len() as f64);
             }
         }
         results
@@ -88,29 +89,30 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [Vec<
 }
 
 fn main() {
-    let (sockets, rounds, sending, reading) = begin(200);
+    let (sockets, rounds, sending, reading) = init_bench(200);
     let stop = Arc::new(AtomicBool::new(false));
     let mut columns = Vec::new();
-    for way in 0..WAYS.len() {
-        let (writers, readers) = pairs(sockets);
+    for method in 0..METHODS.len() {
+        let (writers, readers) = socket_pairs(sockets);
         let (stop_readers, core) = (Arc::clone(&stop), reading);
         let thread = std::thread::spawn(move || drain(readers, core, &stop_readers));
-        let results = match way {
+        let results = match method {
             1 => executor_writes(writers, rounds, sending),
             _ => {
-                let (mut sender, mut mirror, mut source) = (Sender::new().expect("a ring"), Mirror::default(), 0);
+                let (mut sender, mut sendfile_buffer, mut source) =
+                    (BatchSender::new().expect("a ring"), SendfileBuffer::default(), 0);
                 PAYLOADS.map(|(_, length)| {
                     let bytes = vec![b'x'; length];
                     let mut took = Vec::with_capacity(rounds);
                     for _ in 0..rounds {
                         source += 1;
-                        let before = cpu_ns();
-                        match way {
+                        let before = thread_cpu_ns();
+                        match method {
                             0 => plain(&writers, &bytes),
                             2 => batched(&mut sender, &writers, &bytes),
-                            _ => mirrored(&mut mirror, &writers, source, &bytes),
+                            _ => via_sendfile(&mut sendfile_buffer, &writers, source, &bytes),
                         }
-                        took.push((cpu_ns() - before) as f64 / sockets as f64);
+                        took.push((thread_cpu_ns() - before) as f64 / sockets as f64);
                     }
                     took
                 })
@@ -121,10 +123,10 @@ fn main() {
         thread.join().expect("the readers");
         stop.store(false, Ordering::Relaxed);
     }
-    println!("{:<12} {:<12}{HEADS}", "payload", "way");
+    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "way");
     for (row, (name, _)) in PAYLOADS.iter().enumerate() {
-        for (way, column) in WAYS.iter().zip(&columns) {
-            println!("{name:<12} {way:<12}{}", spread(column[row].clone()));
+        for (method, column) in METHODS.iter().zip(&columns) {
+            println!("{name:<12} {method:<12}{}", format_percentiles(column[row].clone()));
         }
     }
 }

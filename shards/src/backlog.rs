@@ -1,66 +1,70 @@
-//! How far a subscriber may be behind, and who is too far.
+//! Per-subscriber backlog limits and slow-consumer detection.
 //!
-//! A subscriber is to blame for what it does not take, and for nothing else. So one whose socket takes bytes waits for its
-//! turn and is bound by bytes only. One whose socket is full may be `max_backlog_frames` behind, but neither what has just
-//! come counts, which it had no chance to take, nor what it has yet to take of one batch that is larger than the backlog by
-//! itself, the next: it could not get through such a batch otherwise. One that is held for a replay is bound by frames whatever its
-//! socket does.
+//! Lag caused by the shard must not count against a subscriber. The byte limit applies to every subscriber with a
+//! backlog; the frame limit, `max_backlog_frames`, depends on its state:
+//!
+//! - Writable socket: no frame limit.
+//! - Full socket: the limit applies, excluding the frames just appended and the remainder of the next batch that alone
+//!   exceeds the limit. No subscriber could receive such a batch otherwise.
+//! - Held for a replay: the limit applies regardless of the socket.
 
 use std::collections::VecDeque;
 
 use crate::conn::ConnId;
-use crate::deflate::Deflated;
-use crate::engine::{BLOCKED, Engine, FeedId, HELD, Lagging, OWN_BYTES, Slot};
-use crate::pace::Feed;
+use crate::deflate::DeflateFeedState;
+use crate::engine::{BLOCKED, FeedId, HELD, LaggingSubscriber, PRIVATE_OUTPUT, ShardEngine, SubscriberSlot};
+use crate::pace::BroadcastFeed;
 
-/// Batches of more frames than a subscriber may be behind, as positions of their beginnings and ends, in order.
+/// Feed position ranges, in order, of batches with more frames than `max_backlog_frames`.
 #[derive(Debug, Default)]
-pub(crate) struct LargeBatches(VecDeque<(u64, u64)>);
+pub(crate) struct OversizedBatches(VecDeque<(u64, u64)>);
 
-impl LargeBatches {
-    /// What is left from `position` on of the batch that it is in the middle of, or that comes next.
-    fn rest_of_next(&self, position: u64) -> Option<(u64, u64)> {
+impl OversizedBatches {
+    /// Returns the part at or after `position` of the current or next oversized batch.
+    fn next_remaining_range(&self, position: u64) -> Option<(u64, u64)> {
         let next = self.0.partition_point(|(_, end)| *end <= position);
         self.0.get(next).map(|(start, end)| (position.max(*start), *end))
     }
 }
 
-impl Feed {
-    /// Appends whole frames, and gives the subscribers that are too far behind by that. `offered` is the position up to
-    /// which those that keep up have had the chance to take everything.
-    pub(crate) fn append(&mut self, bytes: &[u8], ends: &[u32], offered: u64) -> Vec<Lagging> {
+impl BroadcastFeed {
+    /// Appends whole frames and returns the subscribers that now exceed a backlog limit.
+    ///
+    /// `offered` is the feed position that a subscriber which keeps up could have reached by now.
+    pub(crate) fn append(&mut self, bytes: &[u8], ends: &[u32], offered: u64) -> Vec<LaggingSubscriber> {
         let limits = self.limits;
         let (start, waiting) = (self.ring.end(), self.ring.retained_frames());
         self.ring.append(bytes, ends.iter().copied());
         if ends.len() > limits.max_backlog_frames {
-            self.large.0.push_back((start, self.ring.end()));
+            self.oversized.0.push_back((start, self.ring.end()));
         }
         let frames = waiting + ends.len();
         let kept_bytes =
-            self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| Deflated::bytes_beside(frames));
+            self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| DeflateFeedState::overhead_bytes(frames));
         if frames <= limits.max_backlog_frames && kept_bytes <= limits.max_backlog_bytes {
             return Vec::new();
         }
-        let too_far = self.slots.iter().filter(|slot| self.is_too_far(slot, offered));
-        too_far.map(|slot| slot.lagging(limits.max_backlog_frames)).collect()
+        let lagging = self.slots.iter().filter(|slot| self.exceeds_backlog(slot, offered));
+        lagging.map(|slot| slot.lagging(limits.max_backlog_frames)).collect()
     }
 
-    /// How many bytes are kept for a subscriber at `position`.
-    pub(crate) fn kept_bytes(&self, position: u64) -> u64 {
-        let beside = self.deflated.as_ref().map_or(0, |_| Deflated::bytes_beside(self.ring.lag_frames(position)));
-        self.ring.end() - position + beside
+    /// Bytes retained for a subscriber at `position`, including the per-frame overhead of a compressed feed.
+    pub(crate) fn backlog_bytes_at(&self, position: u64) -> u64 {
+        let overhead =
+            self.deflated.as_ref().map_or(0, |_| DeflateFeedState::overhead_bytes(self.ring.lag_frames(position)));
+        self.ring.end() - position + overhead
     }
 
-    /// The same for the slowest.
-    pub(crate) fn farthest_bytes(&self) -> u64 {
-        self.kept_bytes(self.lowest())
+    /// Bytes retained for the slowest subscriber.
+    pub(crate) fn max_backlog_bytes(&self) -> u64 {
+        self.backlog_bytes_at(self.min_position())
     }
 
-    fn lowest(&self) -> u64 {
+    fn min_position(&self) -> u64 {
         self.slots.iter().map(|slot| slot.position).min().unwrap_or(self.ring.end())
     }
 
-    fn is_too_far(&self, slot: &Slot, offered: u64) -> bool {
+    fn exceeds_backlog(&self, slot: &SubscriberSlot, offered: u64) -> bool {
         let held = slot.flags & HELD != 0;
         if slot.position >= offered && !held {
             return false;
@@ -69,94 +73,99 @@ impl Feed {
             self.ring.lag_frames(slot.position)
         } else if slot.flags & BLOCKED != 0 {
             let offered_from = |position| self.ring.lag_frames(position).saturating_sub(self.ring.lag_frames(offered));
-            let large = self.large.rest_of_next(slot.position);
+            let large = self.oversized.next_remaining_range(slot.position);
             offered_from(slot.position) - large.map_or(0, |(start, end)| offered_from(start) - offered_from(end))
         } else {
             0
         };
-        frames > self.limits.max_backlog_frames || self.kept_bytes(slot.position) > self.limits.max_backlog_bytes
+        frames > self.limits.max_backlog_frames || self.backlog_bytes_at(slot.position) > self.limits.max_backlog_bytes
     }
 
-    /// Bytes that wait for the shard alone: `None` if the subscriber could not take them now.
-    fn owed_bytes(&self, slot: &Slot) -> Option<u64> {
+    /// Feed bytes that could be sent to the subscriber now; `None` if it is held or its socket is full.
+    fn sendable_bytes(&self, slot: &SubscriberSlot) -> Option<u64> {
         (slot.flags & (HELD | BLOCKED) == 0).then(|| self.ring.end() - slot.position)
     }
 
-    /// Frees what no subscriber needs any more.
+    /// Frees the frames that every subscriber has received.
     pub(crate) fn trim(&mut self) {
-        let lowest = self.lowest();
+        let lowest = self.min_position();
         self.ring.trim(lowest);
         if let Some(deflated) = &mut self.deflated {
             deflated.retain_last(self.ring.retained_frames());
         }
-        while self.large.0.front().is_some_and(|(_, end)| *end <= lowest) {
-            self.large.0.pop_front();
+        while self.oversized.0.front().is_some_and(|(_, end)| *end <= lowest) {
+            self.oversized.0.pop_front();
         }
     }
 }
 
-impl Feed {
-    /// Calls `read` with the first whole frame from `position` on, or at least with the beginning of what it was before it was
-    /// compressed.
-    pub(crate) fn with_next<R>(&self, position: u64, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
+impl BroadcastFeed {
+    /// Calls `read` with the first whole frame at or after `position`. For a compressed feed, passes a prefix of the
+    /// uncompressed frame instead.
+    pub(crate) fn with_next_frame<R>(&self, position: u64, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let boundary = self.ring.boundary_after(position);
         if let Some(deflated) = &self.deflated {
-            return deflated.with_beginning(self.ring.lag_frames(boundary), read);
+            return deflated.with_prefix(self.ring.lag_frames(boundary), read);
         }
-        // A frame is never in two segments.
-        let run = self.ring.runs(boundary, self.ring.advance(boundary, 1)).into_iter().next()?;
-        Some(run.segment.with(run.start, (run.end - run.start) as usize, read))
+        // A frame never spans two segments.
+        let run = self.ring.ranges(boundary, self.ring.advance(boundary, 1)).into_iter().next()?;
+        Some(run.segment.with_bytes(run.start, (run.end - run.start) as usize, read))
     }
 }
 
-impl<S> Engine<S> {
-    /// How many frames the slowest subscriber of a feed is behind.
+impl<S> ShardEngine<S> {
+    /// Returns how many frames the slowest subscriber of a feed is behind.
     #[must_use]
     pub fn lag_frames(&self, feed: FeedId) -> usize {
-        // What is retained is what the slowest has not taken.
-        let followed = self.with_beside(feed).filter(|feed| !feed.slots.is_empty());
+        // The ring retains exactly the frames that the slowest subscriber still needs.
+        let followed = self.with_deflate_feed(feed).filter(|feed| !feed.slots.is_empty());
         followed.map(|feed| feed.ring.retained_frames()).max().unwrap_or(0)
     }
 
-    /// Bytes of its feed that the shard has yet to send a subscriber; `None` if it is in none, is held, or has a full socket.
+    /// Returns the feed bytes that the shard could send to a subscriber now; `None` if the connection is not
+    /// subscribed, is held, or has a full socket.
     #[must_use]
-    pub fn owed_bytes(&self, id: ConnId) -> Option<u64> {
-        let (feed, slot) = self.conn(id)?.sub?;
+    pub fn sendable_bytes(&self, id: ConnId) -> Option<u64> {
+        let (feed, slot) = self.conn(id)?.subscription?;
         let feed = &self.feeds[feed as usize];
-        feed.owed_bytes(&feed.slots[slot as usize])
+        feed.sendable_bytes(&feed.slots[slot as usize])
     }
 
-    /// Whether any subscriber of a feed is [owed](Engine::owed_bytes) more than `bytes`. One with bytes of its own does not
-    /// count: these go first, and a peer that pings without a pause never runs out of them.
+    /// Returns whether any subscriber of a feed has more than `bytes` [sendable](ShardEngine::sendable_bytes).
+    ///
+    /// Subscribers with private output queued are ignored: private output is sent first, so a peer that floods pings
+    /// could otherwise stall publishers indefinitely.
     #[must_use]
-    pub fn owes_more_than(&self, feed: FeedId, bytes: u64) -> bool {
-        let mut long = self.with_beside(feed).filter(|feed| feed.ring.retained_bytes() > bytes);
+    pub fn has_sendable_over(&self, feed: FeedId, bytes: u64) -> bool {
+        let mut long = self.with_deflate_feed(feed).filter(|feed| feed.ring.retained_bytes() > bytes);
         long.any(|feed| {
-            let mut ready = feed.slots.iter().filter(|slot| slot.flags & OWN_BYTES == 0);
-            ready.any(|slot| feed.owed_bytes(slot).is_some_and(|owed| owed > bytes))
+            let mut ready = feed.slots.iter().filter(|slot| slot.flags & PRIVATE_OUTPUT == 0);
+            ready.any(|slot| feed.sendable_bytes(slot).is_some_and(|sendable| sendable > bytes))
         })
     }
 
-    /// Takes back rows that are queued for this connection alone and have not begun, if the beginning of the first of them is
-    /// wanted back; that is given.
-    pub fn take_back_pages(&mut self, id: ConnId, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let first = self.conn_mut(id)?.take_back_pages(is_wanted)?;
-        self.after_own(id);
+    /// Removes the unstarted row chunks from a connection's output queue if `matches_frame` accepts the prefix of the
+    /// first one. Returns that prefix.
+    pub fn retract_pages(&mut self, id: ConnId, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
+        let first = self.conn_mut(id)?.retract_pages(matches_frame)?;
+        self.after_private_output(id);
         Some(first)
     }
 
-    /// Takes back what was accepted for a subscriber, if it was dropped, and has not begun; it gets its close.
-    pub fn take_back_accepted(&mut self, id: ConnId) {
+    /// Discards the unstarted final frames of a dropped subscriber. The close frame is still sent.
+    pub fn retract_final_frames(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {
-            conn.take_back_accepted();
+            conn.retract_final_frames();
         }
     }
 
-    /// Subscribers of a feed who have not been sent a frame that it has, by the beginning of the first of these.
-    pub fn waiting(&self, feed: FeedId, mut is_wanted: impl FnMut(&[u8]) -> bool) -> Vec<ConnId> {
+    /// Returns the subscribers of a feed whose next unsent frame satisfies `matches_frame`, which may be given only a
+    /// prefix of the frame.
+    pub fn subscribers_with_unsent(&self, feed: FeedId, mut matches_frame: impl FnMut(&[u8]) -> bool) -> Vec<ConnId> {
         let mut waiting = Vec::new();
-        for found in self.with_beside(feed) {
-            let is_waiting = |slot: &&Slot| found.with_next(slot.position, &mut is_wanted).unwrap_or(false);
+        for found in self.with_deflate_feed(feed) {
+            let is_waiting =
+                |slot: &&SubscriberSlot| found.with_next_frame(slot.position, &mut matches_frame).unwrap_or(false);
             waiting.extend(found.slots.iter().filter(is_waiting).map(|slot| slot.conn));
         }
         waiting
@@ -169,35 +178,35 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
-    use streamcast_sys::shared::SharedCore;
+    use streamcast_sys::shared::SharedCoreSignals;
 
-    use crate::conn::{ConnId, Phase};
-    use crate::engine::{Engine, FeedId, FeedLimits, Settings};
-    use crate::shedding::Shedding;
+    use crate::conn::{ConnId, ConnectionPhase};
+    use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
+    use crate::shedding::LoadSheddingState;
 
     const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
 
-    struct Peer {
+    struct TestSubscriber {
         id: ConnId,
         socket: UnixStream,
     }
 
-    impl Peer {
-        fn subscribed(engine: &mut Engine<()>, feed: FeedId) -> Self {
+    impl TestSubscriber {
+        fn subscribed(engine: &mut ShardEngine<()>, feed: FeedId) -> Self {
             let (ours, socket) = UnixStream::pair().unwrap();
             socket.set_nonblocking(true).unwrap();
             ours.set_nonblocking(true).unwrap();
             let id = engine.insert(ours.into());
-            engine.conn_mut(id).unwrap().phase = Phase::Open;
+            engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
             engine.subscribe(id, feed, false);
             Self { id, socket }
         }
 
-        /// Takes up to so many bytes, and tells the shard that there is room again.
-        fn read(&mut self, engine: &mut Engine<()>, most: usize) -> usize {
-            let mut bytes = vec![0; most];
+        /// Reads up to `max_bytes`, then marks the socket as writable in the engine.
+        fn read(&mut self, engine: &mut ShardEngine<()>, max_bytes: usize) -> usize {
+            let mut bytes = vec![0; max_bytes];
             let mut taken = 0;
-            while taken < most
+            while taken < max_bytes
                 && let Ok(more @ 1..) = self.socket.read(&mut bytes[taken..])
             {
                 taken += more;
@@ -207,32 +216,32 @@ mod tests {
         }
     }
 
-    /// Frames of `size` bytes; gives who is too far behind.
-    fn append(engine: &mut Engine<()>, feed: FeedId, count: usize, size: usize) -> Vec<ConnId> {
+    /// Appends `count` frames of `size` bytes and returns the lagging subscribers.
+    fn append(engine: &mut ShardEngine<()>, feed: FeedId, count: usize, size: usize) -> Vec<ConnId> {
         let ends: Vec<u32> = (1..=count).map(|frame| (frame * size) as u32).collect();
         engine.append(feed, &vec![7; count * size], &ends).into_iter().map(|lagging| lagging.conn).collect()
     }
 
-    fn flush(engine: &mut Engine<()>) {
+    fn flush(engine: &mut ShardEngine<()>) {
         engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
     }
 
     #[test]
-    fn the_shard_is_in_no_debt_to_one_that_keeps_it_sending_pongs() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn subscriber_with_queued_pongs_does_not_cause_backpressure() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let peer = Peer::subscribed(&mut engine, feed);
+        let peer = TestSubscriber::subscribed(&mut engine, feed);
         append(&mut engine, feed, 10, 100);
-        assert!(engine.owes_more_than(feed, 500));
-        engine.push_control(peer.id, streamcast_proto::frame::opcode::PONG, b"again");
-        assert!(!engine.owes_more_than(feed, 500));
+        assert!(engine.has_sendable_over(feed, 500));
+        engine.push_control(peer.id, streamcast_proto::frame::opcode::OPCODE_PONG, b"again");
+        assert!(!engine.has_sendable_over(feed, 500));
     }
 
     #[test]
-    fn one_who_leaves_causes_a_pass_only_where_something_is_kept() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn unsubscribe_schedules_flush_only_if_frames_are_retained() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let [early, held, _stays] = [(); 3].map(|()| Peer::subscribed(&mut engine, feed));
+        let [early, held, _stays] = [(); 3].map(|()| TestSubscriber::subscribed(&mut engine, feed));
         engine.unsubscribe(early.id);
         assert!(!engine.has_output());
         engine.subscribe(held.id, feed, true);
@@ -244,17 +253,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_to_blame_for_what_the_shard_has_not_sent() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn frames_the_shard_has_not_sent_do_not_count_as_lag() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let mut peers: Vec<_> = (0..40).map(|_| Peer::subscribed(&mut engine, feed)).collect();
-        // A pass that ends after one batch of sends.
-        let shared = SharedCore::default();
+        let mut peers: Vec<_> = (0..40).map(|_| TestSubscriber::subscribed(&mut engine, feed)).collect();
+        // Interrupt the fan-out pass after one batch of sends.
+        let shared = SharedCoreSignals::default();
         assert_eq!(append(&mut engine, feed, 1, 10), []);
-        shared.answered(0);
+        shared.commit_pending(0);
         engine.flush(Instant::now() + Duration::from_secs(60), Some(&shared)).unwrap();
-        assert_eq!(engine.counts.sends_total, 32);
-        // A batch of many backlogs, and rows around it, before the shard comes to send.
+        assert_eq!(engine.counters.sends_total, 32);
+        // Append batches far above the frame limit before the shard sends again.
         assert_eq!(append(&mut engine, feed, 200, 10), []);
         assert_eq!(append(&mut engine, feed, 1, 10), []);
         assert_eq!(append(&mut engine, feed, 200, 10), []);
@@ -265,12 +274,12 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_may_be_in_the_middle_of_a_batch_larger_than_the_backlog() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn oversized_batch_in_progress_is_exempt_from_frame_limit() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let mut reads = Peer::subscribed(&mut engine, feed);
-        let stalls = Peer::subscribed(&mut engine, feed);
-        // More than a socket takes at once.
+        let mut reads = TestSubscriber::subscribed(&mut engine, feed);
+        let stalls = TestSubscriber::subscribed(&mut engine, feed);
+        // More than the socket buffer holds.
         assert_eq!(append(&mut engine, feed, 2_000, 1_000), []);
         flush(&mut engine);
         assert_eq!(append(&mut engine, feed, 20, 1_000), []);
@@ -286,11 +295,11 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_may_be_a_little_before_such_a_batch() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn only_next_oversized_batch_is_exempt() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let peer = Peer::subscribed(&mut engine, feed);
-        // A few rows that fill the socket.
+        let peer = TestSubscriber::subscribed(&mut engine, feed);
+        // A few large rows fill the socket buffer.
         assert_eq!(append(&mut engine, feed, 5, 1_000_000), []);
         flush(&mut engine);
         assert_eq!(append(&mut engine, feed, 200, 10), []);
@@ -300,17 +309,17 @@ mod tests {
     }
 
     #[test]
-    fn bytes_bind_everybody_who_is_behind() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn byte_limit_applies_to_every_subscriber_with_backlog() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
-        let peer = Peer::subscribed(&mut engine, feed);
+        let peer = TestSubscriber::subscribed(&mut engine, feed);
         assert_eq!(append(&mut engine, feed, 1, 20_000), [], "it had everything before");
         assert_eq!(append(&mut engine, feed, 1, 10), [peer.id]);
     }
 
-    /// Makes room as an application does, and gives who was dropped for it.
-    fn make_room(engine: &mut Engine<()>) -> Vec<ConnId> {
-        let (mut shedding, mut dropped) = (Shedding::default(), Vec::new());
+    /// Runs the shedding loop as an application would and returns the dropped subscribers.
+    fn shed_backlog(engine: &mut ShardEngine<()>) -> Vec<ConnId> {
+        let (mut shedding, mut dropped) = (LoadSheddingState::default(), Vec::new());
         while let Some(lagging) = engine.shed(&mut shedding) {
             for lagging in lagging {
                 engine.drop_lagging(lagging, 4429, "");
@@ -320,26 +329,26 @@ mod tests {
         dropped
     }
 
-    /// A peer that has a feed of its own with so many frames of 100,000 bytes, and a full socket.
-    fn behind(engine: &mut Engine<()>, frames: usize) -> Peer {
+    /// Creates a subscriber with a full socket on its own feed of `frames` frames of 100,000 bytes.
+    fn lagging_subscriber(engine: &mut ShardEngine<()>, frames: usize) -> TestSubscriber {
         let feed = engine.create_feed(FeedLimits { max_backlog_frames: 1_000, ..LIMITS });
-        let peer = Peer::subscribed(engine, feed);
+        let peer = TestSubscriber::subscribed(engine, feed);
         assert_eq!(append(engine, feed, frames, 100_000), []);
         flush(engine);
         peer
     }
 
-    fn with_room(max_shard_backlog_bytes: u64) -> Engine<()> {
-        Engine::new(Settings { max_shard_backlog_bytes, ..Settings::default() }).unwrap()
+    fn engine_with_backlog_limit(max_shard_backlog_bytes: u64) -> ShardEngine<()> {
+        ShardEngine::new(ShardSettings { max_shard_backlog_bytes, ..ShardSettings::default() }).unwrap()
     }
 
     #[test]
-    fn the_farthest_go_when_all_feeds_together_keep_too_much() {
-        let mut engine = with_room(16_000_000);
-        let mut peers = Vec::from([100, 40, 15].map(|frames| behind(&mut engine, frames)));
-        assert_eq!(make_room(&mut engine), []);
-        peers.push(behind(&mut engine, 15));
-        assert_eq!(make_room(&mut engine), [peers[0].id]);
+    fn shedding_drops_slowest_subscribers_first() {
+        let mut engine = engine_with_backlog_limit(16_000_000);
+        let mut peers = Vec::from([100, 40, 15].map(|frames| lagging_subscriber(&mut engine, frames)));
+        assert_eq!(shed_backlog(&mut engine), []);
+        peers.push(lagging_subscriber(&mut engine, 15));
+        assert_eq!(shed_backlog(&mut engine), [peers[0].id]);
         assert!(engine.backlog_bytes() < 7_500_000, "{}", engine.backlog_bytes());
         let mut taken = 0;
         while let more @ 1.. = peers[0].read(&mut engine, 1 << 20) {
@@ -350,32 +359,32 @@ mod tests {
     }
 
     #[test]
-    fn what_was_accepted_for_dropped_subscribers_counts_and_is_cut_short() {
-        let mut engine = with_room(16_000_000);
-        let dropped = behind(&mut engine, 100);
-        engine.close_behind_feed(dropped.id, 4429, "");
-        let _stays = behind(&mut engine, 35);
-        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() > 12_000_000);
-        let _stays = behind(&mut engine, 35);
-        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() < 7_500_000);
+    fn shedding_retracts_final_frames_of_dropped_subscribers() {
+        let mut engine = engine_with_backlog_limit(16_000_000);
+        let dropped = lagging_subscriber(&mut engine, 100);
+        engine.close_after_feed(dropped.id, 4429, "");
+        let _stays = lagging_subscriber(&mut engine, 35);
+        assert!(shed_backlog(&mut engine).is_empty() && engine.backlog_bytes() > 12_000_000);
+        let _stays = lagging_subscriber(&mut engine, 35);
+        assert!(shed_backlog(&mut engine).is_empty() && engine.backlog_bytes() < 7_500_000);
     }
 
     #[test]
-    fn nobody_goes_for_being_a_little_behind() {
-        let mut engine = with_room(1_000_000);
-        let _peers: Vec<_> = (0..20).map(|_| behind(&mut engine, 5)).collect();
-        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() > 1_000_000);
+    fn shedding_spares_small_backlogs() {
+        let mut engine = engine_with_backlog_limit(1_000_000);
+        let _peers: Vec<_> = (0..20).map(|_| lagging_subscriber(&mut engine, 5)).collect();
+        assert!(shed_backlog(&mut engine).is_empty() && engine.backlog_bytes() > 1_000_000);
     }
 
     #[test]
-    fn large_batches_are_forgotten_when_everybody_has_them() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn oversized_batches_are_trimmed_once_sent() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
-        let mut peer = Peer::subscribed(&mut engine, feed);
+        let mut peer = TestSubscriber::subscribed(&mut engine, feed);
         for _ in 0..3 {
             append(&mut engine, feed, 21, 10);
         }
-        let kept = |engine: &Engine<()>| engine.feeds[feed.0 as usize].large.0.len();
+        let kept = |engine: &ShardEngine<()>| engine.feeds[feed.0 as usize].oversized.0.len();
         assert_eq!(kept(&engine), 3);
         flush(&mut engine);
         assert_eq!((peer.read(&mut engine, 1 << 20), kept(&engine)), (630, 0));

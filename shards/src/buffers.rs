@@ -1,217 +1,235 @@
-//! The bound on what the connections of a shard hold for themselves: [`max_shard_buffer_bytes`](crate::Settings), each way.
+//! Shard-wide memory limit on per-connection buffers: [`max_shard_buffer_bytes`](crate::ShardSettings), applied to each
+//! direction.
 //!
-//! One connection may hold a megabyte or two, and there may be tens of thousands. Below the bound nothing here has any effect.
+//! One connection may buffer a megabyte or two, and a shard may have tens of thousands. Below the limit this module has
+//! no effect. Above it:
 //!
-//! Beyond it, what goes out (pages of replays, replies, pongs) is queued in small portions. What comes in is read in small portions,
-//! and whoever is in the middle of a larger message waits for its turn: a few finish theirs at a time, while the rest of the others'
-//! stays in the kernel. A peer could sit on half a message for ever, so while somebody waits, that has a deadline.
+//! - Output (replay pages, replies, pongs) uses lower watermarks.
+//! - Input is read in small chunks. A connection in the middle of a large message needs a read permit; without one, its
+//!   data stays in the kernel.
+//! - While any connection waits for a permit, incomplete messages time out.
 
 use std::collections::VecDeque;
 
-use crate::conn::{Conn, ConnId, Phase};
-use crate::engine::Engine;
-use crate::meter::{Charge, Meter};
+use crate::conn::{ConnId, Connection, ConnectionPhase};
+use crate::engine::ShardEngine;
+use crate::meter::{MemoryCharge, MemoryMeter};
 
-/// The small portion: messages up to this size never wait.
-pub(crate) const SMALL_BYTES: usize = 16 * 1024;
+/// Read and page size under memory pressure. Messages up to this size never need a read permit.
+pub(crate) const SMALL_IO_BYTES: usize = 16 * 1024;
 
-/// Bytes of one page of a replay.
-pub const PAGE_BYTES: usize = 256 * 1024;
+/// Maximum size of a replay page in bytes, when the shard is not under memory pressure.
+pub const REPLAY_PAGE_BYTES: usize = 256 * 1024;
 
-/// What the connections of a shard hold together.
+/// Memory accounting for the input and output buffers of all connections on a shard.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers {
-    /// Bytes that were read and not passed on.
-    pub(crate) incoming: Meter,
-    /// Bytes that are queued for one connection alone, or being read from the log for it.
-    pub(crate) outgoing: Meter,
-    /// What the messages of those who have a turn may come to.
-    turns: Meter,
-    /// Who waits for one, the first first. Some may have gone, or need none any more.
+pub(crate) struct ConnectionBufferBudget {
+    /// Bytes read from sockets and not yet delivered to the application.
+    pub(crate) incoming: MemoryMeter,
+    /// Bytes in private output queues, plus reservations for replay pages being read.
+    pub(crate) outgoing: MemoryMeter,
+    /// Sum of the message size limits of the connections that hold a read permit.
+    read_permits: MemoryMeter,
+    /// FIFO of connections waiting for a read permit. Entries may be stale.
     waiting: VecDeque<ConnId>,
 }
 
-/// A connection's part in [`Buffers::incoming`].
+/// One connection's share of [`ConnectionBufferBudget::incoming`], and its read permit.
 #[derive(Debug)]
-pub(crate) struct Intake {
-    held: Charge,
-    /// Its part in the turns; nothing unless it has one.
-    turn: Charge,
-    /// Whether the message that it had the turn for is whole.
-    has_finished: bool,
-    pub(crate) waits: bool,
-    /// The size of its last message, which the application may hold as long as it has reading paused.
-    last_bytes: u32,
-    /// Since when the rest of its message has been awaited, in seconds of the wheel. A pause does not count.
-    pub(crate) since_s: u32,
-    /// Nor does the time from this second on, in which more of it lies in the socket while others are read.
-    put_off_s: Option<u32>,
-    /// How often that was so.
-    times_put_off: u32,
+pub(crate) struct ReadBufferState {
+    buffered: MemoryCharge,
+    /// Charge against the read permit budget; zero without a permit.
+    permit: MemoryCharge,
+    /// Whether the message for which the read permit was granted is complete.
+    message_complete: bool,
+    pub(crate) awaits_permit: bool,
+    /// Size of the last message, which the application may retain while reading is paused.
+    last_message_bytes: u32,
+    /// Timer wheel second since which the current message has been incomplete, excluding pauses.
+    pub(crate) partial_since_s: u32,
+    /// Second at which the shard deferred this connection to read others. Deferred time does not count towards the
+    /// message timeout.
+    deferred_at_s: Option<u32>,
+    /// Number of deferrals during the current message.
+    deferrals: u32,
 }
 
-impl Intake {
-    /// It has had its part of a round, and has more to be read. That is excused as often as a message can need it, for control
-    /// frames may come between the fragments of one without end.
-    pub(crate) fn put_off(&mut self, now_s: u32, limit_bytes: u32) {
-        self.times_put_off = self.times_put_off.saturating_add(1);
-        self.put_off_s = (self.times_put_off <= limit_bytes.div_ceil(SMALL_BYTES as u32)).then_some(now_s);
+impl ReadBufferState {
+    /// Records that the connection used up its read quota with data still pending.
+    ///
+    /// The timeout is suspended only for as many deferrals as a maximum-size message needs, because a peer can
+    /// interleave unlimited control frames between fragments.
+    pub(crate) fn defer(&mut self, now_s: u32, limit_bytes: u32) {
+        self.deferrals = self.deferrals.saturating_add(1);
+        self.deferred_at_s = (self.deferrals <= limit_bytes.div_ceil(SMALL_IO_BYTES as u32)).then_some(now_s);
     }
 
-    /// It is read on.
-    pub(crate) fn take_up(&mut self, now_s: u32) {
-        if let Some(put_off_s) = self.put_off_s.take() {
-            self.since_s = now_s.min(self.since_s + (now_s - put_off_s));
+    /// Resumes the message timeout after a deferral.
+    pub(crate) fn end_deferral(&mut self, now_s: u32) {
+        if let Some(deferred_at_s) = self.deferred_at_s.take() {
+            self.partial_since_s = now_s.min(self.partial_since_s + (now_s - deferred_at_s));
         }
     }
 }
 
-impl Buffers {
-    pub(crate) fn intake(&self) -> Intake {
-        let (held, turn) = (self.incoming.charge(0), self.turns.charge(0));
-        Intake {
-            held,
-            turn,
-            has_finished: false,
-            waits: false,
-            last_bytes: 0,
-            since_s: 0,
-            put_off_s: None,
-            times_put_off: 0,
+impl ConnectionBufferBudget {
+    pub(crate) fn new_read_state(&self) -> ReadBufferState {
+        let (held, turn) = (self.incoming.charge(0), self.read_permits.charge(0));
+        ReadBufferState {
+            buffered: held,
+            permit: turn,
+            message_complete: false,
+            awaits_permit: false,
+            last_message_bytes: 0,
+            partial_since_s: 0,
+            deferred_at_s: None,
+            deferrals: 0,
         }
     }
 }
 
-/// How much may be queued for one connection alone.
+/// Thresholds on the size of one connection's private output queue.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Watermarks {
-    /// Above this nothing more is read from the peer.
+pub(crate) struct OutputWatermarks {
+    /// Above this queue size, the shard stops reading from the peer.
     pub(crate) high_bytes: usize,
-    /// From this on no further page is read for it.
-    pub(crate) ahead_bytes: usize,
-    /// Below this it counts as drained.
+    /// At or above this queue size, no further replay page is read.
+    pub(crate) read_ahead_bytes: usize,
+    /// Below this size, the output queue counts as drained.
     pub(crate) low_bytes: usize,
     page_bytes: usize,
 }
 
-const ROOMY: Watermarks = Watermarks {
+const NORMAL_WATERMARKS: OutputWatermarks = OutputWatermarks {
     high_bytes: 1024 * 1024,
-    ahead_bytes: 2 * PAGE_BYTES,
-    low_bytes: PAGE_BYTES / 2,
-    page_bytes: PAGE_BYTES,
+    read_ahead_bytes: 2 * REPLAY_PAGE_BYTES,
+    low_bytes: REPLAY_PAGE_BYTES / 2,
+    page_bytes: REPLAY_PAGE_BYTES,
 };
-const CRAMPED: Watermarks = Watermarks {
-    high_bytes: 2 * SMALL_BYTES,
-    ahead_bytes: SMALL_BYTES,
-    low_bytes: SMALL_BYTES,
-    page_bytes: SMALL_BYTES,
+const PRESSURE_WATERMARKS: OutputWatermarks = OutputWatermarks {
+    high_bytes: 2 * SMALL_IO_BYTES,
+    read_ahead_bytes: SMALL_IO_BYTES,
+    low_bytes: SMALL_IO_BYTES,
+    page_bytes: SMALL_IO_BYTES,
 };
 
-impl<S> Engine<S> {
-    /// Bytes that were read from peers and are not passed on yet.
+impl<S> ShardEngine<S> {
+    /// Returns the bytes read from peers and not yet delivered to the application.
     #[must_use]
     pub fn incoming_bytes(&self) -> u64 {
         self.buffers.incoming.bytes()
     }
 
-    /// Bytes that are queued for single connections, or [reserved](Engine::reserve_page) for them.
+    /// Returns the bytes in private output queues, including [page reservations](ShardEngine::reserve_page).
     #[must_use]
     pub fn outgoing_bytes(&self) -> u64 {
         self.buffers.outgoing.bytes()
     }
 
-    pub(crate) fn watermarks(&self) -> Watermarks {
-        if self.outgoing_bytes() > self.settings.max_shard_buffer_bytes { CRAMPED } else { ROOMY }
+    pub(crate) fn watermarks(&self) -> OutputWatermarks {
+        if self.outgoing_bytes() > self.settings.max_shard_buffer_bytes {
+            PRESSURE_WATERMARKS
+        } else {
+            NORMAL_WATERMARKS
+        }
     }
 
-    /// How large the next page of a replay may be, and the room for it, to be kept until it is queued. `None` if enough is
-    /// queued: [`crate::App::drained`] tells when to ask again.
-    pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, Charge)> {
+    /// Reserves memory for the next replay page and returns its maximum size. Keep the charge until the page is queued.
+    ///
+    /// Returns `None` if enough output is queued already; [`crate::App::drained`] is called when it is time to retry.
+    pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, MemoryCharge)> {
         let marks = self.watermarks();
         let conn = self.conn_mut(id)?;
-        conn.want_drained = conn.out_bytes >= marks.ahead_bytes;
+        conn.want_drained = conn.out_bytes >= marks.read_ahead_bytes;
         (!conn.want_drained).then(|| (marks.page_bytes, self.buffers.outgoing.charge(marks.page_bytes)))
     }
 
-    fn is_crowded(&self) -> bool {
+    fn is_over_read_budget(&self) -> bool {
         self.incoming_bytes() > self.settings.max_shard_buffer_bytes
     }
 
-    /// A message of so many bytes is whole and goes to the application.
-    pub(crate) fn passed_on(&mut self, id: ConnId, bytes: usize) {
+    /// Records that a complete message of `bytes` is being delivered to the application.
+    pub(crate) fn on_message_complete(&mut self, id: ConnId, bytes: usize) {
         let now_s = self.now_s();
-        if let Some(Conn { intake, .. }) = self.conn_mut(id) {
-            (intake.has_finished, intake.last_bytes, intake.since_s) = (true, bytes as u32, now_s);
-            intake.times_put_off = 0;
+        if let Some(Connection { read_state: intake, .. }) = self.conn_mut(id) {
+            (intake.message_complete, intake.last_message_bytes, intake.partial_since_s) = (true, bytes as u32, now_s);
+            intake.deferrals = 0;
         }
     }
 
-    /// Counts what a connection holds. A turn is for one message, and one that holds little needs none.
-    pub(crate) fn count_incoming(&mut self, id: ConnId) {
-        let (is_crowded, now_s) = (self.is_crowded(), self.now_s());
-        // Request heads are short, and who has not been let in yet is not to make others wait.
-        let Some(conn) = self.conn_mut(id).filter(|conn| conn.phase != Phase::Head) else { return };
-        let Conn { inbound, intake, paused, .. } = conn;
-        if is_crowded {
-            inbound.shrink_below(SMALL_BYTES);
+    /// Updates the connection's input memory charge. Releases its read permit once the message is complete or little is
+    /// buffered.
+    pub(crate) fn update_read_accounting(&mut self, id: ConnId) {
+        let (is_over_read_budget, now_s) = (self.is_over_read_budget(), self.now_s());
+        // Request heads are small, and unauthenticated peers must not be able to delay other connections.
+        let Some(conn) = self.conn_mut(id).filter(|conn| conn.phase != ConnectionPhase::Head) else { return };
+        let Connection { decoder: inbound, read_state: intake, paused, .. } = conn;
+        if is_over_read_budget {
+            inbound.shrink_below(SMALL_IO_BYTES);
         }
-        let held_bytes = inbound.kept_bytes() + if *paused { intake.last_bytes as usize } else { 0 };
-        if intake.held.bytes() <= SMALL_BYTES {
-            intake.since_s = now_s;
+        let buffered_bytes = inbound.buffered_bytes() + if *paused { intake.last_message_bytes as usize } else { 0 };
+        if intake.buffered.bytes() <= SMALL_IO_BYTES {
+            intake.partial_since_s = now_s;
         }
-        intake.held.set(held_bytes);
-        intake.waits &= held_bytes > SMALL_BYTES;
-        // Under TLS one read can bring much of the next message along.
-        if held_bytes <= SMALL_BYTES || (intake.has_finished && !*paused) {
-            intake.turn.set(0);
+        intake.buffered.set(buffered_bytes);
+        intake.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
+        // With TLS, one read can also return a large part of the next message.
+        if buffered_bytes <= SMALL_IO_BYTES || (intake.message_complete && !*paused) {
+            intake.permit.set(0);
         }
     }
 
-    /// How many bytes may be read from a connection now, of `most`. `None` if it has to wait; it is woken for its turn.
-    pub(crate) fn may_read(&mut self, id: ConnId, most: usize) -> Option<usize> {
-        if !self.is_crowded() && self.buffers.waiting.is_empty() {
-            return Some(most);
+    /// Returns how many bytes, at most `max_bytes`, may be read from a connection now. Returns `None` if it needs a
+    /// read permit; the connection is woken when one is granted.
+    pub(crate) fn read_allowance(&mut self, id: ConnId, max_bytes: usize) -> Option<usize> {
+        if !self.is_over_read_budget() && self.buffers.waiting.is_empty() {
+            return Some(max_bytes);
         }
-        self.count_incoming(id);
-        let intake = &mut self.conn_mut(id)?.intake;
-        if intake.held.bytes() <= SMALL_BYTES || intake.turn.bytes() > 0 {
-            return Some(SMALL_BYTES);
+        self.update_read_accounting(id);
+        let intake = &mut self.conn_mut(id)?.read_state;
+        if intake.buffered.bytes() <= SMALL_IO_BYTES || intake.permit.bytes() > 0 {
+            return Some(SMALL_IO_BYTES);
         }
-        if !std::mem::replace(&mut intake.waits, true) {
+        if !std::mem::replace(&mut intake.awaits_permit, true) {
             self.buffers.waiting.push_back(id);
-            self.counts.read_waits_total += 1;
+            self.counters.read_waits_total += 1;
         }
         None
     }
 
-    /// Lets those read on who wait: all if there is room again, else as many as a quarter of the bound is enough for, one at least.
-    pub(crate) fn give_turns(&mut self) {
+    /// Wakes connections that wait for a read permit: all of them if memory use is below the limit, otherwise as many
+    /// as fit in a quarter of the limit, and at least one.
+    pub(crate) fn grant_read_permits(&mut self) {
         while let Some(&id) = self.buffers.waiting.front() {
-            let (is_crowded, now_s, given_bytes) = (self.is_crowded(), self.now_s(), self.buffers.turns.bytes());
-            let room_bytes = (self.settings.max_shard_buffer_bytes / 4).saturating_sub(given_bytes);
-            if let Some(Conn { intake, limit_bytes, .. }) = self.conn_mut(id).filter(|conn| conn.intake.waits) {
-                if is_crowded {
-                    if given_bytes > 0 && u64::from(*limit_bytes) > room_bytes {
+            let (is_over_read_budget, now_s, granted_bytes) =
+                (self.is_over_read_budget(), self.now_s(), self.buffers.read_permits.bytes());
+            let available_bytes = (self.settings.max_shard_buffer_bytes / 4).saturating_sub(granted_bytes);
+            if let Some(Connection { read_state: intake, limit_bytes, .. }) =
+                self.conn_mut(id).filter(|conn| conn.read_state.awaits_permit)
+            {
+                if is_over_read_budget {
+                    if granted_bytes > 0 && u64::from(*limit_bytes) > available_bytes {
                         return;
                     }
-                    intake.turn.set(*limit_bytes as usize);
+                    intake.permit.set(*limit_bytes as usize);
                 }
-                (intake.waits, intake.has_finished, intake.since_s) = (false, false, now_s);
+                (intake.awaits_permit, intake.message_complete, intake.partial_since_s) = (false, false, now_s);
                 self.wake(id);
             }
             self.buffers.waiting.pop_front();
         }
     }
 
-    /// Who has had its time for the message that it is in the middle of, if others wait for room.
-    pub(crate) fn unfinished(&self) -> Vec<ConnId> {
+    /// Returns the connections whose incomplete message has timed out. Empty unless a connection is waiting for a read
+    /// permit.
+    pub(crate) fn stalled_partial_messages(&self) -> Vec<ConnId> {
         if self.buffers.waiting.is_empty() {
             return Vec::new();
         }
-        let is_late = |conn: &Conn<S>| {
-            let Intake { held, since_s, put_off_s, .. } = &conn.intake;
-            let is_over = put_off_s.unwrap_or(self.now_s()) > since_s + self.settings.head_timeout_s;
-            !conn.is_unheard() && held.bytes() > SMALL_BYTES && is_over
+        let is_late = |conn: &Connection<S>| {
+            let ReadBufferState { buffered: held, partial_since_s, deferred_at_s, .. } = &conn.read_state;
+            let is_over = deferred_at_s.unwrap_or(self.now_s()) > partial_since_s + self.settings.head_timeout_s;
+            !conn.is_read_suspended() && held.bytes() > SMALL_IO_BYTES && is_over
         };
         let late = self.conns.iter().filter(|(_, conn)| is_late(conn));
         late.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()

@@ -1,39 +1,39 @@
-//! What waits in the queue of one connection.
+//! Entries of a connection's private output queue.
 
 use std::sync::Arc;
 
 use streamcast_proto::frame;
 
-use crate::feed::Run;
+use crate::feed::SegmentRange;
 
-/// Frames of one connection are put together up to this many bytes.
-pub(crate) const MERGED_BYTES: usize = 16 * 1024;
+/// Consecutive small frames of one connection are coalesced up to this many bytes.
+pub(crate) const MAX_COALESCED_BYTES: usize = 16 * 1024;
 
-/// Bytes on their way to one socket, besides those of its feed.
+/// An entry in a connection's private output queue, which is sent ahead of its feed.
 #[derive(Debug)]
-pub(crate) enum Chunk {
-    /// Whole frames of this connection alone: greeting, replies, control frames.
-    Own(Vec<u8>),
-    /// One such frame with a long text in it that others get as well.
-    Spliced(Box<Spliced>),
-    /// A page of a replay; control frames may overtake it while it has not begun.
+pub(crate) enum OutputChunk {
+    /// Whole frames for this connection only: greeting, replies, control frames.
+    Private(Vec<u8>),
+    /// One frame for this connection that embeds a long text shared with other connections.
+    Spliced(Box<SplicedFrame>),
+    /// A replay page. Control frames may overtake it until its first byte is sent.
     Page(Vec<u8>),
-    /// Frames of a feed that this connection has left, for good or for another; they may be overtaken like a page.
-    Shared(Run),
+    /// Frames from a feed that the connection has left. Control frames may overtake them, like a replay page.
+    Feed(SegmentRange),
 }
 
-/// A frame of one connection around a text that is kept once for all who get it.
+/// A frame made of a per-connection prefix and suffix around a reference-counted text.
 #[derive(Debug)]
-pub(crate) struct Spliced {
+pub(crate) struct SplicedFrame {
     before: Vec<u8>,
-    common: Arc<str>,
+    shared_text: Arc<str>,
     after: Vec<u8>,
 }
 
-impl Spliced {
-    /// The bytes from `from` on that lie together.
+impl SplicedFrame {
+    /// Returns the contiguous bytes starting at frame offset `from`.
     fn part_from(&self, mut from: usize) -> &[u8] {
-        for part in [&self.before, self.common.as_bytes(), &self.after] {
+        for part in [&self.before, self.shared_text.as_bytes(), &self.after] {
             if from < part.len() {
                 return &part[from..];
             }
@@ -43,55 +43,61 @@ impl Spliced {
     }
 }
 
-impl Chunk {
-    /// A text frame of three parts. A short `common` is copied, so that all goes out with one send.
-    pub(crate) fn text(before: &[u8], common: &Arc<str>, after: &[u8]) -> Self {
-        let (length, is_short) = (before.len() + common.len() + after.len(), common.len() < MERGED_BYTES);
-        let mut own = Vec::with_capacity(frame::header_bytes(length) + if is_short { length } else { before.len() });
-        frame::push_header(&mut own, frame::opcode::TEXT, length);
-        own.extend_from_slice(before);
+impl OutputChunk {
+    /// Builds a text frame from three parts. A short `shared_text` is copied so that the frame needs only one send.
+    pub(crate) fn text(before: &[u8], shared_text: &Arc<str>, after: &[u8]) -> Self {
+        let (length, is_short) =
+            (before.len() + shared_text.len() + after.len(), shared_text.len() < MAX_COALESCED_BYTES);
+        let mut bytes_out =
+            Vec::with_capacity(frame::frame_header_bytes(length) + if is_short { length } else { before.len() });
+        frame::push_frame_header(&mut bytes_out, frame::opcode::OPCODE_TEXT, length);
+        bytes_out.extend_from_slice(before);
         if !is_short {
-            return Chunk::Spliced(Box::new(Spliced { before: own, common: Arc::clone(common), after: after.into() }));
+            return OutputChunk::Spliced(Box::new(SplicedFrame {
+                before: bytes_out,
+                shared_text: Arc::clone(shared_text),
+                after: after.into(),
+            }));
         }
-        own.extend_from_slice(common.as_bytes());
-        own.extend_from_slice(after);
-        Chunk::Own(own)
+        bytes_out.extend_from_slice(shared_text.as_bytes());
+        bytes_out.extend_from_slice(after);
+        OutputChunk::Private(bytes_out)
     }
 
     pub(crate) fn len(&self) -> usize {
         match self {
-            Chunk::Own(bytes) | Chunk::Page(bytes) => bytes.len(),
-            Chunk::Spliced(spliced) => self.own_bytes() + spliced.common.len(),
-            Chunk::Shared(run) => (run.end - run.start) as usize,
+            OutputChunk::Private(bytes) | OutputChunk::Page(bytes) => bytes.len(),
+            OutputChunk::Spliced(spliced) => self.private_bytes() + spliced.shared_text.len(),
+            OutputChunk::Feed(run) => (run.end - run.start) as usize,
         }
     }
 
-    /// Its bytes that are kept for this connection alone.
-    pub(crate) fn own_bytes(&self) -> usize {
+    /// Bytes of this chunk that are not shared with other connections.
+    pub(crate) fn private_bytes(&self) -> usize {
         match self {
-            Chunk::Own(bytes) | Chunk::Page(bytes) => bytes.len(),
-            Chunk::Spliced(spliced) => spliced.before.len() + spliced.after.len(),
-            Chunk::Shared(_) => 0,
+            OutputChunk::Private(bytes) | OutputChunk::Page(bytes) => bytes.len(),
+            OutputChunk::Spliced(spliced) => spliced.before.len() + spliced.after.len(),
+            OutputChunk::Feed(_) => 0,
         }
     }
 
     pub(crate) fn has_rows(&self) -> bool {
-        matches!(self, Chunk::Page(_) | Chunk::Shared(_))
+        matches!(self, OutputChunk::Page(_) | OutputChunk::Feed(_))
     }
 
-    /// Reads its bytes from `from` on, as far as they lie together and `limit_bytes` allow.
-    pub(crate) fn with<R>(&self, from: usize, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
+    /// Calls `read` with up to `limit_bytes` contiguous bytes starting at `from`.
+    pub(crate) fn with_bytes<R>(&self, from: usize, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
         match self {
-            Chunk::Own(bytes) | Chunk::Page(bytes) => {
+            OutputChunk::Private(bytes) | OutputChunk::Page(bytes) => {
                 read(&bytes[from..bytes.len().min(from.saturating_add(limit_bytes))])
             }
-            Chunk::Spliced(spliced) => {
+            OutputChunk::Spliced(spliced) => {
                 let part = spliced.part_from(from);
                 read(&part[..part.len().min(limit_bytes)])
             }
-            Chunk::Shared(run) => {
+            OutputChunk::Feed(run) => {
                 let left = (run.end - run.start) as usize - from;
-                run.segment.with(run.start + from as u64, left.min(limit_bytes), read)
+                run.segment.with_bytes(run.start + from as u64, left.min(limit_bytes), read)
             }
         }
     }

@@ -1,150 +1,152 @@
-//! Connections under encryption: what goes in is opened before the engine sees it, what goes out is sealed last.
+//! Userspace TLS: input is decrypted before the engine sees it, and output is encrypted just before it is sent.
 //!
-//! Frames stay shared: they are sealed for one connection at the moment they are sent to it, as many as wait in one go,
-//! into a buffer that the shard has for this alone. A connection keeps only what its socket did not take.
+//! Feed frames stay shared between subscribers. They are encrypted per connection at send time, into a buffer owned by
+//! the shard. A connection stores only the ciphertext that its socket did not accept.
 
 use std::io;
 use std::ops::Range;
 
-use crate::conn::{Conn, ConnId};
-use crate::engine::Engine;
-use crate::kernel::Keys;
+use crate::conn::{ConnId, Connection};
+use crate::engine::ShardEngine;
+use crate::kernel::KtlsKeyUsage;
 
-/// The record layer of one connection, keys and all, after its handshake.
-pub trait Cipher: Send {
-    /// Appends to `sealed` what says `plain` to the peer.
+/// The TLS record layer of one connection after the handshake.
+pub trait TlsRecordLayer: Send {
+    /// Encrypts `plaintext` and appends the records to `ciphertext`.
     ///
     /// # Errors
-    /// When nothing more can be said.
-    fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()>;
+    /// If the TLS session can no longer send.
+    fn encrypt(&mut self, plaintext: &[u8], ciphertext: &mut Vec<u8>) -> io::Result<()>;
 
-    /// Appends to `plain` what `bytes` from the peer say, and to `sealed` what has to be answered below all that. True
-    /// if the peer says nothing more.
+    /// Decrypts `bytes` into `plaintext`, and appends any TLS-level response (an alert or key update) to `ciphertext`.
+    /// Returns `true` if the peer has sent `close_notify`.
     ///
     /// # Errors
-    /// When it is not what the peer has sent.
-    fn open(&mut self, bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool>;
+    /// If a record is invalid or fails authentication.
+    fn decrypt(&mut self, bytes: &[u8], plaintext: &mut Vec<u8>, ciphertext: &mut Vec<u8>) -> io::Result<bool>;
 
-    /// Whether its keys are good for little more than what is on its way and a close, and it cannot get others.
-    fn is_used_up(&self) -> bool;
+    /// Returns whether the keys are near their usage limit and cannot be renewed. Enough margin must remain for pending
+    /// output and a close frame.
+    fn is_exhausted(&self) -> bool;
 
-    /// Appends to `sealed` that we say nothing more.
-    fn finish(&mut self, sealed: &mut Vec<u8>);
+    /// Appends a `close_notify` alert to `ciphertext`.
+    fn close_notify(&mut self, ciphertext: &mut Vec<u8>);
 }
 
-/// Who makes the records of a connection.
-pub enum Encryption {
-    /// Nobody: it is in clear.
-    Clear,
-    /// Its shard.
-    Shard(Box<dyn Cipher>),
-    /// The kernel, which has the keys already.
+/// Where the TLS records of a connection are encrypted and decrypted.
+pub enum TlsMode {
+    /// The connection does not use TLS.
+    Plaintext,
+    /// On the shard thread, by the given record layer.
+    Userspace(Box<dyn TlsRecordLayer>),
+    /// In the kernel (kTLS); the keys are already installed on the socket.
     Kernel {
-        /// Blocks of 16 bytes that the keys may encrypt, where each record counts one more.
+        /// Remaining key usage in 16-byte blocks. Each record costs one extra block.
         blocks: u64,
     },
 }
 
-/// An emptied buffer larger than this is given back.
-const KEPT_BYTES: usize = 4 * 1024;
+/// A drained ciphertext buffer with more capacity than this is freed.
+const MAX_IDLE_BUFFER_BYTES: usize = 4 * 1024;
 
-/// Sealed bytes after which a batch is sent: what was sealed first shall still be in the core's cache then.
-pub(crate) const BATCH_BYTES: usize = 192 * 1024;
+/// Ciphertext bytes at which a send batch is submitted, so that the whole batch is still in the CPU cache.
+pub(crate) const MAX_CIPHERTEXT_BATCH_BYTES: usize = 192 * 1024;
 
-/// A cipher and what it has sealed and the socket has not taken.
-pub(crate) struct Secured {
-    cipher: Box<dyn Cipher>,
-    sealed: Vec<u8>,
+/// A connection's TLS record layer and the ciphertext that its socket has not accepted yet.
+pub(crate) struct UserspaceTlsState {
+    cipher: Box<dyn TlsRecordLayer>,
+    ciphertext: Vec<u8>,
     sent: usize,
 }
 
-impl Secured {
-    pub(crate) fn new(cipher: Box<dyn Cipher>) -> Self {
-        Self { cipher, sealed: Vec::new(), sent: 0 }
+impl UserspaceTlsState {
+    pub(crate) fn new(cipher: Box<dyn TlsRecordLayer>) -> Self {
+        Self { cipher, ciphertext: Vec::new(), sent: 0 }
     }
 
-    /// Sealed bytes for the socket.
+    /// Ciphertext waiting to be sent.
     pub(crate) fn pending(&self) -> &[u8] {
-        &self.sealed[self.sent..]
+        &self.ciphertext[self.sent..]
     }
 
-    /// Counts sealed bytes as taken.
-    pub(crate) fn advance(&mut self, taken: usize) {
-        self.sent += taken;
-        if self.sent >= self.sealed.len() {
+    /// Marks `sent_bytes` of the pending ciphertext as sent.
+    pub(crate) fn advance(&mut self, sent_bytes: usize) {
+        self.sent += sent_bytes;
+        if self.sent >= self.ciphertext.len() {
             self.sent = 0;
-            self.sealed.clear();
-            if self.sealed.capacity() > KEPT_BYTES {
-                self.sealed = Vec::new();
+            self.ciphertext.clear();
+            if self.ciphertext.capacity() > MAX_IDLE_BUFFER_BYTES {
+                self.ciphertext = Vec::new();
             }
         }
     }
 
-    /// Seals behind what is pending. What cannot be sealed is not sent; reading will find out why.
-    pub(crate) fn seal(&mut self, plain: &[u8]) {
-        let _ = self.cipher.seal(plain, &mut self.sealed);
+    /// Encrypts onto the end of the pending ciphertext. On error nothing is sent; the next read detects the broken
+    /// session.
+    pub(crate) fn encrypt(&mut self, plaintext: &[u8]) {
+        let _ = self.cipher.encrypt(plaintext, &mut self.ciphertext);
     }
 
-    /// As [`Secured::seal`] with nothing pending, but appends to `batch` and says where.
-    pub(crate) fn seal_into(&mut self, plain: &[u8], batch: &mut Vec<u8>) -> Range<usize> {
+    /// Encrypts onto the end of `batch` and returns the range written. No ciphertext may be pending.
+    pub(crate) fn encrypt_into(&mut self, plaintext: &[u8], batch: &mut Vec<u8>) -> Range<usize> {
         debug_assert!(self.pending().is_empty(), "what is pending has to be sent first");
         let begin = batch.len();
-        let _ = self.cipher.seal(plain, batch);
+        let _ = self.cipher.encrypt(plaintext, batch);
         begin..batch.len()
     }
 
-    /// Keeps what the socket has not taken of something sealed elsewhere.
-    pub(crate) fn keep(&mut self, left: &[u8]) {
-        self.sealed.extend_from_slice(left);
+    /// Stores the part of a batch's ciphertext that the socket did not accept.
+    pub(crate) fn buffer_unsent(&mut self, unsent: &[u8]) {
+        self.ciphertext.extend_from_slice(unsent);
     }
 
-    pub(crate) fn open(&mut self, bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
-        self.cipher.open(bytes, plain, &mut self.sealed)
+    pub(crate) fn decrypt(&mut self, bytes: &[u8], plaintext: &mut Vec<u8>) -> io::Result<bool> {
+        self.cipher.decrypt(bytes, plaintext, &mut self.ciphertext)
     }
 
-    pub(crate) fn is_used_up(&self) -> bool {
-        self.cipher.is_used_up()
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.cipher.is_exhausted()
     }
 
-    pub(crate) fn finish(&mut self) {
-        self.cipher.finish(&mut self.sealed);
+    pub(crate) fn close_notify(&mut self) {
+        self.cipher.close_notify(&mut self.ciphertext);
     }
 }
 
-impl<S> Engine<S> {
-    /// From here on a connection is encrypted like this.
-    pub(crate) fn encrypt(&mut self, id: ConnId, encryption: Encryption) {
+impl<S> ShardEngine<S> {
+    /// Sets how a connection is encrypted from now on.
+    pub(crate) fn set_tls_mode(&mut self, id: ConnId, encryption: TlsMode) {
         let Some(conn) = self.conn_mut(id) else { return };
         match encryption {
-            Encryption::Clear => {}
-            Encryption::Shard(cipher) => {
-                conn.secured = Some(Box::new(Secured::new(cipher)));
-                self.counts.tls_shard_connections += 1;
+            TlsMode::Plaintext => {}
+            TlsMode::Userspace(cipher) => {
+                conn.tls = Some(Box::new(UserspaceTlsState::new(cipher)));
+                self.counters.tls_shard_connections += 1;
             }
-            Encryption::Kernel { blocks } => {
-                conn.kernel = Some(Keys::new(blocks));
-                self.counts.tls_kernel_connections += 1;
+            TlsMode::Kernel { blocks } => {
+                conn.ktls = Some(KtlsKeyUsage::new(blocks));
+                self.counters.tls_kernel_connections += 1;
             }
         }
     }
 }
 
-/// Says under encryption that nothing more follows, if the socket takes it: what ends without was cut off.
-pub(crate) fn farewell<S>(conn: &mut Conn<S>) {
+/// Sends a TLS `close_notify` alert, best effort, so that the peer can distinguish the close from truncation.
+pub(crate) fn send_close_notify<S>(conn: &mut Connection<S>) {
     let fd = conn.fd();
-    if conn.kernel.is_some() {
+    if conn.ktls.is_some() {
         return crate::kernel::close_notify(fd);
     }
-    let Some(secured) = conn.secured.as_mut() else { return };
-    // What is pending may be an alert that says what was wrong.
-    if secured.pending().is_empty() {
-        secured.finish();
+    let Some(tls) = conn.tls.as_mut() else { return };
+    // Pending ciphertext may be a fatal alert, which replaces `close_notify`.
+    if tls.pending().is_empty() {
+        tls.close_notify();
     }
-    let bytes = secured.pending();
-    // SAFETY: the bytes are valid for the call, and the descriptor is open.
+    let bytes = tls.pending();
+    // SAFETY: pointer and length come from a live slice, and the descriptor is open.
     unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
     let length = bytes.len();
-    secured.advance(length);
+    tls.advance(length);
 }
 
 #[cfg(test)]

@@ -1,29 +1,29 @@
-//! One connection as the engine sees it: bytes waiting to go out, the decoder of what comes in, its timers.
+//! Per-connection state: the socket, private output queue, frame decoder and timers.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-use crate::buffers::{Buffers, Intake};
-use crate::chunk::{Chunk, MERGED_BYTES};
-use crate::cipher::Secured;
-use crate::distance::Grace;
-use crate::inbound::Inbound;
-use crate::kernel::Keys;
-use crate::meter::Charge;
+use crate::buffers::{ConnectionBufferBudget, ReadBufferState};
+use crate::chunk::{MAX_COALESCED_BYTES, OutputChunk};
+use crate::cipher::UserspaceTlsState;
+use crate::distance::SlowStartGrace;
+use crate::inbound::WebSocketDecoder;
+use crate::kernel::KtlsKeyUsage;
+use crate::meter::MemoryCharge;
 
-/// Names a connection of one shard; no other has the name until 2^28 more have come.
+/// Identifies a connection within one shard. An id is not reused for the next 2^28 connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
-    /// Slot in the shard's table.
+    /// Index in the shard's connection slab.
     pub index: u32,
-    /// Distinguishes the connections that had the slot.
+    /// Distinguishes connections that have used the same slab index.
     pub generation: u32,
 }
 
 impl ConnId {
-    /// Both halves in the low 56 bits of one word, for messages to other cores.
+    /// Packs the id into the low 56 bits of a `u64`, for messages to other threads and io_uring user data.
     #[must_use]
     pub fn to_word(self) -> u64 {
         u64::from(self.generation) << INDEX_BITS | u64::from(self.index)
@@ -37,137 +37,140 @@ impl ConnId {
     }
 }
 
-/// Bits of a connection's index in a word; its generation has as many.
+/// Width of the slab index in a packed `ConnId`. The generation has the same width.
 const INDEX_BITS: u32 = 28;
 
-/// Generations wrap around after this one.
+/// Largest connection generation; the counter wraps after it.
 pub(crate) const MAX_GENERATION: u32 = (1 << 28) - 1;
 
-/// Bytes of a page by which it is known: the beginning of its first frame.
-const HEAD_BYTES: usize = 64;
+/// Length of the replay page prefix that callers inspect to identify its first frame.
+const PAGE_PREFIX_BYTES: usize = 64;
 
-/// Where a connection is in its life.
+/// Lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// The request head is being read.
+pub(crate) enum ConnectionPhase {
+    /// The HTTP request head is being read.
     Head,
-    /// Upgraded.
+    /// The WebSocket upgrade is complete.
     Open,
-    /// A close frame of ours is queued or sent; what the peer says is no longer passed on.
+    /// A close frame is queued or sent. Incoming messages are no longer delivered to the application.
     Closing,
 }
 
 /// Why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// The peer closed, or its socket failed, before we closed it.
+pub enum DisconnectCause {
+    /// The peer closed the connection first, or the socket failed.
     Peer,
-    /// We closed it; the code we sent.
+    /// The server closed the connection with this WebSocket close code.
     Closed(u16),
-    /// No pong, or no complete request head, in time.
+    /// A pong or the complete request head did not arrive in time.
     TimedOut,
-    /// The HTTP plane has the socket now.
-    HandedOver,
+    /// The socket was handed to the HTTP server.
+    HandedOff,
 }
 
-pub(crate) struct Conn<S> {
+pub(crate) struct Connection<S> {
     pub(crate) generation: u32,
     pub(crate) socket: OwnedFd,
-    pub(crate) phase: Phase,
-    /// The socket took less than was offered; the shard waits for room.
+    pub(crate) phase: ConnectionPhase,
+    /// The last send was short; the shard is waiting for the socket to become writable.
     pub(crate) blocked: bool,
-    /// The socket takes little more than it can send at once.
-    pub(crate) shallow: bool,
-    /// The reactor watches for room.
-    pub(crate) room_watched: bool,
-    /// In the shard's list of connections whose turn to be read comes.
-    pub(crate) waits_turn: bool,
-    /// Bytes have come that were not read yet.
+    /// `TCP_NOTSENT_LOWAT` is set on the socket.
+    pub(crate) limits_unsent: bool,
+    /// A `POLLOUT` poll is registered with the reactor.
+    pub(crate) polls_writable: bool,
+    /// The connection is in the shard's read queue.
+    pub(crate) in_read_queue: bool,
+    /// The socket may have unread data.
     pub(crate) readable: bool,
-    /// What was read last has brought nothing to answer: a part of a message or of a record, a pong, or a subscriber's message.
+    /// The last read triggered no response that would carry a TCP ACK: a partial message or TLS record, a pong, or a
+    /// subscriber's message.
     pub(crate) needs_ack: bool,
-    /// Nothing comes after what can be read.
+    /// The peer has shut down its sending side; EOF follows the readable data.
     pub(crate) hung_up: bool,
-    /// In the engine's list of connections to look after.
+    /// The connection is in the engine's `woken` list.
     pub(crate) woken: bool,
-    /// The application does not want to read.
+    /// The application has paused reading.
     pub(crate) paused: bool,
-    /// It wants to again, and is to be told when that begins.
+    /// The application resumed reading; `App::resumed` has yet to be called.
     pub(crate) resumed: bool,
-    /// Others are to be read before its next message.
+    /// Other connections are read before this connection's next message.
     pub(crate) yields: bool,
-    /// The decoder stopped early and may hold whole messages.
-    pub(crate) stopped: bool,
-    /// The peer broke the protocol: what it goes on to send is thrown away.
-    pub(crate) deaf: bool,
-    /// In the engine's list of connections with bytes of their own.
-    pub(crate) listed: bool,
-    /// Among those that wait with a page. It may be listed as well, for a pong or a close that goes before that.
-    pub(crate) paging: bool,
-    /// The application wants to know when its bytes are out.
+    /// The decoder stopped early and may have whole messages buffered.
+    pub(crate) decode_pending: bool,
+    /// Further input is discarded, after a protocol violation or a kTLS key update.
+    pub(crate) discards_input: bool,
+    /// The connection is in the engine's list of connections with private output.
+    pub(crate) in_send_queue: bool,
+    /// The connection is in the replay page queue. It may also be in the send queue, for a pong or close that precedes
+    /// the page.
+    pub(crate) in_page_queue: bool,
+    /// The application is waiting for `App::drained`.
     pub(crate) want_drained: bool,
-    /// A ping is unanswered.
+    /// A keepalive ping is unanswered.
     pub(crate) awaiting_pong: bool,
-    /// It is closed for that. The application may close with the same code.
+    /// The connection is closing because of a pong timeout. The close code cannot show this, since the application also
+    /// uses 1011.
     pub(crate) missed_pong: bool,
-    /// Bytes that were read since its last deadline.
-    pub(crate) heard_bytes: u32,
-    /// It was still on its way when its time was over.
-    pub(crate) ping_late: bool,
-    /// Bytes the peer has once it has the ping, and had when it was last looked at.
+    /// Bytes read since the last timer deadline.
+    pub(crate) recent_read_bytes: u32,
+    /// The ping had not reached the peer at the last deadline.
+    pub(crate) ping_in_transit: bool,
+    /// TCP acknowledged-byte count at which the peer has the ping, and that count at the last check.
     pub(crate) ping_end: u64,
-    pub(crate) taken: u64,
-    /// The code the peer closed with, if it did; 1005 for none.
+    pub(crate) last_acked_bytes: u64,
+    /// Close code received from the peer; 1005 if its close frame had none.
     pub(crate) peer_close: Option<u16>,
-    /// Its reason, until it is echoed; at most 123 bytes.
+    /// Close reason received from the peer, kept until it is echoed. At most 123 bytes.
     pub(crate) peer_reason: Box<str>,
-    /// The code we closed with.
+    /// Close code sent to the peer.
     pub(crate) sent_close: Option<u16>,
-    /// Too much is queued for a peer that goes on talking: reading waits.
-    pub(crate) choked: bool,
-    /// Its head waited to be read when its time was over, and has had that again.
-    pub(crate) head_excused: bool,
-    /// Closing timeouts without progress, and the least that was queued at any of them.
-    pub(crate) looks: u8,
-    pub(crate) looked_bytes: usize,
-    /// When the wheel's next look matters, in wheel seconds.
+    /// Reading is suspended because the output queue is above the high watermark.
+    pub(crate) output_full: bool,
+    /// The request head timeout was extended once, because unread data was waiting for the shard.
+    pub(crate) head_timeout_extended: bool,
+    /// Consecutive close timeouts without send progress, and the lowest undelivered byte count seen at any of them.
+    pub(crate) stalled_checks: u8,
+    pub(crate) min_undelivered_bytes: usize,
+    /// Next timer deadline, in timer wheel seconds.
     pub(crate) deadline_s: u32,
     pub(crate) limit_bytes: u32,
     pub(crate) session: Option<S>,
-    pub(crate) inbound: Inbound,
-    pub(crate) intake: Intake,
-    /// How it is encrypted, if the shard does it.
-    pub(crate) secured: Option<Box<Secured>>,
-    /// What its keys are good for, if the kernel encrypts it.
-    pub(crate) kernel: Option<Keys>,
-    pub(crate) out: VecDeque<Chunk>,
-    /// Bytes of the first chunk that are sent.
+    pub(crate) decoder: WebSocketDecoder,
+    pub(crate) read_state: ReadBufferState,
+    /// Userspace TLS state, if the shard encrypts this connection.
+    pub(crate) tls: Option<Box<UserspaceTlsState>>,
+    /// Key usage tracking, if the kernel encrypts this connection.
+    pub(crate) ktls: Option<KtlsKeyUsage>,
+    pub(crate) out: VecDeque<OutputChunk>,
+    /// Bytes of the first output chunk that have been sent.
     pub(crate) out_sent: usize,
     pub(crate) out_bytes: usize,
-    /// Its part in [`Buffers::outgoing`].
-    queued: Charge,
-    /// Chunks at the front that complete a frame of which the peer has a part.
-    pub(crate) owed: usize,
-    /// What follows the replay when the feed has dropped this connection meanwhile.
-    pub(crate) tail: Option<Box<[Chunk]>>,
-    /// Feed and slot.
-    pub(crate) sub: Option<(u32, u32)>,
-    /// Its time for catching up with that feed.
-    pub(crate) grace: Option<Grace>,
-    /// The peer takes compressed frames.
-    pub(crate) inflates: bool,
+    /// This connection's share of [`ConnectionBufferBudget::outgoing`].
+    output_charge: MemoryCharge,
+    /// Number of chunks at the front of the output queue that complete a partially sent frame.
+    pub(crate) partial_frame_chunks: usize,
+    /// Final frames and close to queue after the replay, if the subscriber was dropped while replaying.
+    pub(crate) final_chunks: Option<Box<[OutputChunk]>>,
+    /// Index of the subscribed feed, and of this connection's slot in it.
+    pub(crate) subscription: Option<(u32, u32)>,
+    /// Slow-start grace period for catching up with the feed.
+    pub(crate) grace: Option<SlowStartGrace>,
+    /// The peer negotiated permessage-deflate.
+    pub(crate) accepts_deflate: bool,
 }
 
-impl<S> Conn<S> {
-    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32, buffers: &Buffers) -> Self {
+impl<S> Connection<S> {
+    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32, buffers: &ConnectionBufferBudget) -> Self {
         Self {
             generation,
             socket,
-            phase: Phase::Head,
+            phase: ConnectionPhase::Head,
             blocked: false,
-            shallow: false,
-            room_watched: false,
-            waits_turn: false,
+            limits_unsent: false,
+            polls_writable: false,
+            in_read_queue: false,
             readable: false,
             needs_ack: false,
             hung_up: false,
@@ -175,225 +178,240 @@ impl<S> Conn<S> {
             paused: false,
             resumed: false,
             yields: false,
-            stopped: false,
-            deaf: false,
-            listed: false,
-            paging: false,
+            decode_pending: false,
+            discards_input: false,
+            in_send_queue: false,
+            in_page_queue: false,
             want_drained: false,
             awaiting_pong: false,
             missed_pong: false,
-            heard_bytes: 0,
-            ping_late: false,
+            recent_read_bytes: 0,
+            ping_in_transit: false,
             ping_end: 0,
-            taken: 0,
+            last_acked_bytes: 0,
             peer_close: None,
             peer_reason: Box::default(),
             sent_close: None,
-            choked: false,
-            head_excused: false,
-            looks: 0,
-            looked_bytes: usize::MAX,
+            output_full: false,
+            head_timeout_extended: false,
+            stalled_checks: 0,
+            min_undelivered_bytes: usize::MAX,
             deadline_s,
             limit_bytes: u32::MAX,
             session: None,
-            inbound: Inbound::default(),
-            intake: buffers.intake(),
-            secured: None,
-            kernel: None,
+            decoder: WebSocketDecoder::default(),
+            read_state: buffers.new_read_state(),
+            tls: None,
+            ktls: None,
             out: VecDeque::new(),
             out_sent: 0,
             out_bytes: 0,
-            queued: buffers.outgoing.charge(0),
-            owed: 0,
-            tail: None,
-            sub: None,
+            output_charge: buffers.outgoing.charge(0),
+            partial_frame_chunks: 0,
+            final_chunks: None,
+            subscription: None,
             grace: None,
-            inflates: false,
+            accepts_deflate: false,
         }
     }
 
-    /// Whether nothing of its own waits to be sent.
+    /// Whether the private output queue and the pending ciphertext are both empty.
     pub(crate) fn is_idle(&self) -> bool {
-        self.out.is_empty() && self.secured.as_ref().is_none_or(|secured| secured.pending().is_empty())
+        self.out.is_empty() && self.tls.as_ref().is_none_or(|secured| secured.pending().is_empty())
     }
 
-    /// Whether the shard does not read what the peer says, by no fault of the peer.
-    pub(crate) fn is_unheard(&self) -> bool {
-        self.paused || self.intake.waits
+    /// Whether the server, rather than the peer, is the reason that input is not being read.
+    pub(crate) fn is_read_suspended(&self) -> bool {
+        self.paused || self.read_state.awaits_permit
     }
 
-    /// Whether the peer has closed, or may have without being understood, and has not had everything that it is to get before the end.
+    /// Whether the peer has closed (or may have, with input being discarded) and the server's close frame is not fully
+    /// sent yet.
     pub(crate) fn is_answering_close(&self) -> bool {
-        (self.peer_close.is_some() || self.deaf) && !(self.phase == Phase::Closing && self.is_idle())
+        (self.peer_close.is_some() || self.discards_input)
+            && !(self.phase == ConnectionPhase::Closing && self.is_idle())
     }
 
-    /// Bytes of its own that wait, sealed or not.
-    pub(crate) fn left_bytes(&self) -> usize {
-        self.out_bytes + self.secured.as_ref().map_or(0, |secured| secured.pending().len())
+    /// Bytes in the private output queue, plus pending ciphertext.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.out_bytes + self.tls.as_ref().map_or(0, |secured| secured.pending().len())
     }
 
-    /// These and what is in its socket: all that the peer's host has not. It takes a system call.
-    pub(crate) fn untaken_bytes(&self) -> usize {
-        self.left_bytes() + self.kernel_bytes()
+    /// Bytes queued in userspace or in the kernel and not acknowledged by the peer. Makes a system call.
+    pub(crate) fn undelivered_bytes(&self) -> usize {
+        self.queued_bytes() + self.unacked_bytes()
     }
 
-    /// What counts towards [`Conn::choked`]. The last frames of a feed do not: they may be many, and nothing that the peer says adds
-    /// to them.
-    pub(crate) fn choking_bytes(&self) -> usize {
-        if self.phase == Phase::Closing { self.queued.bytes() } else { self.out_bytes }
+    /// Bytes that count towards [`Connection::output_full`]. A dropped subscriber's final frames are excluded: they can
+    /// be large, and input cannot add to them.
+    pub(crate) fn backpressure_bytes(&self) -> usize {
+        if self.phase == ConnectionPhase::Closing { self.output_charge.bytes() } else { self.out_bytes }
     }
 
-    /// Seals the next of its own bytes, unless sealed ones wait.
-    pub(crate) fn seal_own(&mut self, limit_bytes: usize) {
-        self.take_own(limit_bytes, Secured::seal);
+    /// Encrypts the next private output, unless ciphertext is already pending.
+    pub(crate) fn encrypt_next(&mut self, limit_bytes: usize) {
+        self.consume_next(limit_bytes, UserspaceTlsState::encrypt);
     }
 
-    /// As [`Conn::seal_own`], but appends to `batch` and says where.
-    pub(crate) fn seal_own_into(&mut self, limit_bytes: usize, batch: &mut Vec<u8>) -> Option<Range<usize>> {
-        self.take_own(limit_bytes, |secured, bytes| secured.seal_into(bytes, batch))
+    /// Like [`Connection::encrypt_next`], but appends to `batch` and returns the range written.
+    pub(crate) fn encrypt_next_into(&mut self, limit_bytes: usize, batch: &mut Vec<u8>) -> Option<Range<usize>> {
+        self.consume_next(limit_bytes, |secured, bytes| secured.encrypt_into(bytes, batch))
     }
 
-    fn take_own<R>(&mut self, limit_bytes: usize, seal: impl FnOnce(&mut Secured, &[u8]) -> R) -> Option<R> {
-        let secured = self.secured.as_mut().filter(|secured| secured.pending().is_empty())?;
+    fn consume_next<R>(
+        &mut self,
+        limit_bytes: usize,
+        encrypt: impl FnOnce(&mut UserspaceTlsState, &[u8]) -> R,
+    ) -> Option<R> {
+        let secured = self.tls.as_mut().filter(|secured| secured.pending().is_empty())?;
         let chunk = self.out.front()?;
-        let (taken, sealed) = chunk.with(self.out_sent, limit_bytes, |bytes| (bytes.len(), seal(secured, bytes)));
+        let (taken, sealed) =
+            chunk.with_bytes(self.out_sent, limit_bytes, |bytes| (bytes.len(), encrypt(secured, bytes)));
         self.advance_out(taken);
         Some(sealed)
     }
 
-    /// The socket's descriptor, open as long as the connection is in the table.
+    /// The socket descriptor, valid while the connection is in the slab.
     pub(crate) fn fd(&self) -> RawFd {
         self.socket.as_raw_fd()
     }
 
-    /// Has the kernel acknowledge now what has come. It would wait 40 ms for a reply to carry that, while a peer without
-    /// TCP_NODELAY keeps the rest back until then.
-    pub(crate) fn ask_for_rest(&self) {
-        // It may be no TCP socket.
+    /// Sends a TCP ACK now. A delayed ACK takes 40 ms, during which a peer with Nagle's algorithm enabled withholds the
+    /// rest of its message.
+    pub(crate) fn send_quickack(&self) {
+        // The socket may not be TCP.
         let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
     }
 
-    /// How long ago the kernel last sent bytes: as long as a peer's window is shut it sends none, and what a reactor says of
-    /// room comes only when a good part of the socket's buffer is free. `None` if the kernel does not say.
-    pub(crate) fn unsent_for(&self) -> Option<Duration> {
+    /// Time since the kernel last transmitted data on this socket, from `TCP_INFO`.
+    ///
+    /// This detects a closed receive window more precisely than `POLLOUT`, which fires only once much of the send
+    /// buffer is free.
+    pub(crate) fn time_since_last_send(&self) -> Option<Duration> {
         self.tcp_info().map(|info| Duration::from_millis(info.tcpi_last_data_sent.into()))
     }
 
-    /// Bytes that the peer's host has said it has, since the connection began. `None` if the kernel does not say.
-    pub(crate) fn taken_bytes(&self) -> Option<u64> {
+    /// Total bytes acknowledged by the peer, from `TCP_INFO`.
+    pub(crate) fn acked_bytes(&self) -> Option<u64> {
         self.tcp_info().map(|info| info.tcpi_bytes_acked)
     }
 
-    /// The shortest time in which the peer's host has answered. `None` if the kernel does not say.
-    pub(crate) fn round_trip(&self) -> Option<Duration> {
+    /// Minimum round-trip time, from `TCP_INFO`.
+    pub(crate) fn min_rtt(&self) -> Option<Duration> {
         let micros = self.tcp_info().map(|info| info.tcpi_min_rtt).filter(|micros| *micros != u32::MAX);
         micros.map(|micros| Duration::from_micros(micros.into()))
     }
 
-    /// Bytes that the kernel has for the peer and the peer's host has not.
-    pub(crate) fn kernel_bytes(&self) -> usize {
+    /// Bytes in the kernel's send buffer that the peer has not acknowledged.
+    pub(crate) fn unacked_bytes(&self) -> usize {
         unacknowledged_bytes(&self.socket)
     }
 
     fn tcp_info(&self) -> Option<libc::tcp_info> {
-        // SAFETY: any bytes are a `tcp_info`, which is nothing but integers.
+        // SAFETY: `tcp_info` contains only integers, so all-zero is a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: both pointers are good for writes of `length` bytes and of a length.
+        // SAFETY: `info` is writable for `length` bytes, and `length` is writable.
         let answer = unsafe {
             libc::getsockopt(self.fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
         };
         (answer == 0).then_some(info)
     }
 
-    pub(crate) fn push(&mut self, chunk: Chunk) {
+    pub(crate) fn push(&mut self, chunk: OutputChunk) {
         let length = chunk.len();
         if length == 0 {
             return;
         }
         self.out_bytes += length;
-        self.queued.add(chunk.own_bytes());
-        let begun = self.out_sent > 0 && self.out.len() == 1;
+        self.output_charge.add(chunk.private_bytes());
+        let started = self.out_sent > 0 && self.out.len() == 1;
         match (self.out.back_mut(), chunk) {
-            // What is queued together goes out with one send: the answer to the upgrade and the greeting, say.
-            (Some(Chunk::Own(last)), Chunk::Own(bytes)) if !begun && last.len() + length <= MERGED_BYTES => {
+            // Coalesce small frames, such as the upgrade response and the greeting, into one send.
+            (Some(OutputChunk::Private(last)), OutputChunk::Private(bytes))
+                if !started && last.len() + length <= MAX_COALESCED_BYTES =>
+            {
                 last.extend_from_slice(&bytes);
             }
             (_, chunk) => self.out.push_back(chunk),
         }
     }
 
-    /// Queues a control frame ahead of rows that have not begun. Small ones are put together, or a peer that pings all
-    /// the time and does not read would have hundreds of thousands of them, each to be passed by the next.
+    /// Queues a control frame ahead of unstarted row chunks.
+    ///
+    /// Adjacent control frames are coalesced. Otherwise a peer that pings without reading would make each insertion
+    /// scan hundreds of thousands of chunks.
     pub(crate) fn push_control(&mut self, bytes: Vec<u8>) {
         self.out_bytes += bytes.len();
-        self.queued.add(bytes.len());
-        let begun = self.begun();
-        let index = self.unbegun_rows().unwrap_or(self.out.len());
-        let before = index.checked_sub(1).filter(|before| *before >= begun);
+        self.output_charge.add(bytes.len());
+        let started = self.started_chunks();
+        let index = self.first_unstarted_rows().unwrap_or(self.out.len());
+        let before = index.checked_sub(1).filter(|before| *before >= started);
         match before.and_then(|before| self.out.get_mut(before)) {
-            Some(Chunk::Own(last)) if last.len() + bytes.len() <= MERGED_BYTES => last.extend_from_slice(&bytes),
-            _ => self.out.insert(index, Chunk::Own(bytes)),
+            Some(OutputChunk::Private(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
+                last.extend_from_slice(&bytes)
+            }
+            _ => self.out.insert(index, OutputChunk::Private(bytes)),
         }
     }
 
-    /// The place in the queue of the first rows that have not begun. A frame begins there, and no close is before it.
-    pub(crate) fn unbegun_rows(&self) -> Option<usize> {
-        let begun = self.begun();
-        self.out.iter().skip(begun).position(Chunk::has_rows).map(|index| begun + index)
+    /// Queue index of the first unstarted row chunk. That position is a frame boundary and precedes any close frame.
+    pub(crate) fn first_unstarted_rows(&self) -> Option<usize> {
+        let started = self.started_chunks();
+        self.out.iter().skip(started).position(OutputChunk::has_rows).map(|index| started + index)
     }
 
-    /// Forgets what has not begun, but for frames of its own when `keep_own`.
-    pub(crate) fn discard_queued(&mut self, keep_own: bool) {
-        self.retain_unbegun(|chunk| keep_own && !chunk.has_rows());
-        self.tail = None;
+    /// Discards unstarted output. With `keep_private`, discards only row chunks.
+    pub(crate) fn discard_queued(&mut self, keep_private: bool) {
+        self.retain_unstarted(|chunk| keep_private && !chunk.has_rows());
+        self.final_chunks = None;
     }
 
-    /// Bytes of a feed that were accepted for it when it was dropped, and have not begun.
-    pub(crate) fn accepted_bytes(&self) -> u64 {
-        let queued = (self.phase == Phase::Closing).then(|| self.out.iter().skip(self.begun()));
-        let chunks = queued.into_iter().flatten().chain(self.tail.iter().flatten());
-        chunks.filter(|chunk| matches!(chunk, Chunk::Shared(_))).map(|chunk| chunk.len() as u64).sum()
+    /// Unstarted feed bytes still queued for a dropped subscriber.
+    pub(crate) fn final_frame_bytes(&self) -> u64 {
+        let queued = (self.phase == ConnectionPhase::Closing).then(|| self.out.iter().skip(self.started_chunks()));
+        let chunks = queued.into_iter().flatten().chain(self.final_chunks.iter().flatten());
+        chunks.filter(|chunk| matches!(chunk, OutputChunk::Feed(_))).map(|chunk| chunk.len() as u64).sum()
     }
 
-    /// Takes these back; it still gets its close.
-    pub(crate) fn take_back_accepted(&mut self) {
-        if let Some(tail) = self.tail.take() {
-            self.tail = Some(tail.into_iter().filter(|chunk| !chunk.has_rows()).collect());
-        } else if self.phase == Phase::Closing {
+    /// Discards a dropped subscriber's unstarted final frames, keeping the close frame.
+    pub(crate) fn retract_final_frames(&mut self) {
+        if let Some(final_chunks) = self.final_chunks.take() {
+            self.final_chunks = Some(final_chunks.into_iter().filter(|chunk| !chunk.has_rows()).collect());
+        } else if self.phase == ConnectionPhase::Closing {
             self.discard_queued(true);
         }
     }
 
-    /// Takes back rows that have not begun, pages of a replay or what is left of another feed, if the first of them are wanted
-    /// back by their first bytes, which are given.
-    pub(crate) fn take_back_pages(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let page = &self.out[self.unbegun_rows()?];
-        let first = page.with(0, HEAD_BYTES, <[u8]>::to_vec);
-        if !is_wanted(&first) {
+    /// Removes all unstarted row chunks (replay pages or frames of a previous feed) if `matches_frame` accepts the
+    /// prefix of the first one. Returns that prefix.
+    pub(crate) fn retract_pages(&mut self, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
+        let page = &self.out[self.first_unstarted_rows()?];
+        let first = page.with_bytes(0, PAGE_PREFIX_BYTES, <[u8]>::to_vec);
+        if !matches_frame(&first) {
             return None;
         }
-        self.retain_unbegun(|chunk| !chunk.has_rows());
+        self.retain_unstarted(|chunk| !chunk.has_rows());
         Some(first)
     }
 
-    /// How many chunks at the front of the queue have to go out whole: they have begun, or are owed.
-    fn begun(&self) -> usize {
-        self.owed.max(usize::from(self.out_sent > 0))
+    /// Number of leading chunks that must be sent in full to keep the framing intact.
+    fn started_chunks(&self) -> usize {
+        self.partial_frame_chunks.max(usize::from(self.out_sent > 0))
     }
 
-    /// Forgets what has not begun, but for what is to be kept.
-    fn retain_unbegun(&mut self, keep: impl Fn(&Chunk) -> bool) {
-        let (begun, mut index) = (self.begun(), 0);
+    /// Removes the unstarted chunks for which `keep` returns false.
+    fn retain_unstarted(&mut self, keep: impl Fn(&OutputChunk) -> bool) {
+        let (started, mut index) = (self.started_chunks(), 0);
         self.out.retain(|chunk| {
             index += 1;
-            index <= begun || keep(chunk)
+            index <= started || keep(chunk)
         });
-        self.out_bytes = self.out.iter().map(Chunk::len).sum::<usize>() - self.out_sent;
-        self.queued.set(self.out.iter().map(Chunk::own_bytes).sum());
+        self.out_bytes = self.out.iter().map(OutputChunk::len).sum::<usize>() - self.out_sent;
+        self.output_charge.set(self.out.iter().map(OutputChunk::private_bytes).sum());
     }
 
-    /// Counts `sent` bytes of the queue as taken by the socket.
+    /// Removes `sent` bytes from the front of the output queue.
     pub(crate) fn advance_out(&mut self, mut sent: usize) {
         self.out_bytes -= sent;
         while sent > 0 {
@@ -404,9 +422,9 @@ impl<S> Conn<S> {
                 return;
             }
             sent -= left;
-            self.queued.set(self.queued.bytes() - first.own_bytes());
+            self.output_charge.set(self.output_charge.bytes() - first.private_bytes());
             self.out_sent = 0;
-            self.owed = self.owed.saturating_sub(1);
+            self.partial_frame_chunks = self.partial_frame_chunks.saturating_sub(1);
             self.out.pop_front();
         }
         if self.out.is_empty() && self.out.capacity() > 8 {
@@ -415,10 +433,10 @@ impl<S> Conn<S> {
     }
 }
 
-/// Bytes that the kernel has for the peer of a socket and the peer's host has not.
+/// Bytes in a socket's send buffer that the peer has not acknowledged (`TIOCOUTQ`).
 pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the descriptor is open, and the pointer is good for the integer that this asks for.
+    // SAFETY: the descriptor is open, and `TIOCOUTQ` writes one `c_int`.
     let answer = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     if answer == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
 }
@@ -427,20 +445,25 @@ pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
 mod tests {
     use super::*;
 
-    fn conn() -> Conn<()> {
-        Conn::new(std::os::unix::net::UnixStream::pair().unwrap().0.into(), 1, 0, &Buffers::default())
+    fn conn() -> Connection<()> {
+        Connection::new(
+            std::os::unix::net::UnixStream::pair().unwrap().0.into(),
+            1,
+            0,
+            &ConnectionBufferBudget::default(),
+        )
     }
 
-    fn queued(conn: &Conn<()>) -> Vec<u8> {
-        conn.out.iter().flat_map(|chunk| chunk.with(0, usize::MAX, <[u8]>::to_vec)).skip(conn.out_sent).collect()
+    fn queued(conn: &Connection<()>) -> Vec<u8> {
+        conn.out.iter().flat_map(|chunk| chunk.with_bytes(0, usize::MAX, <[u8]>::to_vec)).skip(conn.out_sent).collect()
     }
 
     #[test]
-    fn control_frames_overtake_pages_that_have_not_begun() {
+    fn control_frames_overtake_unstarted_pages() {
         let mut conn = conn();
-        conn.push(Chunk::Own(b"greeting ".to_vec()));
-        conn.push(Chunk::Page(b"page1 ".to_vec()));
-        conn.push(Chunk::Page(b"page2 ".to_vec()));
+        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
+        conn.push(OutputChunk::Page(b"page1 ".to_vec()));
+        conn.push(OutputChunk::Page(b"page2 ".to_vec()));
         conn.push_control(b"pong ".to_vec());
         assert_eq!(queued(&conn), b"greeting pong page1 page2 ");
         conn.advance_out(16); // "greeting pong pa"
@@ -449,15 +472,15 @@ mod tests {
     }
 
     #[test]
-    fn control_frames_that_nobody_reads_are_few_chunks() {
+    fn unread_control_frames_are_coalesced() {
         let mut conn = conn();
-        conn.push(Chunk::Page(b"begun".to_vec()));
-        conn.push(Chunk::Page(b"page".to_vec()));
+        conn.push(OutputChunk::Page(b"begun".to_vec()));
+        conn.push(OutputChunk::Page(b"page".to_vec()));
         conn.advance_out(1);
         for _ in 0..100_000 {
             conn.push_control(vec![0x8a, 0]);
         }
-        assert!(conn.out.len() <= 3 + 200_000 / MERGED_BYTES, "{} chunks", conn.out.len());
+        assert!(conn.out.len() <= 3 + 200_000 / MAX_COALESCED_BYTES, "{} chunks", conn.out.len());
         assert_eq!(conn.out_bytes, 200_000 + 8);
         let bytes = queued(&conn);
         assert!(bytes.starts_with(b"egun\x8a\0") && bytes.ends_with(b"\x8a\0page"));
@@ -466,9 +489,9 @@ mod tests {
     #[test]
     fn advancing_crosses_chunks_and_counts() {
         let mut conn = conn();
-        conn.push(Chunk::Own(b"abc".to_vec()));
-        conn.push(Chunk::Own(Vec::new()));
-        conn.push(Chunk::Page(b"defg".to_vec()));
+        conn.push(OutputChunk::Private(b"abc".to_vec()));
+        conn.push(OutputChunk::Private(Vec::new()));
+        conn.push(OutputChunk::Page(b"defg".to_vec()));
         conn.advance_out(5);
         assert_eq!((queued(&conn), conn.out_bytes), (b"fg".to_vec(), 2));
         conn.advance_out(2);
@@ -476,39 +499,40 @@ mod tests {
     }
 
     #[test]
-    fn small_frames_queued_together_are_one_chunk_unless_it_has_begun() {
+    fn small_frames_are_coalesced_into_unstarted_chunk() {
         let mut conn = conn();
-        conn.push(Chunk::Own(b"101 ".to_vec()));
-        conn.push(Chunk::Own(b"greeting ".to_vec()));
+        conn.push(OutputChunk::Private(b"101 ".to_vec()));
+        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
         assert_eq!((conn.out.len(), conn.out_bytes), (1, 13));
         conn.advance_out(1);
-        conn.push(Chunk::Own(b"reply ".to_vec()));
-        conn.push(Chunk::Own(b"reply ".to_vec()));
-        conn.push(Chunk::Own(vec![b'x'; MERGED_BYTES]));
-        assert_eq!((conn.out.len(), conn.out_bytes), (3, 24 + MERGED_BYTES));
+        conn.push(OutputChunk::Private(b"reply ".to_vec()));
+        conn.push(OutputChunk::Private(b"reply ".to_vec()));
+        conn.push(OutputChunk::Private(vec![b'x'; MAX_COALESCED_BYTES]));
+        assert_eq!((conn.out.len(), conn.out_bytes), (3, 24 + MAX_COALESCED_BYTES));
         assert!(queued(&conn).starts_with(b"01 greeting reply reply xxx"));
     }
 
     #[test]
-    fn a_frame_with_a_common_text_goes_out_whole_and_costs_its_own_bytes() {
-        let common: std::sync::Arc<str> = "s".repeat(MERGED_BYTES).into();
+    fn spliced_frame_is_sent_whole_and_charged_for_private_bytes() {
+        let common: std::sync::Arc<str> = "s".repeat(MAX_COALESCED_BYTES).into();
         let mut whole = Vec::new();
         streamcast_proto::frame::push_frame(
             &mut whole,
-            streamcast_proto::frame::opcode::TEXT,
+            streamcast_proto::frame::opcode::OPCODE_TEXT,
             format!("<<{common}>").as_bytes(),
         );
-        for (sent, keep_own) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
+        for (sent, keep_private) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
             let mut conn = conn();
-            conn.push(Chunk::text(b"<<", &common, b">"));
-            conn.push(Chunk::Page(b"page".to_vec()));
+            conn.push(OutputChunk::text(b"<<", &common, b">"));
+            conn.push(OutputChunk::Page(b"page".to_vec()));
             conn.advance_out(sent);
-            assert_eq!(conn.take_back_pages(|_| true).as_deref(), Some(&b"page"[..]));
-            conn.discard_queued(keep_own);
-            assert_eq!(conn.queued.bytes(), whole.len() - common.len());
+            assert_eq!(conn.retract_pages(|_| true).as_deref(), Some(&b"page"[..]));
+            conn.discard_queued(keep_private);
+            assert_eq!(conn.output_charge.bytes(), whole.len() - common.len());
             conn.push_control(b"ping".to_vec());
             let mut rest = Vec::new();
-            while let Some(piece) = conn.out.front().map(|chunk| chunk.with(conn.out_sent, 5000, <[u8]>::to_vec)) {
+            while let Some(piece) = conn.out.front().map(|chunk| chunk.with_bytes(conn.out_sent, 5000, <[u8]>::to_vec))
+            {
                 conn.advance_out(piece.len());
                 rest.extend(piece);
             }
@@ -517,11 +541,11 @@ mod tests {
     }
 
     #[test]
-    fn discarding_keeps_what_has_begun() {
+    fn discarding_keeps_partially_sent_chunk() {
         let mut conn = conn();
-        conn.push(Chunk::Page(b"begun".to_vec()));
-        conn.push(Chunk::Own(b"own".to_vec()));
-        conn.push(Chunk::Page(b"page".to_vec()));
+        conn.push(OutputChunk::Page(b"begun".to_vec()));
+        conn.push(OutputChunk::Private(b"own".to_vec()));
+        conn.push(OutputChunk::Page(b"page".to_vec()));
         conn.advance_out(1);
         conn.discard_queued(true);
         assert_eq!((queued(&conn), conn.out_bytes), (b"egunown".to_vec(), 7));
@@ -532,17 +556,17 @@ mod tests {
     #[test]
     fn discarding_keeps_the_rest_of_a_frame() {
         let mut conn = conn();
-        conn.push(Chunk::Page(b"rest of ".to_vec()));
-        conn.push(Chunk::Page(b"one ".to_vec()));
-        conn.owed = 2;
-        conn.push(Chunk::Page(b"another".to_vec()));
+        conn.push(OutputChunk::Page(b"rest of ".to_vec()));
+        conn.push(OutputChunk::Page(b"one ".to_vec()));
+        conn.partial_frame_chunks = 2;
+        conn.push(OutputChunk::Page(b"another".to_vec()));
         conn.discard_queued(true);
         assert_eq!(queued(&conn), b"rest of one ");
         conn.advance_out(9);
-        conn.push(Chunk::Page(b"another".to_vec()));
+        conn.push(OutputChunk::Page(b"another".to_vec()));
         conn.discard_queued(false);
-        assert_eq!((queued(&conn), conn.owed), (b"ne ".to_vec(), 1));
+        assert_eq!((queued(&conn), conn.partial_frame_chunks), (b"ne ".to_vec(), 1));
         conn.advance_out(3);
-        assert_eq!(conn.owed, 0);
+        assert_eq!(conn.partial_frame_chunks, 0);
     }
 }

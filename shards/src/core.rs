@@ -1,4 +1,5 @@
-//! The engine and the application side by side: what a shard calls.
+//! The [`App`] trait, and the driver that dispatches socket input, inbox messages and timers to the engine and the
+//! application.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -7,247 +8,267 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
 use streamcast_proto::frame::opcode;
-use streamcast_sys::shared::SharedCore;
+use streamcast_sys::shared::SharedCoreSignals;
 
-use crate::cipher::Encryption;
-use crate::conn::{ConnId, Ended, Phase};
-use crate::engine::Engine;
-use crate::head::{self, Head, UpgradeHead};
-use crate::inbound::{Flow, Inbound, Message, Violation};
-use crate::inbox::{Inbox, InboxSender};
+use crate::cipher::TlsMode;
+use crate::conn::{ConnId, ConnectionPhase, DisconnectCause};
+use crate::engine::ShardEngine;
+use crate::head::{self, ParsedRequestHead, UpgradeRequest};
+use crate::inbound::{DecodeControl, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
+use crate::inbox::{ShardInbox, ShardInboxSender};
 
-/// The longest a turn takes messages before sockets are read again, and how long it may send at least when the shard is saturated.
-pub(crate) const TURN: Duration = Duration::from_micros(300);
+/// Time budget for inbox messages in one loop iteration, and the minimum send time of a saturated shard.
+pub(crate) const ITERATION_BUDGET: Duration = Duration::from_micros(300);
 
-/// [`TURN`] holds after every 16 messages, so that their rows are sent together; this after each.
-const LONG_TURN: Duration = Duration::from_millis(50);
+/// Hard limit on inbox time, checked after every message. [`ITERATION_BUDGET`] is checked only every 16 messages, so
+/// that their rows are sent together.
+const MAX_INBOX_TIME: Duration = Duration::from_millis(50);
 
-/// What a shard does for somebody. All calls come on the shard's thread and must not wait.
+/// Application logic that runs on a shard. All callbacks run on the shard thread and must not block.
 pub trait App: Sized + 'static {
-    /// State of one connection.
+    /// Per-connection application state.
     type Session: 'static;
-    /// Messages from other threads.
+    /// Type of the messages that other threads send to the application.
     type Remote: Send + 'static;
 
-    /// An upgrade is asked for: may it be? [`Engine::look_again`] asks once more about one that waits.
-    fn admit(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, head: &mut UpgradeHead) -> Admission {
+    /// Decides whether to accept a WebSocket upgrade. Called again after [`ShardEngine::retry_admission`].
+    fn admit(
+        &mut self,
+        engine: &mut ShardEngine<Self::Session>,
+        id: ConnId,
+        head: &mut UpgradeRequest,
+    ) -> UpgradeDecision {
         let _ = (engine, id, head);
-        Admission::Open
+        UpgradeDecision::Accept
     }
-    /// A connection is upgraded. The session is stored when this returns.
-    fn opened(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, head: &UpgradeHead) -> Self::Session;
-    /// The session is stored: the first chance to send or to close.
-    fn started(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
-    /// A whole message; text is valid UTF-8.
-    fn message(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, payload: &mut [u8], text: bool);
-    /// The peer broke the protocol or a limit; nothing more is read. Close it.
-    fn violation(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, violation: Violation);
-    /// The peer wants to close; call [`Engine::echo_close`], at once or when what is owed is queued.
-    fn peer_closed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
-    /// A connection is gone.
-    fn closed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, session: Self::Session, ended: Ended);
-    /// Reading goes on after [`Engine::resume_reading`], before any message.
-    fn resumed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId) {
+    /// Creates the session of a connection that has just been upgraded.
+    fn opened(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, head: &UpgradeRequest) -> Self::Session;
+    /// Called once the session is stored in the engine. This is the first opportunity to send or close.
+    fn started(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Handles a complete WebSocket message. If `text` is set, the payload is valid UTF-8.
+    fn message(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, payload: &mut [u8], text: bool);
+    /// Called when the peer violates the protocol or a limit. No further input is delivered; the application should
+    /// close the connection.
+    fn violation(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, violation: WebSocketViolation);
+    /// Called when the peer sends a close frame. The application must call [`ShardEngine::echo_close`], now or after
+    /// queueing outstanding replies.
+    fn peer_closed(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Called after a connection has been removed, with its session.
+    fn closed(
+        &mut self,
+        engine: &mut ShardEngine<Self::Session>,
+        id: ConnId,
+        session: Self::Session,
+        ended: DisconnectCause,
+    );
+    /// Called when reading restarts after [`ShardEngine::resume_reading`], before the next message.
+    fn resumed(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId) {
         let _ = (engine, id);
     }
-    /// See [`Engine::reserve_page`].
-    fn drained(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
-    /// A message from another thread.
-    fn remote(&mut self, engine: &mut Engine<Self::Session>, message: Self::Remote);
-    /// A second has passed.
-    fn tick(&mut self, engine: &mut Engine<Self::Session>);
-    /// The time that [`Engine::wake_at`] was told has come.
-    fn alarm(&mut self, engine: &mut Engine<Self::Session>) {
+    /// Called when the output queue has drained after [`ShardEngine::reserve_page`] returned `None`.
+    fn drained(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Handles a message from another thread.
+    fn remote(&mut self, engine: &mut ShardEngine<Self::Session>, message: Self::Remote);
+    /// Called once per second.
+    fn tick(&mut self, engine: &mut ShardEngine<Self::Session>);
+    /// Called when the time passed to [`ShardEngine::wake_at`] is reached.
+    fn alarm(&mut self, engine: &mut ShardEngine<Self::Session>) {
         let _ = engine;
     }
-    /// The shard is about to send, however many messages still wait for it.
-    fn sends(&mut self, engine: &mut Engine<Self::Session>) {
+    /// Called before the send phase of each loop iteration, even if inbox messages are still queued.
+    fn before_send(&mut self, engine: &mut ShardEngine<Self::Session>) {
         let _ = engine;
     }
-    /// Everybody who had something to say has been heard: pass on what was held back to go together.
-    fn heard(&mut self);
-    /// A turn of the shard's loop has ended; it `took` all the time since the last one but for waiting.
-    fn turned(&mut self, engine: &mut Engine<Self::Session>, took: Duration);
+    /// Called when the available input has been processed, so that the application can submit work it has been
+    /// batching.
+    fn input_processed(&mut self);
+    /// Called at the end of each loop iteration. `busy_time` is the time since the previous call, excluding waiting for
+    /// events.
+    fn iteration_finished(&mut self, engine: &mut ShardEngine<Self::Session>, busy_time: Duration);
 }
 
-/// What becomes of a request for an upgrade.
+/// The application's decision on a WebSocket upgrade request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Admission {
-    /// It is accepted.
-    Open,
-    /// Nobody knows yet. Nothing more is read until [`Engine::look_again`]; after the time that a head has, the HTTP plane
-    /// sees to it.
+pub enum UpgradeDecision {
+    /// Complete the upgrade.
+    Accept,
+    /// Decide later. Reading stops until [`ShardEngine::retry_admission`]; after the request head timeout, the
+    /// connection is handed to the HTTP server.
     Wait,
-    /// The HTTP plane sees to it.
-    HandOver,
+    /// Pass the connection to the HTTP server, which answers the request.
+    HandOff,
 }
 
-/// What other threads tell a shard.
-pub enum Command<R> {
-    /// For the application.
+/// A message to a shard from another thread.
+pub enum ShardCommand<R> {
+    /// A message for [`App::remote`].
     App(R),
     /// A connection that another shard accepted.
     Connection(OwnedFd),
-    /// A connection that the HTTP plane has upgraded already, the bytes that came after the head, and how it is
-    /// encrypted.
-    Upgraded(TcpStream, UpgradeHead, Vec<u8>, Encryption),
-    /// Somebody waits to be accepted.
+    /// A connection that the HTTP server has already upgraded: socket, request, bytes read after the request head, and
+    /// TLS mode.
+    Upgraded(TcpStream, UpgradeRequest, Vec<u8>, TlsMode),
+    /// A listener has pending connections.
     Accept,
-    /// Stop accepting; the sender is dropped when the listener is closed.
+    /// Stop accepting. The shard drops the sender once its listeners are closed.
     CloseListener(std::sync::mpsc::Sender<()>),
-    /// End the shard; connections that are left are dropped.
+    /// Stop the shard and drop its remaining connections.
     Quit,
 }
 
-/// Takes over the socket of a plain HTTP request and the bytes read from it so far.
-pub type Handoff = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
+/// Callback that passes a socket, and the bytes already read from it, to the HTTP server.
+pub type HttpHandoff = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
 
-/// Another shard, or this one, as its peers see it.
-pub struct Peer<R> {
-    /// The way in.
-    pub inbox: InboxSender<Command<R>>,
-    /// Connections it has or has been given.
+/// Handle through which other threads reach a shard.
+pub struct ShardHandle<R> {
+    /// Sender for the shard's inbox.
+    pub inbox: ShardInboxSender<ShardCommand<R>>,
+    /// Number of connections on the shard, including those in transit to it.
     pub connections: Arc<AtomicIsize>,
 }
 
-impl<R> Clone for Peer<R> {
+impl<R> Clone for ShardHandle<R> {
     fn clone(&self) -> Self {
         Self { inbox: self.inbox.clone(), connections: Arc::clone(&self.connections) }
     }
 }
 
-/// The shard that should take a new connection: the one that `chance` has chosen, unless another has clearly fewer. Always the
-/// emptiest would be a fixed order, and clients that each open the same streams would find one of them all on the same shard.
+/// Chooses the shard for a new connection: `preferred`, unless another shard has clearly fewer connections.
+///
+/// Always choosing the least loaded shard would be round-robin. If clients open the same streams in the same order, all
+/// connections of one stream would then land on one shard.
 #[must_use]
-pub fn placement<R>(peers: &[Peer<R>], chance: usize) -> usize {
+pub fn choose_shard<R>(peers: &[ShardHandle<R>], preferred: usize) -> usize {
     let load = |index: usize| peers[index].connections.load(Ordering::Relaxed);
     match (0..peers.len()).min_by_key(|index| load(*index)) {
-        Some(other) if load(chance) > load(other) + 1 + load(other) / 32 => other,
-        _ => chance,
+        Some(other) if load(preferred) > load(other) + 1 + load(other) / 32 => other,
+        _ => preferred,
     }
 }
 
-/// A socket to read; with what was asked and read of it, if somebody else has upgraded it.
-pub(crate) type Adopted = (OwnedFd, Option<(UpgradeHead, Vec<u8>, Encryption)>);
+/// A socket to register and, if it was upgraded elsewhere, its request, buffered input and TLS mode.
+pub(crate) type NewConnection = (OwnedFd, Option<(UpgradeRequest, Vec<u8>, TlsMode)>);
 
-pub(crate) struct Core<A: App> {
-    pub(crate) engine: Engine<A::Session>,
+pub(crate) struct ShardDriver<A: App> {
+    pub(crate) engine: ShardEngine<A::Session>,
     pub(crate) app: A,
-    pub(crate) inbox: Inbox<Command<A::Remote>>,
-    pub(crate) peers: Vec<Peer<A::Remote>>,
+    pub(crate) inbox: ShardInbox<ShardCommand<A::Remote>>,
+    pub(crate) peers: Vec<ShardHandle<A::Remote>>,
     pub(crate) index: usize,
-    pub(crate) handoff: Handoff,
-    pub(crate) shared: Option<Arc<SharedCore>>,
-    /// One read buffer for all connections.
-    pub(crate) scratch: Vec<u8>,
-    /// And one for what was opened of it.
-    pub(crate) opened: Vec<u8>,
-    pub(crate) begun: Instant,
-    /// New connections.
-    pub(crate) adopted: Vec<Adopted>,
-    /// The doorbell has rung.
-    pub(crate) accept: bool,
+    pub(crate) handoff: HttpHandoff,
+    pub(crate) shared: Option<Arc<SharedCoreSignals>>,
+    /// Read buffer shared by all connections of the shard.
+    pub(crate) read_buffer: Vec<u8>,
+    /// Buffer for decrypted input, shared by all connections of the shard.
+    pub(crate) plaintext_buffer: Vec<u8>,
+    pub(crate) started_at: Instant,
+    /// Connections received through the inbox and not yet registered.
+    pub(crate) new_connections: Vec<NewConnection>,
+    /// A listener may have pending connections.
+    pub(crate) accept_pending: bool,
     pub(crate) close_listener: Option<std::sync::mpsc::Sender<()>>,
     pub(crate) quit: bool,
 }
 
-impl<A: App> Core<A> {
-    /// Bytes from the peer of a connection.
+impl<A: App> ShardDriver<A> {
+    /// Processes bytes read from a connection's socket.
     pub(crate) fn on_bytes(&mut self, id: ConnId, bytes: &mut [u8]) {
-        self.engine.counts.received_bytes_total += bytes.len() as u64;
-        let secured = self.engine.conn(id).is_some_and(|conn| conn.secured.is_some());
-        if secured && !bytes.is_empty() {
-            self.on_sealed(id, bytes);
+        self.engine.counters.received_bytes_total += bytes.len() as u64;
+        let tls = self.engine.conn(id).is_some_and(|conn| conn.tls.is_some());
+        if tls && !bytes.is_empty() {
+            self.on_ciphertext(id, bytes);
         } else {
-            self.on_plain(id, bytes);
+            self.on_plaintext(id, bytes);
         }
         self.dispatch();
     }
 
-    /// Encrypted bytes from the peer of a connection.
-    fn on_sealed(&mut self, id: ConnId, bytes: &[u8]) {
-        let Some(secured) = self.engine.conn_mut(id).and_then(|conn| conn.secured.as_mut()) else { return };
-        let mut plain = std::mem::take(&mut self.opened);
+    /// Decrypts and processes bytes from a userspace TLS connection.
+    fn on_ciphertext(&mut self, id: ConnId, bytes: &[u8]) {
+        let Some(tls) = self.engine.conn_mut(id).and_then(|conn| conn.tls.as_mut()) else { return };
+        let mut plain = std::mem::take(&mut self.plaintext_buffer);
         plain.clear();
-        let opened = secured.open(bytes, &mut plain);
-        if !secured.pending().is_empty() {
-            self.engine.list(id);
+        let opened = tls.decrypt(bytes, &mut plain);
+        if !tls.pending().is_empty() {
+            self.engine.schedule_send(id);
         }
         if !plain.is_empty() {
-            self.on_plain(id, &mut plain);
+            self.on_plaintext(id, &mut plain);
         }
-        self.opened = plain;
+        self.plaintext_buffer = plain;
         match opened {
             Ok(false) => {}
-            // As in the clear: it may still have its answer, and what it has said before is heard.
+            // Treat `close_notify` like a TCP half-close: deliver buffered messages and finish the close handshake.
             Ok(true)
                 if self
                     .engine
                     .conn(id)
-                    .is_some_and(|conn| conn.is_answering_close() || conn.stopped || conn.paused) => {}
-            Ok(true) | Err(_) => self.engine.remove(id, Ended::Peer),
+                    .is_some_and(|conn| conn.is_answering_close() || conn.decode_pending || conn.paused) => {}
+            Ok(true) | Err(_) => self.engine.remove(id, DisconnectCause::Peer),
         }
     }
 
-    /// Bytes as the peer meant them.
-    pub(crate) fn on_plain(&mut self, id: ConnId, bytes: &mut [u8]) {
+    /// Processes plaintext input according to the connection's phase.
+    pub(crate) fn on_plaintext(&mut self, id: ConnId, bytes: &mut [u8]) {
         match self.engine.conn(id).map(|conn| conn.phase) {
-            Some(Phase::Head) => self.on_head(id, bytes),
-            Some(Phase::Open | Phase::Closing) => self.on_frames(id, bytes),
+            Some(ConnectionPhase::Head) => self.on_head(id, bytes),
+            Some(ConnectionPhase::Open | ConnectionPhase::Closing) => self.on_frames(id, bytes),
             None => {}
         }
-        self.engine.count_incoming(id);
+        self.engine.update_read_accounting(id);
     }
 
     fn on_head(&mut self, id: ConnId, bytes: &mut [u8]) {
-        let secure = self.engine.settings.secure;
+        let secure = self.engine.settings.tls_listener;
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        let is_asked_again = std::mem::take(&mut conn.stopped);
-        let kept_bytes = conn.inbound.keep(bytes);
-        if !secure && !is_asked_again && !conn.inbound.may_end_head(kept_bytes) {
+        let is_retry = std::mem::take(&mut conn.decode_pending);
+        let kept_bytes = conn.decoder.buffer(bytes);
+        if !secure && !is_retry && !conn.decoder.may_end_head(kept_bytes) {
             return;
         }
-        let mut kept = conn.inbound.take_pending();
-        if secure && !kept.is_empty() {
-            return self.hand_over(id, kept);
+        let mut buffered = conn.decoder.take_pending();
+        if secure && !buffered.is_empty() {
+            return self.hand_off_to_http(id, buffered);
         }
-        match head::parse(&kept) {
-            Head::Partial => conn.inbound.keep_all(kept),
-            Head::Plain => self.hand_over(id, kept),
-            Head::Upgrade { length, mut head, response } => match self.app.admit(&mut self.engine, id, &mut head) {
-                Admission::HandOver => self.hand_over(id, kept),
-                Admission::Wait => {
-                    if let Some(conn) = self.engine.conn_mut(id) {
-                        conn.inbound.keep_all(kept);
-                        conn.paused = true;
+        match head::parse_request_head(&buffered) {
+            ParsedRequestHead::Partial => conn.decoder.restore_pending(buffered),
+            ParsedRequestHead::Http => self.hand_off_to_http(id, buffered),
+            ParsedRequestHead::Upgrade { length, mut head, response } => {
+                match self.app.admit(&mut self.engine, id, &mut head) {
+                    UpgradeDecision::HandOff => self.hand_off_to_http(id, buffered),
+                    UpgradeDecision::Wait => {
+                        if let Some(conn) = self.engine.conn_mut(id) {
+                            conn.decoder.restore_pending(buffered);
+                            conn.paused = true;
+                        }
+                    }
+                    UpgradeDecision::Accept => {
+                        self.open(id, &head, response);
+                        buffered.drain(..length);
+                        if !buffered.is_empty() {
+                            self.on_frames(id, &mut buffered);
+                        }
                     }
                 }
-                Admission::Open => {
-                    self.open(id, &head, response);
-                    kept.drain(..length);
-                    if !kept.is_empty() {
-                        self.on_frames(id, &mut kept);
-                    }
-                }
-            },
+            }
         }
     }
 
-    /// Gives a connection to the HTTP plane, with what was read of it.
-    fn hand_over(&mut self, id: ConnId, kept: Vec<u8>) {
+    /// Passes a connection and its buffered input to the HTTP server.
+    fn hand_off_to_http(&mut self, id: ConnId, buffered: Vec<u8>) {
         let Some(conn) = self.engine.conn(id) else { return };
         if let Ok(copy) = conn.socket.as_fd().try_clone_to_owned() {
-            (self.handoff)(TcpStream::from(copy), kept);
+            (self.handoff)(TcpStream::from(copy), buffered);
         }
-        self.engine.remove(id, Ended::HandedOver);
+        self.engine.remove(id, DisconnectCause::HandedOff);
     }
 
-    /// Makes a connection a WebSocket; `response` is what accepts it, if nobody has sent that yet.
-    pub(crate) fn open(&mut self, id: ConnId, head: &UpgradeHead, mut response: Vec<u8>) {
+    /// Completes a WebSocket upgrade. `response` is the 101 response, or empty if it has been sent already.
+    pub(crate) fn open(&mut self, id: ConnId, head: &UpgradeRequest, mut response: Vec<u8>) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        (conn.phase, conn.needs_ack) = (Phase::Open, false);
+        (conn.phase, conn.needs_ack) = (ConnectionPhase::Open, false);
         if let Some(extension) = head.extension {
-            (conn.inflates, conn.inbound.takes_compressed) = (true, true);
+            (conn.accepts_deflate, conn.decoder.allows_compressed) = (true, true);
             if !response.is_empty() {
                 head::add_extension(&mut response, extension);
             }
@@ -263,77 +284,83 @@ impl<A: App> Core<A> {
 
     fn on_frames(&mut self, id: ConnId, bytes: &mut [u8]) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        if conn.deaf {
+        if conn.discards_input {
             return;
         }
         if conn.paused {
-            // What came with the head, of somebody who is not listened to yet.
-            conn.inbound.keep(bytes);
-            conn.stopped = conn.inbound.has_pending();
+            // Buffer frames that arrived with the request head while reading is paused.
+            conn.decoder.buffer(bytes);
+            conn.decode_pending = conn.decoder.has_pending();
             return;
         }
-        let mut inbound = std::mem::take(&mut conn.inbound);
-        conn.stopped = false;
+        let mut inbound = std::mem::take(&mut conn.decoder);
+        conn.decode_pending = false;
         let limit_bytes = conn.limit_bytes as usize;
         let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
         let high_bytes = self.engine.watermarks().high_bytes;
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        conn.heard_bytes = conn.heard_bytes.saturating_add(bytes.len() as u32);
-        conn.inbound = inbound;
+        conn.recent_read_bytes = conn.recent_read_bytes.saturating_add(bytes.len() as u32);
+        conn.decoder = inbound;
         match decoded {
             Ok(flow) => {
-                conn.stopped = flow == Flow::Stop && conn.inbound.has_pending();
-                conn.choked = conn.choking_bytes() > high_bytes;
+                conn.decode_pending = flow == DecodeControl::Stop && conn.decoder.has_pending();
+                conn.output_full = conn.backpressure_bytes() > high_bytes;
             }
             Err(violation) => self.on_violation(id, violation),
         }
     }
 
-    fn on_violation(&mut self, id: ConnId, violation: Violation) {
+    fn on_violation(&mut self, id: ConnId, violation: WebSocketViolation) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        conn.inbound = Inbound::default();
-        (conn.deaf, conn.stopped) = (true, false);
-        if conn.phase == Phase::Open {
+        conn.decoder = WebSocketDecoder::default();
+        (conn.discards_input, conn.decode_pending) = (true, false);
+        if conn.phase == ConnectionPhase::Open {
             conn.paused = true;
             self.app.violation(&mut self.engine, id, violation);
         } else {
-            // Our close may be out already, and its answer will not be understood.
-            self.engine.after_own(id);
+            // The close frame may be sent already, and the peer's reply can no longer be parsed, so check whether to
+            // shut down.
+            self.engine.after_private_output(id);
         }
-        self.engine.passed_on(id, 0);
-        self.engine.count_incoming(id);
+        self.engine.on_message_complete(id, 0);
+        self.engine.update_read_accounting(id);
     }
 
-    fn on_message(&mut self, id: ConnId, message: Message<'_>) -> Flow {
-        let Some(conn) = self.engine.conn_mut(id) else { return Flow::Stop };
+    fn on_message(&mut self, id: ConnId, message: WebSocketMessage<'_>) -> DecodeControl {
+        let Some(conn) = self.engine.conn_mut(id) else { return DecodeControl::Stop };
         conn.needs_ack &= match message {
-            Message::Pong(_) => true,
-            Message::Text(_) | Message::Binary(_) => conn.sub.is_some(),
-            Message::Ping(_) | Message::Close(_) => false,
+            WebSocketMessage::Pong(_) => true,
+            WebSocketMessage::Text(_) | WebSocketMessage::Binary(_) => conn.subscription.is_some(),
+            WebSocketMessage::Ping(_) | WebSocketMessage::Close(_) => false,
         };
-        if let Message::Close(close) = message {
+        if let WebSocketMessage::Close(close) = message {
             self.on_close(id, close);
-            return Flow::Stop;
+            return DecodeControl::Stop;
         }
-        // A dropped subscriber may take longer for its last rows than it waits for a pong.
-        if conn.peer_close.is_some() || (conn.phase == Phase::Closing && !matches!(message, Message::Ping(_))) {
-            return Flow::Continue;
+        // Answer pings while closing: a dropped subscriber may need longer for its final frames than its own pong
+        // timeout.
+        if conn.peer_close.is_some()
+            || (conn.phase == ConnectionPhase::Closing && !matches!(message, WebSocketMessage::Ping(_)))
+        {
+            return DecodeControl::Continue;
         }
         match message {
-            Message::Text(payload) => self.on_data(id, payload, true),
-            Message::Binary(payload) => self.on_data(id, payload, false),
-            Message::Ping(payload) => self.engine.push_control(id, opcode::PONG, payload),
-            Message::Pong(payload) => self.engine.pong(id, payload),
-            Message::Close(_) => {}
+            WebSocketMessage::Text(payload) => self.on_data(id, payload, true),
+            WebSocketMessage::Binary(payload) => self.on_data(id, payload, false),
+            WebSocketMessage::Ping(payload) => self.engine.push_control(id, opcode::OPCODE_PONG, payload),
+            WebSocketMessage::Pong(payload) => self.engine.on_pong(id, payload),
+            WebSocketMessage::Close(_) => {}
         }
         let high_bytes = self.engine.watermarks().high_bytes;
-        let stop =
-            self.engine.conn(id).is_none_or(|conn| conn.paused || conn.yields || conn.choking_bytes() > high_bytes);
-        if stop { Flow::Stop } else { Flow::Continue }
+        let stop = self
+            .engine
+            .conn(id)
+            .is_none_or(|conn| conn.paused || conn.yields || conn.backpressure_bytes() > high_bytes);
+        if stop { DecodeControl::Stop } else { DecodeControl::Continue }
     }
 
     fn on_data(&mut self, id: ConnId, payload: &mut [u8], text: bool) {
-        self.engine.passed_on(id, payload.len());
+        self.engine.on_message_complete(id, payload.len());
         self.app.message(&mut self.engine, id, payload, text);
     }
 
@@ -345,18 +372,19 @@ impl<A: App> Core<A> {
         let (code, reason) = close.unwrap_or((1005, ""));
         conn.peer_close = Some(code);
         match conn.phase {
-            // The answer to our own close: done, once it is out.
-            Phase::Closing if conn.is_idle() => self.engine.remove_closed(id),
-            // It has not seen that, and wants no more of the rows before it.
-            Phase::Closing => conn.discard_queued(true),
-            Phase::Head | Phase::Open => {
+            // The peer answered our close frame, which is fully sent.
+            ConnectionPhase::Closing if conn.is_idle() => self.engine.remove_closed(id),
+            // The close frames crossed. The peer no longer wants the rows queued ahead of ours.
+            ConnectionPhase::Closing => conn.discard_queued(true),
+            ConnectionPhase::Head | ConnectionPhase::Open => {
                 conn.peer_reason = reason.into();
                 self.app.peer_closed(&mut self.engine, id);
             }
         }
     }
 
-    /// Tells the application what the engine has found out.
+    /// Delivers the engine's pending close and drain events to the application, and hands off upgrades whose admission
+    /// timed out.
     pub(crate) fn dispatch(&mut self) {
         loop {
             if let Some((id, session, ended)) = self.engine.ended.pop() {
@@ -368,39 +396,40 @@ impl<A: App> Core<A> {
                 if self.engine.conn(id).is_some() {
                     self.app.drained(&mut self.engine, id);
                 }
-            } else if let Some(id) = self.engine.undecided.pop() {
-                let kept = self.engine.conn_mut(id).map(|conn| conn.inbound.take_pending());
-                self.hand_over(id, kept.unwrap_or_default());
+            } else if let Some(id) = self.engine.admission_timeouts.pop() {
+                let buffered = self.engine.conn_mut(id).map(|conn| conn.decoder.take_pending());
+                self.hand_off_to_http(id, buffered.unwrap_or_default());
             } else {
                 return;
             }
         }
     }
 
-    /// One turn: messages from other threads, then sending, each for a bounded time. It is counted `since` the shard began
-    /// to work for it, and its end is returned.
-    pub(crate) fn turn(&mut self, since: Instant) -> std::io::Result<Instant> {
+    /// Runs one loop iteration: processes inbox messages, then sends, each for a bounded time.
+    ///
+    /// `since` is the start of the iteration's busy time. Returns the time at which the iteration ended.
+    pub(crate) fn run_iteration(&mut self, since: Instant) -> std::io::Result<Instant> {
         let begin = Instant::now();
-        self.engine.turn_wanted = false;
-        self.app.heard();
+        self.engine.iteration_requested = false;
+        self.app.input_processed();
         if let Some(shared) = &self.shared {
-            // It is among the messages.
-            let _ = shared.take_answer();
+            // Clear the commit flag: the commit that set it is in the inbox.
+            let _ = shared.take_commit();
         }
         let mut taken = 0u32;
         while let Some(command) = self.inbox.take() {
             match command {
-                Command::App(message) => self.app.remote(&mut self.engine, message),
-                Command::Connection(fd) => self.adopted.push((fd, None)),
-                Command::Upgraded(stream, head, bytes, encryption) => {
-                    self.adopted.push((OwnedFd::from(stream), Some((head, bytes, encryption))));
+                ShardCommand::App(message) => self.app.remote(&mut self.engine, message),
+                ShardCommand::Connection(fd) => self.new_connections.push((fd, None)),
+                ShardCommand::Upgraded(stream, head, bytes, encryption) => {
+                    self.new_connections.push((OwnedFd::from(stream), Some((head, bytes, encryption))));
                 }
-                Command::Accept => self.accept = true,
-                Command::CloseListener(done) => self.close_listener = Some(done),
-                Command::Quit => self.quit = true,
+                ShardCommand::Accept => self.accept_pending = true,
+                ShardCommand::CloseListener(done) => self.close_listener = Some(done),
+                ShardCommand::Quit => self.quit = true,
             }
             taken += 1;
-            if begin.elapsed() > if taken.is_multiple_of(16) { TURN } else { LONG_TURN } {
+            if begin.elapsed() > if taken.is_multiple_of(16) { ITERATION_BUDGET } else { MAX_INBOX_TIME } {
                 break;
             }
         }
@@ -408,28 +437,29 @@ impl<A: App> Core<A> {
             self.app.alarm(&mut self.engine);
         }
         self.dispatch();
-        self.app.sends(&mut self.engine);
-        self.engine.send_turn(since, self.shared.as_deref())?;
+        self.app.before_send(&mut self.engine);
+        self.engine.send_phase(since, self.shared.as_deref())?;
         self.dispatch();
-        self.app.heard();
-        self.engine.turn_wanted = false;
-        self.engine.counts.turns_total += 1;
+        self.app.input_processed();
+        self.engine.iteration_requested = false;
+        self.engine.counters.loop_iterations_total += 1;
         let end = Instant::now();
-        self.app.turned(&mut self.engine, end - since);
+        self.app.iteration_finished(&mut self.engine, end - since);
         Ok(end)
     }
 
     pub(crate) fn tick(&mut self) {
-        let mut now_s = self.begun.elapsed().as_secs() as u32;
-        // Time in which the shard stood still counts against no peer: what they said meanwhile has not been read yet.
+        let mut now_s = self.started_at.elapsed().as_secs() as u32;
+        // Skip time during which the shard was stalled. Input from that period is unread, so peers must not time out
+        // for it.
         if let skipped_s @ 2.. = now_s.saturating_sub(self.engine.now_s() + 1) {
-            self.begun += Duration::from_secs(skipped_s.into());
+            self.started_at += Duration::from_secs(skipped_s.into());
             now_s -= skipped_s;
         }
         if now_s > self.engine.now_s() {
             self.engine.tick(now_s);
-            for id in self.engine.unfinished() {
-                self.on_violation(id, Violation::Unfinished);
+            for id in self.engine.stalled_partial_messages() {
+                self.on_violation(id, WebSocketViolation::Unfinished);
             }
             self.app.tick(&mut self.engine);
             self.dispatch();
@@ -437,53 +467,53 @@ impl<A: App> Core<A> {
     }
 
     /// Hands a connection to another shard.
-    pub(crate) fn give(&self, shard: usize, fd: OwnedFd) {
+    pub(crate) fn transfer_connection(&self, shard: usize, fd: OwnedFd) {
         self.peers[shard].connections.fetch_add(1, Ordering::Relaxed);
-        self.peers[shard].inbox.send_ahead(Command::Connection(fd));
+        self.peers[shard].inbox.send_urgent(ShardCommand::Connection(fd));
     }
 }
 
-impl<S> Engine<S> {
-    /// Asks [`App::admit`] again about a connection whose upgrade waits.
-    pub fn look_again(&mut self, id: ConnId) {
+impl<S> ShardEngine<S> {
+    /// Calls [`App::admit`] again for a connection whose upgrade was deferred with [`UpgradeDecision::Wait`].
+    pub fn retry_admission(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id)
-            && conn.phase == Phase::Head
+            && conn.phase == ConnectionPhase::Head
             && conn.paused
         {
             conn.paused = false;
-            conn.stopped = true;
+            conn.decode_pending = true;
             self.wake(id);
         }
     }
 
-    /// Gives connections that have not said what they want at least a second for it: the shard is about to end.
-    pub fn hurry_heads(&mut self) {
-        // The present second may be as good as over.
+    /// Shortens the request head timeout of pending connections to between one and two seconds. Used at shutdown.
+    pub fn shorten_head_timeouts(&mut self) {
+        // Add two, because the current second may be almost over.
         let soon_s = self.now_s() + 2;
-        for (index, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.phase == Phase::Head) {
+        for (index, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.phase == ConnectionPhase::Head) {
             conn.deadline_s = conn.deadline_s.min(soon_s);
             self.wheel.set(ConnId { index: index as u32, generation: conn.generation }, soon_s);
         }
     }
 
-    /// Where a connection came from.
+    /// Returns the remote address of a connection.
     #[must_use]
     pub fn peer_address(&self, id: ConnId) -> Option<SocketAddr> {
         socket2::SockRef::from(&self.conn(id)?.socket).peer_addr().ok()?.as_socket()
     }
 
-    /// Whether the peer has ended its side of a connection, however much is still to be read before that. Asks the kernel.
+    /// Returns whether the peer has shut down its sending side, even if unread data remains. Makes a system call.
     #[must_use]
-    pub fn has_peer_left(&self, id: ConnId) -> bool {
+    pub fn has_peer_hung_up(&self, id: ConnId) -> bool {
         let Some(conn) = self.conn(id) else { return true };
-        let mut asked = libc::pollfd { fd: conn.fd(), events: libc::POLLRDHUP, revents: 0 };
-        // SAFETY: the pointer is good for the one entry that is named, and the call does not wait.
-        unsafe { libc::poll(&raw mut asked, 1, 0) > 0 }
+        let mut poll_fd = libc::pollfd { fd: conn.fd(), events: libc::POLLRDHUP, revents: 0 };
+        // SAFETY: the pointer refers to one valid `pollfd`.
+        unsafe { libc::poll(&raw mut poll_fd, 1, 0) > 0 }
     }
 
-    /// Both closes are exchanged.
+    /// Removes a connection whose close handshake is complete.
     fn remove_closed(&mut self, id: ConnId) {
         let code = self.conn(id).and_then(|conn| conn.sent_close).unwrap_or(1000);
-        self.remove(id, Ended::Closed(code));
+        self.remove(id, DisconnectCause::Closed(code));
     }
 }

@@ -1,44 +1,47 @@
-//! When a shard looks at a listener by itself, and does not wait for the doorbell.
+//! Switches a listener from notifications to polling during connection bursts.
 //!
-//! A ring of the bell wakes two threads, at the cost of the core on which the connection arrives. That is little for one
-//! visitor, but two fifths of a connect when thousands come back after an outage. So a shard that has found several visitors
-//! at once leaves the bell off and comes back after a moment, as a network driver does with its interrupts.
+//! Each accept notification wakes two threads. That is two fifths of the cost of a connect, which matters when
+//! thousands of clients reconnect after an outage. After a burst, the shard therefore leaves the notifier disarmed and
+//! polls the listener, like interrupt mitigation in a network driver.
 
 use std::time::Duration;
 
-/// Visitors that one look must find. A client with fewer connections under way would wait for each look, and get slower.
-const LEAST_VISITORS: u32 = 5;
+/// Connections that one poll must accept to count as a burst. Polling would slow down a client with fewer concurrent
+/// connects.
+const MIN_BURST_CONNECTIONS: u32 = 5;
 
-/// Looks that follow such a one, whatever they find: crowds come in waves.
-const LOOKS: u32 = 8;
+/// Number of polls that follow a burst even if they find nothing, because bursts come in waves.
+const POLLS_PER_BURST: u32 = 8;
 
-/// The pause after a look, for each visitor it has found. A client that waits for all of these gets 33,000 a second.
-const PAUSE_A_VISITOR: Duration = Duration::from_micros(30);
-const SHORTEST_PAUSE: Duration = Duration::from_micros(100);
-const LONGEST_PAUSE: Duration = Duration::from_micros(400);
+/// Delay before the next poll, per connection just accepted. A client that waits for each batch can still connect
+/// 33,000 times per second.
+const DELAY_PER_CONNECTION: Duration = Duration::from_micros(30);
+const MIN_POLL_DELAY: Duration = Duration::from_micros(100);
+const MAX_POLL_DELAY: Duration = Duration::from_micros(400);
 
-/// Who has come to one listener lately.
+/// Recent accept activity on one listener.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Crowd {
-    /// Accepted since the listener was last found empty.
-    visitors: u32,
-    looks_left: u32,
+pub(crate) struct AcceptPollState {
+    /// Connections accepted since the accept queue was last empty.
+    accepted: u32,
+    polls_left: u32,
 }
 
-impl Crowd {
-    /// A connection was accepted.
-    pub(crate) fn came(&mut self) {
-        self.visitors = self.visitors.saturating_add(1);
+impl AcceptPollState {
+    /// Records an accepted connection.
+    pub(crate) fn on_accept(&mut self) {
+        self.accepted = self.accepted.saturating_add(1);
     }
 
-    /// Nobody waits any more. Returns the pause until the next look; without one, the doorbell must be armed.
-    pub(crate) fn pause(&mut self) -> Option<Duration> {
-        let visitors = std::mem::take(&mut self.visitors);
-        if visitors >= LEAST_VISITORS {
-            self.looks_left = LOOKS;
+    /// Called when the accept queue is empty. Returns the delay until the next poll, or `None` if the caller must
+    /// re-arm the accept notifier.
+    pub(crate) fn next_poll_delay(&mut self) -> Option<Duration> {
+        let accepted = std::mem::take(&mut self.accepted);
+        if accepted >= MIN_BURST_CONNECTIONS {
+            self.polls_left = POLLS_PER_BURST;
         }
-        self.looks_left = self.looks_left.checked_sub(1)?;
-        Some((PAUSE_A_VISITOR * visitors).clamp(SHORTEST_PAUSE, LONGEST_PAUSE))
+        self.polls_left = self.polls_left.checked_sub(1)?;
+        Some((DELAY_PER_CONNECTION * accepted).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY))
     }
 }
 
@@ -46,31 +49,31 @@ impl Crowd {
 mod tests {
     use super::*;
 
-    /// The pause after a look that finds so many, in microseconds.
-    fn look(crowd: &mut Crowd, visitors: u32) -> Option<u128> {
-        (0..visitors).for_each(|_| crowd.came());
-        crowd.pause().map(|pause| pause.as_micros())
+    /// Simulates a poll that accepts `accepted` connections and returns the next delay in microseconds.
+    fn poll(state: &mut AcceptPollState, accepted: u32) -> Option<u128> {
+        (0..accepted).for_each(|_| state.on_accept());
+        state.next_poll_delay().map(|pause| pause.as_micros())
     }
 
     #[test]
-    fn a_few_at_a_time_never_wait_however_many_they_are_in_all() {
-        let mut crowd = Crowd::default();
-        assert!((0..100).all(|round| look(&mut crowd, round % 5).is_none()));
+    fn small_bursts_never_enable_polling() {
+        let mut state = AcceptPollState::default();
+        assert!((0..100).all(|round| poll(&mut state, round % 5).is_none()));
     }
 
     #[test]
-    fn the_pause_grows_with_the_crowd_up_to_a_limit() {
-        let mut crowd = Crowd::default();
-        let pauses = [5, 0, 4, 10, 4096].map(|visitors| look(&mut crowd, visitors));
+    fn poll_delay_grows_with_burst_size_up_to_limit() {
+        let mut state = AcceptPollState::default();
+        let pauses = [5, 0, 4, 10, 4096].map(|accepted| poll(&mut state, accepted));
         assert_eq!(pauses, [150, 100, 120, 300, 400].map(Some));
     }
 
     #[test]
-    fn the_doorbell_takes_over_eight_looks_after_the_last_crowd() {
-        let mut crowd = Crowd::default();
+    fn polling_stops_eight_polls_after_last_burst() {
+        let mut state = AcceptPollState::default();
         for _ in 0..3 {
-            assert!([5, 1, 0, 4, 0, 0, 2, 0].iter().all(|&visitors| look(&mut crowd, visitors).is_some()));
+            assert!([5, 1, 0, 4, 0, 0, 2, 0].iter().all(|&accepted| poll(&mut state, accepted).is_some()));
         }
-        assert_eq!([4, 0, 1].map(|visitors| look(&mut crowd, visitors)), [None; 3]);
+        assert_eq!([4, 0, 1].map(|accepted| poll(&mut state, accepted)), [None; 3]);
     }
 }

@@ -1,60 +1,65 @@
-//! Subscribers that are far away. TCP begins with small windows, also after a pause, and doubles them with every round trip: the socket
-//! of a far peer is full for that long however fast it reads.
+//! Grace period for high-latency subscribers during TCP slow start.
+//!
+//! TCP starts with a small congestion window, also after an idle period, and doubles it every round trip. Until then
+//! the socket of a remote peer is full however fast the peer reads.
 
 use std::time::{Duration, Instant};
 
-use crate::conn::{Conn, ConnId};
-use crate::engine::{Engine, Lagging};
+use crate::conn::{ConnId, Connection};
+use crate::engine::{LaggingSubscriber, ShardEngine};
 
-/// The shortest round trip of a peer that is far. Within a host or a rack TCP has its speed at once.
-const FAR: Duration = Duration::from_micros(500);
+/// Minimum round-trip time at which a peer counts as remote. Within a host or rack, slow start is negligible.
+const MIN_REMOTE_RTT: Duration = Duration::from_micros(500);
 
-/// Round trips that such a peer has for catching up: ten take a window to megabytes, and then it has to gain on the stream.
-const GRACE_TRIPS: u32 = 32;
+/// Round trips allowed for catching up. About ten grow the window to megabytes; the rest are for draining the backlog.
+const GRACE_ROUND_TRIPS: u32 = 32;
 const MAX_GRACE: Duration = Duration::from_secs(10);
 
-/// The time that a subscriber was given when it was found more frames behind than it may be.
+/// Deadline given to a remote subscriber when it exceeded the backlog frame limit.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Grace {
-    /// Where its feed ended then.
+pub(crate) struct SlowStartGrace {
+    /// End position of the feed when the grace period began.
     end: u64,
     until: Instant,
 }
 
-impl Grace {
-    /// One that has come to where the feed ended is not behind by more than its time, and has that again.
-    fn of(before: Option<Self>, position: u64, new: impl FnOnce() -> Option<Self>) -> Option<Self> {
+impl SlowStartGrace {
+    /// Keeps the current grace period until the subscriber reaches its target position; after that, a new period may
+    /// start.
+    fn keep_or_renew(before: Option<Self>, position: u64, new: impl FnOnce() -> Option<Self>) -> Option<Self> {
         before.filter(|grace| position < grace.end).or_else(new)
     }
 }
 
-impl<S> Conn<S> {
-    /// Its shortest round trip, if it is far. It takes a system call.
-    fn distance(&self) -> Option<Duration> {
-        self.round_trip().filter(|trip| *trip >= FAR)
+impl<S> Connection<S> {
+    /// Minimum round-trip time, if the peer counts as remote. Makes a system call.
+    fn remote_rtt(&self) -> Option<Duration> {
+        self.min_rtt().filter(|trip| *trip >= MIN_REMOTE_RTT)
     }
 }
 
-impl<S> Engine<S> {
-    /// Bytes that a subscriber is behind its feed, if it is far: a full socket may be the network's doing then. It takes a system call.
+impl<S> ShardEngine<S> {
+    /// Returns how many bytes a subscriber is behind its feed, if its latency is high enough that slow start may
+    /// explain a full socket. Makes a system call.
     #[must_use]
-    pub fn far_behind_bytes(&self, id: ConnId) -> Option<u64> {
-        let (feed, slot) = self.conn(id).filter(|conn| conn.distance().is_some())?.sub?;
+    pub fn remote_lag_bytes(&self, id: ConnId) -> Option<u64> {
+        let (feed, slot) = self.conn(id).filter(|conn| conn.remote_rtt().is_some())?.subscription?;
         let feed = &self.feeds[feed as usize];
         Some(feed.ring.end() - feed.slots[slot as usize].position)
     }
 
-    /// Whether a subscriber that is too far behind by its number of frames stays for now. The bound in bytes knows no grace.
-    pub(crate) fn has_grace(&mut self, lagging: &Lagging, now: Instant) -> bool {
-        let Some((feed, slot)) = self.conn(lagging.conn).and_then(|conn| conn.sub) else { return false };
+    /// Returns whether a subscriber over the frame limit is within its slow-start grace period. The byte limit has no
+    /// grace period.
+    pub(crate) fn has_grace(&mut self, lagging: &LaggingSubscriber, now: Instant) -> bool {
+        let Some((feed, slot)) = self.conn(lagging.conn).and_then(|conn| conn.subscription) else { return false };
         let feed = &self.feeds[feed as usize];
         let (position, end) = (feed.slots[slot as usize].position, feed.ring.end());
-        if lagging.held || feed.kept_bytes(position) > feed.limits.max_backlog_bytes {
+        if lagging.held || feed.backlog_bytes_at(position) > feed.limits.max_backlog_bytes {
             return false;
         }
         let Some(conn) = self.conn_mut(lagging.conn) else { return false };
-        let new = || Some(Grace { end, until: now + (conn.distance()? * GRACE_TRIPS).min(MAX_GRACE) });
-        conn.grace = Grace::of(conn.grace, position, new);
+        let new = || Some(SlowStartGrace { end, until: now + (conn.remote_rtt()? * GRACE_ROUND_TRIPS).min(MAX_GRACE) });
+        conn.grace = SlowStartGrace::keep_or_renew(conn.grace, position, new);
         conn.grace.is_some_and(|grace| now < grace.until)
     }
 }
@@ -64,9 +69,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_new_time_only_for_who_has_taken_what_it_was_given_time_for() {
-        let grace = |end| Some(Grace { end, until: Instant::now() });
-        let end = |before, position| Grace::of(before, position, || grace(900)).map(|grace| grace.end);
+    fn grace_is_renewed_only_after_reaching_its_target() {
+        let grace = |end| Some(SlowStartGrace { end, until: Instant::now() });
+        let end =
+            |before, position| SlowStartGrace::keep_or_renew(before, position, || grace(900)).map(|grace| grace.end);
         assert_eq!([end(None, 0), end(grace(500), 499), end(grace(500), 500)], [Some(900), Some(500), Some(900)]);
     }
 }

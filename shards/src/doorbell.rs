@@ -1,53 +1,57 @@
-//! Who rings when somebody connects: one thread that watches all listeners with epoll.
+//! A thread that watches all listeners with epoll and notifies shards of pending connections.
 //!
-//! A listener must not be waited for on a ring. The kernel tears rings down after the process has ended, and
-//! until then a request in flight keeps the listening socket alive: after a kill, clients would connect to a
-//! socket that nobody serves and be reset. An epoll set keeps nothing alive.
+//! Listeners must not be polled with io_uring. The kernel tears rings down asynchronously after the process exits, and
+//! until then an in-flight request keeps the listening socket open. After a kill, clients would connect to that socket
+//! and be reset. An epoll set holds no such reference.
 
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-use crate::core::Command;
-use crate::inbox::InboxSender;
+use crate::core::ShardCommand;
+use crate::inbox::ShardInboxSender;
 
-/// The watched listeners. Each rings once and must be armed again.
+/// Handle to the epoll set of listeners. Each listener notifies its shard once and must then be re-armed.
 #[derive(Clone)]
-pub struct Doorbell {
+pub struct AcceptNotifier {
     epoll: Arc<OwnedFd>,
 }
 
-impl Doorbell {
-    /// Starts the thread, which may run on `cores`. It ends with the process, or by a panic, which drops `held`.
+impl AcceptNotifier {
+    /// Starts the notifier thread on `cores`. The thread runs until the process exits; `guard` is dropped only if it
+    /// panics.
+    ///
+    /// # Errors
+    /// If the epoll instance or the thread cannot be created.
     pub fn start<R: Send + 'static>(
-        inboxes: Vec<InboxSender<Command<R>>>,
+        inboxes: Vec<ShardInboxSender<ShardCommand<R>>>,
         cores: Vec<usize>,
-        held: impl Send + 'static,
+        guard: impl Send + 'static,
     ) -> io::Result<Self> {
-        // SAFETY: epoll_create1 takes no pointers; its result is checked before it is owned.
+        // SAFETY: `epoll_create1` takes no pointers.
         let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a fresh descriptor without another owner.
+        // SAFETY: the descriptor is valid and has no other owner.
         let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
         let watched = Arc::clone(&epoll);
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
-            let _held = held;
+            let _held = guard;
             streamcast_sys::cores::confine_current_thread(&cores);
             watch(&watched, &inboxes);
         })?;
         Ok(Self { epoll })
     }
 
-    /// Rings shard `shard` at the next connection; at once if one waits.
-    pub fn watch(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+    /// Registers a listener. Shard `shard` is notified as soon as a connection is pending.
+    pub(crate) fn watch(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, listener.as_raw_fd(), shard)
     }
 
-    /// Arms a listener again after it has rung.
-    pub fn arm(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+    /// Re-arms a listener after a notification.
+    pub(crate) fn rearm(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, listener.as_raw_fd(), shard)
     }
 
@@ -61,11 +65,11 @@ impl Doorbell {
     }
 }
 
-fn watch<R>(epoll: &OwnedFd, inboxes: &[InboxSender<Command<R>>]) {
+fn watch<R>(epoll: &OwnedFd, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
     const EVENTS: usize = 64;
     let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS];
     loop {
-        // SAFETY: the kernel writes at most EVENTS entries.
+        // SAFETY: `events` has capacity for `EVENTS` entries.
         let count = unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS as i32, -1) };
         if count < 0 {
             let error = io::Error::last_os_error();
@@ -74,7 +78,7 @@ fn watch<R>(epoll: &OwnedFd, inboxes: &[InboxSender<Command<R>>]) {
         for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
             let shard = event.u64 as usize;
             if let Some(inbox) = inboxes.get(shard) {
-                inbox.send_ahead(Command::Accept);
+                inbox.send_urgent(ShardCommand::Accept);
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The state of one shard: its connections, its feeds, and what the application may do with them.
+//! The state of one shard (connections and feeds) and the operations that an application performs on it.
 //!
-//! Everything here happens on the shard's own thread and nothing waits. Bytes leave in `flush.rs`; timers are
-//! in `timers.rs`; sockets are read in `shard.rs`.
+//! Everything here runs on the shard thread and never blocks. Sending is in `fanout/flush.rs`, timers are in
+//! `connection/timers.rs`, and socket reads are in `shard.rs`.
 
 use std::collections::VecDeque;
 use std::os::fd::{OwnedFd, RawFd};
@@ -11,45 +11,47 @@ use std::time::Instant;
 use slab::Slab;
 use streamcast_proto::frame;
 
-use crate::buffers::Buffers;
-use crate::chunk::Chunk;
-use crate::conn::{Conn, ConnId, Ended, MAX_GENERATION, Phase};
-use crate::deflate::Deflating;
-use crate::feed::Ring;
-use crate::flush::FeedSend;
-use crate::linger::Lingering;
-use crate::meter::Meter;
-use crate::mirror::Mirror;
-use crate::pace::{Feed, Pace};
-use crate::sender::Sender;
-use crate::wheel::Wheel;
+use crate::buffers::ConnectionBufferBudget;
+use crate::chunk::OutputChunk;
+use crate::conn::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
+use crate::deflate::ShardDeflateState;
+use crate::feed::FrameRing;
+use crate::flush::FeedSubscriberSend;
+use crate::linger::LingerQueue;
+use crate::meter::MemoryMeter;
+use crate::mirror::SendfileBuffer;
+use crate::pace::{BroadcastFeed, FanoutPacer};
+use crate::sender::BatchSender;
+use crate::wheel::TimerWheel;
 
-/// Limits and periods of a shard.
+/// Limits and timeouts of a shard.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Idle time after which a peer is pinged, in seconds.
+pub struct ShardSettings {
+    /// Interval between a pong and the next keepalive ping, in seconds.
     pub ping_s: u32,
-    /// Time a peer has for its pong, in seconds.
+    /// Time allowed for a pong, in seconds.
     pub pong_timeout_s: u32,
-    /// Time a peer has for a complete request head, and for a large message while others wait for room, in seconds.
+    /// Time allowed for a complete request head, in seconds. Also limits incomplete large messages under memory
+    /// pressure.
     pub head_timeout_s: u32,
-    /// Time a closing handshake may take, in seconds.
+    /// Time allowed for the close handshake, in seconds.
     pub close_timeout_s: u32,
-    /// Connections that all shards together hold at once; more wait in the kernel's queue. Several may take the last place
-    /// in the same moment.
+    /// Maximum open connections across all shards; further ones wait in the kernel's accept queue. Shards that accept
+    /// concurrently can exceed the limit slightly.
     pub max_connections: usize,
-    /// The same when those who still wait are let in before the listeners are closed. `None` where they lose nothing by staying out.
-    pub max_last_connections: Option<usize>,
-    /// Bytes that all its feeds may keep together; see [`Engine::shed`].
+    /// Connection limit while draining the accept queues at shutdown. `None` skips draining, for listeners that outlive
+    /// the process.
+    pub max_shutdown_connections: Option<usize>,
+    /// Maximum bytes retained by all feeds of the shard; see [`ShardEngine::shed`].
     pub max_shard_backlog_bytes: u64,
-    /// Bytes that all its connections may hold together of what they have read, and again of what is queued for each alone.
-    /// Beyond them, connections go on in small portions and take turns with large messages.
+    /// Limit on the input buffers of all connections of the shard, and separately on their private output queues. Above
+    /// it, I/O uses smaller chunks and large messages are read a few at a time.
     pub max_shard_buffer_bytes: u64,
-    /// Connections begin encrypted: the HTTP plane makes the handshake and gives upgraded ones back.
-    pub secure: bool,
+    /// New connections use TLS. They are handed to the HTTP server for the handshake, which returns them once upgraded.
+    pub tls_listener: bool,
 }
 
-impl Default for Settings {
+impl Default for ShardSettings {
     fn default() -> Self {
         Self {
             ping_s: 20,
@@ -57,351 +59,354 @@ impl Default for Settings {
             head_timeout_s: 10,
             close_timeout_s: 10,
             max_connections: 1 << 20,
-            max_last_connections: Some(1 << 20),
+            max_shutdown_connections: Some(1 << 20),
             max_shard_backlog_bytes: u64::MAX,
             max_shard_buffer_bytes: u64::MAX,
-            secure: false,
+            tls_listener: false,
         }
     }
 }
 
-/// Names a feed of one shard.
+/// Identifies a feed within one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FeedId(pub(crate) u32);
 
 /// How far subscribers of a feed may fall behind.
 #[derive(Debug, Clone, Copy)]
 pub struct FeedLimits {
-    /// Frames that may wait for a subscriber whose socket is full or whose replay is not over.
+    /// Maximum backlog in frames for a subscriber whose socket is full or whose replay is in progress.
     pub max_backlog_frames: usize,
-    /// Bytes that may wait for any subscriber.
+    /// Maximum backlog in bytes for any subscriber.
     pub max_backlog_bytes: u64,
 }
 
-/// A subscriber that has fallen too far behind; see [`Engine::append`].
+/// A subscriber that has exceeded a backlog limit; see [`ShardEngine::append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lagging {
-    /// Who.
+pub struct LaggingSubscriber {
+    /// The subscriber's connection.
     pub conn: ConnId,
-    /// Whether it is held, that is, still replaying.
+    /// Whether the subscriber's live frames are held back for a replay.
     pub held: bool,
-    /// How many more whole frames are accepted for it at most. No position: it may change feeds before it is dropped.
-    pub(crate) accepted_frames: usize,
+    /// Maximum number of frames still to send before the close. A count rather than a position, because the subscriber
+    /// may switch feeds before it is dropped.
+    pub(crate) final_frames: usize,
 }
 
-/// Reasons for which a slot is passed over by the flush.
+/// Slot flags. The fan-out pass skips a subscriber that has any of the first three.
 pub(crate) const HELD: u8 = 1;
 pub(crate) const BLOCKED: u8 = 2;
-pub(crate) const OWN_BYTES: u8 = 4;
-/// Not a reason, but another way to send.
-pub(crate) const SECURED: u8 = 8;
-/// As in clear, but what is sent is counted.
-pub(crate) const KERNEL: u8 = 16;
-/// It takes compressed frames, and is in a feed of these or waits for one.
-pub(crate) const INFLATES: u8 = 32;
+pub(crate) const PRIVATE_OUTPUT: u8 = 4;
+/// Slot flag: the shard encrypts frames for this subscriber.
+pub(crate) const USERSPACE_TLS: u8 = 8;
+/// Slot flag: kTLS. Frames are sent as plaintext, and key usage is counted.
+pub(crate) const KERNEL_TLS: u8 = 16;
+/// Slot flag: the subscriber negotiated permessage-deflate.
+pub(crate) const ACCEPTS_DEFLATE: u8 = 32;
 
-/// A subscriber's place in its feed: all that the flush needs to send to it.
+/// A subscriber's entry in a feed, with everything the fan-out pass needs to send to it.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct SubscriberSlot {
     pub(crate) conn: ConnId,
     pub(crate) fd: RawFd,
     pub(crate) flags: u8,
     pub(crate) position: u64,
-    /// Frames of the feed that were counted as delivered or passed by before it joined.
+    /// Feed frames already counted as delivered, including those from before the subscriber joined.
     pub(crate) counted_frames: u64,
 }
 
-impl Slot {
-    /// Frames that it has begun to take since this was last asked. The shard knows by them that it is saturated, so
-    /// they must not wait for a subscriber to catch up.
-    pub(crate) fn count_taken(&mut self, ring: &Ring) -> u64 {
+impl SubscriberSlot {
+    /// Returns the number of frames at least partly sent since the last call. Saturation detection uses this count, so
+    /// it must advance even while the subscriber is behind.
+    pub(crate) fn count_delivered(&mut self, ring: &FrameRing) -> u64 {
         let new = (ring.frames_total() - ring.lag_frames(self.position) as u64).saturating_sub(self.counted_frames);
         self.counted_frames += new;
         new
     }
 
-    /// The subscriber as one that is too far behind.
-    pub(crate) fn lagging(&self, accepted_frames: usize) -> Lagging {
-        Lagging { conn: self.conn, held: self.flags & HELD != 0, accepted_frames }
+    /// Reports this subscriber as lagging, with `final_frames` still to be sent.
+    pub(crate) fn lagging(&self, final_frames: usize) -> LaggingSubscriber {
+        LaggingSubscriber { conn: self.conn, held: self.flags & HELD != 0, final_frames }
     }
 }
 
-/// What a shard has done and holds; the application publishes it.
+/// Counters and gauges of one shard engine, for the application to export.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Counts {
+pub struct EngineCounters {
     /// Connections accepted.
     pub accepted_total: u64,
-    /// Accepts that failed.
+    /// Failed `accept` calls.
     pub accept_errors_total: u64,
     /// Row frames handed to sockets from feeds.
     pub delivered_frames_total: u64,
     /// Bytes handed to sockets.
     pub sent_bytes_total: u64,
-    /// Those of them that went without a copy for each socket.
+    /// Bytes sent with `sendfile`, without a copy per socket.
     pub zero_copy_bytes_total: u64,
-    /// Send operations.
+    /// Send operations, one per socket and system call or io_uring entry.
     pub sends_total: u64,
-    /// Bytes read.
+    /// Bytes read from sockets.
     pub received_bytes_total: u64,
-    /// Times that a connection had to wait for its turn in the middle of a message.
+    /// Times that a connection had to wait for a read permit in the middle of a message.
     pub read_waits_total: u64,
-    /// Bytes of frames for compressed feeds, as they were.
+    /// Uncompressed bytes appended to compressed feeds.
     pub deflate_read_bytes_total: u64,
-    /// The same frames' bytes in these feeds.
-    pub deflate_made_bytes_total: u64,
-    /// Frames that there was no time to compress.
+    /// Bytes that those frames occupy after compression.
+    pub deflate_output_bytes_total: u64,
+    /// Frames sent uncompressed because the compression time budget was spent.
     pub undeflated_frames_total: u64,
-    /// Turns of the flush loop.
-    pub turns_total: u64,
-    /// Connections open now whose records the shard makes.
+    /// Event loop iterations.
+    pub loop_iterations_total: u64,
+    /// Open connections that use userspace TLS.
     pub tls_shard_connections: u64,
-    /// Connections open now whose records the kernel makes.
+    /// Open connections that use kTLS.
     pub tls_kernel_connections: u64,
 }
 
-/// One shard's state; `S` is the application's per-connection state.
-pub struct Engine<S> {
-    pub(crate) conns: Slab<Conn<S>>,
+/// The connections and feeds of one shard. `S` is the application's per-connection state.
+pub struct ShardEngine<S> {
+    pub(crate) conns: Slab<Connection<S>>,
     generation: u32,
-    pub(crate) feeds: Slab<Feed>,
-    /// Of all feeds.
-    pub(crate) meter: Meter,
-    /// What they have kept at least since the last search for room found none.
+    pub(crate) feeds: Slab<BroadcastFeed>,
+    /// Memory retained by all feeds.
+    pub(crate) meter: MemoryMeter,
+    /// Lowest backlog size since the last shedding attempt that found nothing to drop.
     pub(crate) unsheddable_bytes: u64,
-    pub(crate) buffers: Buffers,
-    pub(crate) sender: Sender,
-    pub(crate) mirror: Mirror,
-    /// What was sealed for the batch that is being filled.
-    pub(crate) sealed: Vec<u8>,
-    /// Room for the sends of a feed's batch, kept from pass to pass: a pass may be for one subscriber, or for one batch.
-    pub(crate) feed_sends: Vec<FeedSend>,
-    pub(crate) settings: Settings,
-    pub(crate) wheel: Wheel<ConnId>,
-    pub(crate) lingering: Lingering,
-    /// Connections with bytes of their own to send.
-    pub(crate) listed: Vec<ConnId>,
-    /// Such connections whose next bytes are a page of a replay, in the order of their turns.
-    pub(crate) paging: VecDeque<ConnId>,
-    pub(crate) listed_feeds: VecDeque<u32>,
-    /// Feeds whose next pass waits for more.
-    pub(crate) resting: Vec<u32>,
-    pub(crate) pace: Pace,
-    pub(crate) deflating: Deflating,
-    /// Connections that ended, for the application.
-    pub(crate) ended: Vec<(ConnId, Option<S>, Ended)>,
-    /// Connections whose own bytes are out, for the application.
+    pub(crate) buffers: ConnectionBufferBudget,
+    pub(crate) sender: BatchSender,
+    pub(crate) sendfile_buffer: SendfileBuffer,
+    /// Ciphertext of the send batch being built.
+    pub(crate) ciphertext: Vec<u8>,
+    /// Scratch vector for the sends of one batch, reused to avoid an allocation per fan-out pass.
+    pub(crate) feed_sends: Vec<FeedSubscriberSend>,
+    pub(crate) settings: ShardSettings,
+    pub(crate) wheel: TimerWheel<ConnId>,
+    pub(crate) lingering: LingerQueue,
+    /// Connections with private output to send.
+    pub(crate) send_queue: Vec<ConnId>,
+    /// Connections whose next output is a replay page, in round-robin order.
+    pub(crate) page_queue: VecDeque<ConnId>,
+    pub(crate) ready_feeds: VecDeque<u32>,
+    /// Feeds whose next fan-out pass is delayed by pacing.
+    pub(crate) delayed_feeds: Vec<u32>,
+    pub(crate) pacer: FanoutPacer,
+    pub(crate) deflate: ShardDeflateState,
+    /// Closed connections not yet reported to the application.
+    pub(crate) ended: Vec<(ConnId, Option<S>, DisconnectCause)>,
+    /// Connections whose output has drained, not yet reported to the application.
     pub(crate) drained: Vec<ConnId>,
-    /// Connections whose upgrade has waited for its admission until the time of a head was over.
-    pub(crate) undecided: Vec<ConnId>,
-    /// When the application wants a call.
+    /// Connections whose admission decision did not arrive before the request head timeout.
+    pub(crate) admission_timeouts: Vec<ConnId>,
+    /// Time at which to call `App::alarm`.
     pub(crate) alarm: Option<Instant>,
-    /// A turn is wanted whether there is something to send or not.
-    pub(crate) turn_wanted: bool,
-    /// Connections that the shard has to look after: reading goes on, or room is waited for.
+    /// Run another loop iteration even if there is nothing to send.
+    pub(crate) iteration_requested: bool,
+    /// Connections that need the event loop to resume reading or to poll for writability.
     pub(crate) woken: Vec<ConnId>,
-    /// Connections that are gone and still watched, and whether for room, too.
-    pub(crate) gone: Vec<(ConnId, bool)>,
-    /// What has happened.
-    pub counts: Counts,
+    /// Removed connections whose polls must be cancelled, and whether each has a `POLLOUT` poll.
+    pub(crate) polls_to_cancel: Vec<(ConnId, bool)>,
+    /// Counters of this shard.
+    pub counters: EngineCounters,
 }
 
-impl<S> Engine<S> {
-    pub(crate) fn new(settings: Settings) -> std::io::Result<Self> {
+impl<S> ShardEngine<S> {
+    pub(crate) fn new(settings: ShardSettings) -> std::io::Result<Self> {
         Ok(Self {
             conns: Slab::new(),
             generation: 0,
             feeds: Slab::new(),
-            meter: Meter::default(),
+            meter: MemoryMeter::default(),
             unsheddable_bytes: 0,
-            buffers: Buffers::default(),
-            sender: Sender::new()?,
-            mirror: Mirror::default(),
-            sealed: Vec::new(),
+            buffers: ConnectionBufferBudget::default(),
+            sender: BatchSender::new()?,
+            sendfile_buffer: SendfileBuffer::default(),
+            ciphertext: Vec::new(),
             feed_sends: Vec::new(),
             settings,
-            wheel: Wheel::default(),
-            lingering: Lingering::default(),
-            listed: Vec::new(),
-            paging: VecDeque::new(),
-            listed_feeds: VecDeque::new(),
-            resting: Vec::new(),
-            pace: Pace::new(Instant::now()),
-            deflating: Deflating::new(Instant::now()),
+            wheel: TimerWheel::default(),
+            lingering: LingerQueue::default(),
+            send_queue: Vec::new(),
+            page_queue: VecDeque::new(),
+            ready_feeds: VecDeque::new(),
+            delayed_feeds: Vec::new(),
+            pacer: FanoutPacer::new(Instant::now()),
+            deflate: ShardDeflateState::new(Instant::now()),
             ended: Vec::new(),
             drained: Vec::new(),
-            undecided: Vec::new(),
+            admission_timeouts: Vec::new(),
             alarm: None,
-            turn_wanted: false,
+            iteration_requested: false,
             woken: Vec::new(),
-            gone: Vec::new(),
-            counts: Counts::default(),
+            polls_to_cancel: Vec::new(),
+            counters: EngineCounters::default(),
         })
     }
 
     pub(crate) fn insert(&mut self, socket: OwnedFd) -> ConnId {
         self.generation = (self.generation + 1) & MAX_GENERATION;
         let deadline_s = self.wheel.now_s() + self.settings.head_timeout_s;
-        let index = self.conns.insert(Conn::new(socket, self.generation, deadline_s, &self.buffers)) as u32;
+        let index = self.conns.insert(Connection::new(socket, self.generation, deadline_s, &self.buffers)) as u32;
         let id = ConnId { index, generation: self.generation };
-        // The first look also serves the first ping, which may come sooner.
+        // The same timer entry later triggers the first ping, which may be due before the head timeout.
         self.wheel.set(id, self.wheel.now_s() + self.settings.head_timeout_s.min(self.settings.ping_s));
         id
     }
 
-    pub(crate) fn conn(&self, id: ConnId) -> Option<&Conn<S>> {
+    pub(crate) fn conn(&self, id: ConnId) -> Option<&Connection<S>> {
         self.conns.get(id.index as usize).filter(|conn| conn.generation == id.generation)
     }
 
-    pub(crate) fn conn_mut(&mut self, id: ConnId) -> Option<&mut Conn<S>> {
+    pub(crate) fn conn_mut(&mut self, id: ConnId) -> Option<&mut Connection<S>> {
         self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation)
     }
 
-    /// Connections open now.
+    /// Returns the number of open connections.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.conns.len()
     }
 
-    /// The application's state of a connection that is open.
+    /// Returns the application state of a connection, or `None` if it is gone or not upgraded.
     pub fn session(&mut self, id: ConnId) -> Option<&mut S> {
         self.conn_mut(id).and_then(|conn| conn.session.as_mut())
     }
 
-    /// Whether a close of ours is on its way: nothing that is queued from then on goes out.
+    /// Returns whether the server has started the close handshake. Output queued from then on is discarded.
     #[must_use]
     pub fn is_closing(&self, id: ConnId) -> bool {
-        self.conn(id).is_some_and(|conn| conn.phase == Phase::Closing)
+        self.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Closing)
     }
 
-    /// The code of the peer's close, if one has come.
+    /// Returns the close code received from the peer, if any.
     #[must_use]
     pub fn peer_close_code(&self, id: ConnId) -> Option<u16> {
         self.conn(id)?.peer_close
     }
 
-    /// Every upgraded connection that is not closing.
+    /// Returns every upgraded connection that is not closing.
     #[must_use]
     pub fn open_connections(&self) -> Vec<ConnId> {
-        let open = |(index, conn): (usize, &Conn<S>)| {
-            (conn.phase == Phase::Open).then_some(ConnId { index: index as u32, generation: conn.generation })
+        let open = |(index, conn): (usize, &Connection<S>)| {
+            (conn.phase == ConnectionPhase::Open).then_some(ConnId { index: index as u32, generation: conn.generation })
         };
         self.conns.iter().filter_map(open).collect()
     }
 
-    /// The sessions of the connections that are closing.
+    /// Returns the sessions of all closing connections.
     pub fn closing_sessions(&mut self) -> impl Iterator<Item = &mut S> {
-        let closing = self.conns.iter_mut().filter(|(_, conn)| conn.phase == Phase::Closing);
+        let closing = self.conns.iter_mut().filter(|(_, conn)| conn.phase == ConnectionPhase::Closing);
         closing.filter_map(|(_, conn)| conn.session.as_mut())
     }
 
-    /// Bounds the messages this connection may send, in bytes over all fragments.
-    pub fn limit_messages(&mut self, id: ConnId, limit_bytes: usize) {
+    /// Sets the maximum size of an incoming message on this connection, summed over its fragments.
+    pub fn set_message_limit(&mut self, id: ConnId, limit_bytes: usize) {
         if let Some(conn) = self.conn_mut(id) {
             conn.limit_bytes = u32::try_from(limit_bytes).unwrap_or(u32::MAX);
         }
     }
 
-    /// Queues whole frames for this connection alone, after what is queued already.
+    /// Appends whole frames to the connection's private output queue.
     pub fn queue(&mut self, id: ConnId, frames: Vec<u8>) {
-        self.push(id, Chunk::Own(frames));
+        self.push(id, OutputChunk::Private(frames));
     }
 
-    /// Queues one text frame of three parts. However many wait for a long `common`, it is in memory once.
-    pub fn queue_text(&mut self, id: ConnId, before: &[u8], common: &Arc<str>, after: &[u8]) {
-        self.push(id, Chunk::text(before, common, after));
+    /// Queues one text frame made of three parts. A long `shared_text` is referenced rather than copied.
+    pub fn queue_text(&mut self, id: ConnId, before: &[u8], shared_text: &Arc<str>, after: &[u8]) {
+        self.push(id, OutputChunk::text(before, shared_text, after));
     }
 
-    /// Queues a page of a replay.
+    /// Appends a replay page to the connection's private output queue.
     pub fn queue_page(&mut self, id: ConnId, mut frames: Vec<u8>) {
-        // It counts by its length, and dozens of compressed or filtered ones may wait.
+        // Memory is accounted by length, and filtered or compressed pages can have much spare capacity.
         if frames.capacity() > 2 * frames.len() {
             frames.shrink_to_fit();
         }
-        self.push(id, Chunk::Page(frames));
+        self.push(id, OutputChunk::Page(frames));
     }
 
-    fn push(&mut self, id: ConnId, chunk: Chunk) {
+    fn push(&mut self, id: ConnId, chunk: OutputChunk) {
         self.finish_partial_frame(id);
         if let Some(conn) = self.conn_mut(id)
-            && conn.phase != Phase::Closing
+            && conn.phase != ConnectionPhase::Closing
         {
             conn.push(chunk);
-            self.list(id);
+            self.schedule_send(id);
         }
     }
 
-    /// Queues a ping or a pong; for a connection that is closing only while there are rows before its close to go ahead of.
+    /// Queues a ping or pong. On a closing connection, it is queued only if it can overtake rows that precede the close
+    /// frame.
     pub(crate) fn push_control(&mut self, id: ConnId, opcode: u8, payload: &[u8]) {
         self.finish_partial_frame(id);
         if let Some(conn) = self.conn_mut(id)
-            && (conn.phase == Phase::Open || conn.unbegun_rows().is_some())
+            && (conn.phase == ConnectionPhase::Open || conn.first_unstarted_rows().is_some())
         {
             let mut bytes = Vec::with_capacity(payload.len() + 2);
             frame::push_frame(&mut bytes, opcode, payload);
             conn.push_control(bytes);
-            self.list(id);
+            self.schedule_send(id);
         }
     }
 
-    /// Where a subscriber has taken part of a feed's frame, the rest of it goes before anything else.
+    /// Moves the remainder of a partially sent feed frame to the private output queue, so that no other frame is
+    /// interleaved with it.
     pub(crate) fn finish_partial_frame(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation) else {
             return;
         };
-        let Some((feed, slot)) = conn.sub else { return };
+        let Some((feed, slot)) = conn.subscription else { return };
         let feed = &mut self.feeds[feed as usize];
         let slot = &mut feed.slots[slot as usize];
         let boundary = feed.ring.boundary_after(slot.position);
         if boundary > slot.position {
             debug_assert!(conn.out.is_empty(), "bytes of its own wait for a frame boundary");
-            for run in feed.ring.runs(slot.position, boundary) {
-                conn.push(Chunk::Shared(run));
+            for run in feed.ring.ranges(slot.position, boundary) {
+                conn.push(OutputChunk::Feed(run));
             }
-            conn.owed = conn.out.len();
+            conn.partial_frame_chunks = conn.out.len();
             slot.position = boundary;
-            self.list(id);
+            self.schedule_send(id);
         }
     }
 
-    /// Puts a connection with bytes of its own on the list of the flush.
-    pub(crate) fn list(&mut self, id: ConnId) {
+    /// Adds a connection with private output to the send queue.
+    pub(crate) fn schedule_send(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation) else {
             return;
         };
-        // Nothing would ever say that its own bytes are out: an empty page, say.
+        // With nothing to send (after an empty page, for example), no send would ever clear the `PRIVATE_OUTPUT` flag.
         if conn.is_idle() {
             return;
         }
-        if let Some((feed, slot)) = conn.sub {
-            self.feeds[feed as usize].slots[slot as usize].flags |= OWN_BYTES;
+        if let Some((feed, slot)) = conn.subscription {
+            self.feeds[feed as usize].slots[slot as usize].flags |= PRIVATE_OUTPUT;
         }
-        if !conn.listed && !conn.blocked {
-            conn.listed = true;
-            self.listed.push(id);
+        if !conn.in_send_queue && !conn.blocked {
+            conn.in_send_queue = true;
+            self.send_queue.push(id);
         }
-        self.wake_flush();
+        self.request_iteration();
     }
 
-    pub(crate) fn list_feed(&mut self, feed: u32) {
+    pub(crate) fn schedule_feed(&mut self, feed: u32) {
         let found = &mut self.feeds[feed as usize];
-        if !found.listed {
-            found.listed = true;
-            self.listed_feeds.push_back(feed);
+        if !found.scheduled {
+            found.scheduled = true;
+            self.ready_feeds.push_back(feed);
         }
-        self.wake_flush();
+        self.request_iteration();
     }
 
-    /// Asks for a turn of the shard: [`crate::App::heard`] is called at its beginning.
-    pub fn wake_flush(&mut self) {
-        self.turn_wanted = true;
+    /// Requests another loop iteration, which starts by calling [`crate::App::input_processed`].
+    pub fn request_iteration(&mut self) {
+        self.iteration_requested = true;
     }
 
-    /// Asks for [`crate::App::alarm`] at that time or soon after, unless it comes sooner anyway.
+    /// Schedules [`crate::App::alarm`] for `at`, unless an earlier alarm is pending.
     pub fn wake_at(&mut self, at: Instant) {
         self.alarm = Some(self.alarm.map_or(at, |before| before.min(at)));
     }
 
-    /// Has the shard look after a connection.
+    /// Asks the event loop to re-examine a connection's read and write readiness.
     pub(crate) fn wake(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id)
             && !conn.woken
@@ -411,71 +416,72 @@ impl<S> Engine<S> {
         }
     }
 
-    /// Stops reading from the peer; what it sends waits in the kernel.
+    /// Stops reading from the peer, which applies TCP backpressure.
     pub fn pause_reading(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {
             conn.paused = true;
         }
     }
 
-    /// Has others read before the next message of this peer: its last one took much longer than its size lets expect.
+    /// Reads other connections before this peer's next message. Use it after a message that was expensive for its size.
     pub fn yield_reading(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {
             conn.yields = true;
         }
     }
 
-    /// Reads on, first what was kept.
+    /// Resumes reading, starting with any buffered input.
     pub fn resume_reading(&mut self, id: ConnId) {
         let now_s = self.now_s();
         if let Some(conn) = self.conn_mut(id)
             && conn.paused
         {
             (conn.paused, conn.resumed) = (false, true);
-            conn.intake.since_s = now_s;
+            conn.read_state.partial_since_s = now_s;
             self.wake(id);
         }
     }
 
-    /// Closes with a code and a reason (at most 123 bytes) after what is queued, and leaves the feed.
+    /// Unsubscribes the connection and queues a close frame after its private output. `reason` is at most 123 bytes.
     pub fn close(&mut self, id: ConnId, code: u16, reason: &str) {
         self.finish_partial_frame(id);
         self.unsubscribe(id);
         self.begin_close(id, code, reason);
     }
 
-    /// The same, but what its feed has for the connection goes before, unless it is held.
-    pub fn close_behind_feed(&mut self, id: ConnId, code: u16, reason: &str) {
-        match self.conn(id).and_then(|conn| conn.sub).map(|(feed, slot)| (&self.feeds[feed as usize], slot)) {
+    /// Like [`ShardEngine::close`], but first sends the subscriber's feed backlog, unless it is held for a replay.
+    pub fn close_after_feed(&mut self, id: ConnId, code: u16, reason: &str) {
+        match self.conn(id).and_then(|conn| conn.subscription).map(|(feed, slot)| (&self.feeds[feed as usize], slot)) {
             Some((found, slot)) if found.slots[slot as usize].flags & HELD == 0 => {
-                let accepted_frames = found.ring.retained_frames();
-                self.drop_lagging(Lagging { conn: id, held: false, accepted_frames }, code, reason);
+                let final_frames = found.ring.retained_frames();
+                self.drop_lagging(LaggingSubscriber { conn: id, held: false, final_frames }, code, reason);
             }
             _ => self.close(id, code, reason),
         }
     }
 
-    /// The same, but a subscriber that is dropped still gets the frames that were accepted for it, after its
-    /// replay if it has not had it all; see [`Engine::release`].
-    pub fn drop_lagging(&mut self, lagging: Lagging, code: u16, reason: &str) {
+    /// Closes a lagging subscriber after sending its final frames, the part of its backlog that is within the limit.
+    ///
+    /// For a held subscriber, the final frames and the close follow the replay; see [`ShardEngine::release`].
+    pub fn drop_lagging(&mut self, lagging: LaggingSubscriber, code: u16, reason: &str) {
         let id = lagging.conn;
         self.finish_partial_frame(id);
-        let Some((feed, slot)) = self.conn(id).and_then(|conn| conn.sub) else { return };
+        let Some((feed, slot)) = self.conn(id).and_then(|conn| conn.subscription) else { return };
         let feed = &self.feeds[feed as usize];
         let position = feed.slots[slot as usize].position;
-        let runs = feed.ring.runs(position, feed.ring.advance(position, lagging.accepted_frames));
+        let runs = feed.ring.ranges(position, feed.ring.advance(position, lagging.final_frames));
         self.unsubscribe(id);
         let Some(conn) = self.conn_mut(id) else { return };
         if lagging.held {
-            let mut tail: Vec<Chunk> = runs.into_iter().map(Chunk::Shared).collect();
+            let mut final_chunks: Vec<OutputChunk> = runs.into_iter().map(OutputChunk::Feed).collect();
             let mut close = Vec::new();
-            frame::push_close(&mut close, code, reason);
-            tail.push(Chunk::Own(close));
-            conn.tail = Some(tail.into_boxed_slice());
+            frame::push_close_frame(&mut close, code, reason);
+            final_chunks.push(OutputChunk::Private(close));
+            conn.final_chunks = Some(final_chunks.into_boxed_slice());
             conn.sent_close = Some(code);
         } else {
             for run in runs {
-                conn.push(Chunk::Shared(run));
+                conn.push(OutputChunk::Feed(run));
             }
             self.begin_close(id, code, reason);
         }
@@ -485,24 +491,24 @@ impl<S> Engine<S> {
         let timeout_s = self.settings.close_timeout_s;
         let deadline_s = self.wheel.now_s() + timeout_s;
         let Some(conn) = self.conn_mut(id) else { return };
-        if conn.phase == Phase::Closing {
+        if conn.phase == ConnectionPhase::Closing {
             return;
         }
         let mut close = Vec::new();
-        frame::push_close(&mut close, code, reason);
-        conn.push(Chunk::Own(close));
-        conn.tail = None;
-        conn.phase = Phase::Closing;
+        frame::push_close_frame(&mut close, code, reason);
+        conn.push(OutputChunk::Private(close));
+        conn.final_chunks = None;
+        conn.phase = ConnectionPhase::Closing;
         conn.sent_close = Some(code);
         conn.deadline_s = deadline_s;
         conn.paused = false;
         self.wake(id);
         self.wheel.set(id, deadline_s);
-        self.list(id);
+        self.schedule_send(id);
     }
 
-    /// Answers the peer's close with its code and reason: what has not begun is forgotten except frames of its own,
-    /// and the connection ends when the echo is out.
+    /// Answers the peer's close frame with the same code and reason. Unstarted rows are discarded, replies are kept,
+    /// and the connection ends once the close frame is sent.
     pub fn echo_close(&mut self, id: ConnId) {
         self.finish_partial_frame(id);
         self.unsubscribe(id);
@@ -513,29 +519,33 @@ impl<S> Engine<S> {
         self.begin_close(id, if code == 1005 { 1000 } else { code }, &reason);
     }
 
-    /// Ends a connection at once, without a word.
-    pub fn abort(&mut self, id: ConnId) {
+    /// Drops a connection immediately, without a close frame.
+    pub(crate) fn abort(&mut self, id: ConnId) {
         let code = self.conn(id).and_then(|conn| conn.sent_close);
-        self.remove(id, code.map_or(Ended::TimedOut, Ended::Closed));
+        self.remove(id, code.map_or(DisconnectCause::TimedOut, DisconnectCause::Closed));
     }
 
-    pub(crate) fn remove(&mut self, id: ConnId, ended: Ended) {
+    pub(crate) fn remove(&mut self, id: ConnId, ended: DisconnectCause) {
         if self.conn(id).is_none() {
             return;
         }
         self.unsubscribe(id);
         let mut conn = self.conns.remove(id.index as usize);
-        crate::cipher::farewell(&mut conn);
-        self.counts.tls_shard_connections -= u64::from(conn.secured.is_some());
-        self.counts.tls_kernel_connections -= u64::from(conn.kernel.is_some());
-        self.gone.push((id, conn.room_watched));
-        // Whoever was sent away and goes without a word has not left of its own accord.
-        let sent_away = conn.sent_close.filter(|_| ended == Ended::Peer && conn.peer_close.is_none());
-        let why = if conn.missed_pong { Ended::TimedOut } else { sent_away.map_or(ended, Ended::Closed) };
-        self.ended.push((id, conn.session.take(), why));
-        if ended == Ended::Peer && conn.peer_close.is_some() {
-            self.lingering.keep(conn.socket, self.wheel.now_s());
+        crate::cipher::send_close_notify(&mut conn);
+        self.counters.tls_shard_connections -= u64::from(conn.tls.is_some());
+        self.counters.tls_kernel_connections -= u64::from(conn.ktls.is_some());
+        self.polls_to_cancel.push((id, conn.polls_writable));
+        // If the server closed first and the peer disconnects without replying, the cause is still the server's close.
+        let server_close = conn.sent_close.filter(|_| ended == DisconnectCause::Peer && conn.peer_close.is_none());
+        let cause = if conn.missed_pong {
+            DisconnectCause::TimedOut
+        } else {
+            server_close.map_or(ended, DisconnectCause::Closed)
+        };
+        self.ended.push((id, conn.session.take(), cause));
+        if ended == DisconnectCause::Peer && conn.peer_close.is_some() {
+            self.lingering.push(conn.socket, self.wheel.now_s());
         }
-        self.wake_flush();
+        self.request_iteration();
     }
 }

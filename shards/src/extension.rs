@@ -1,33 +1,34 @@
-//! The one WebSocket extension there is, permessage-deflate: whether an offer of it can be taken up (RFC 7692 section 7.1).
+//! Negotiation of the permessage-deflate extension (RFC 7692 section 7.1).
 //!
-//! Compressed frames are made once for everybody ([`crate::deflate`]), so an offer is taken up only as it fits them: their window
-//! is [`WINDOW_BITS`] and is never forgotten for one peer alone. The peer has to begin anew with each of its messages, so that
-//! nothing has to be kept for it.
+//! Frames are compressed once for all subscribers, so an offer must allow a server window of [`WINDOW_BITS`] and server
+//! context takeover. The response always sets `client_no_context_takeover`, so the server keeps no per-connection
+//! inflate state.
 
-/// The window of compressed frames, as a power of two: 4 KiB, the most that the Python package `websockets` asks for.
+/// Base-2 logarithm of the compression window: 4 KiB, the maximum that the Python `websockets` package asks for.
 pub(crate) const WINDOW_BITS: u8 = 12;
 
-const ANSWER: &str = "permessage-deflate; client_no_context_takeover";
-const BOUNDED_ANSWER: &str = "permessage-deflate; server_max_window_bits=12; client_no_context_takeover";
+const RESPONSE: &str = "permessage-deflate; client_no_context_takeover";
+const RESPONSE_WITH_WINDOW_BITS: &str = "permessage-deflate; server_max_window_bits=12; client_no_context_takeover";
 
-/// The answer to the first offer that can be taken up, if there is one; `offers` are the values of `Sec-WebSocket-Extensions`.
-pub fn agree<'a>(offers: impl Iterator<Item = &'a [u8]>) -> Option<&'static str> {
-    offers.filter_map(|field| std::str::from_utf8(field).ok()).flat_map(|field| field.split(',')).find_map(answer)
+/// Returns the response to the first acceptable permessage-deflate offer. `offers` are the values of the
+/// `Sec-WebSocket-Extensions` headers.
+pub fn negotiate_deflate<'a>(offers: impl Iterator<Item = &'a [u8]>) -> Option<&'static str> {
+    offers.filter_map(|field| std::str::from_utf8(field).ok()).flat_map(|field| field.split(',')).find_map(accept_offer)
 }
 
-fn answer(offer: &str) -> Option<&'static str> {
+fn accept_offer(offer: &str) -> Option<&'static str> {
     let mut parts = offer.split(';').map(str::trim);
     if parts.next() != Some("permessage-deflate") {
         return None;
     }
     let mut seen = Vec::new();
-    let mut answer = ANSWER;
+    let mut response = RESPONSE;
     for parameter in parts {
         let (name, value) = match parameter.split_once('=') {
             Some((name, value)) => (name.trim_end(), Some(value.trim_start().trim_matches('"'))),
             None => (parameter, None),
         };
-        // RFC 7692 section 7.1: an offer with a parameter twice, or with a value it cannot have, is none.
+        // RFC 7692 section 7.1: decline an offer with a duplicate parameter or an invalid value.
         if seen.contains(&name) {
             return None;
         }
@@ -35,14 +36,16 @@ fn answer(offer: &str) -> Option<&'static str> {
         match (name, value) {
             ("client_no_context_takeover", None) | ("client_max_window_bits", None) => {}
             ("client_max_window_bits", Some(bits)) if window_bits(bits).is_some() => {}
-            ("server_max_window_bits", Some(bits)) if window_bits(bits)? >= WINDOW_BITS => answer = BOUNDED_ANSWER,
+            ("server_max_window_bits", Some(bits)) if window_bits(bits)? >= WINDOW_BITS => {
+                response = RESPONSE_WITH_WINDOW_BITS
+            }
             _ => return None,
         }
     }
-    Some(answer)
+    Some(response)
 }
 
-/// A size of a window, 8 to 15 without a leading zero.
+/// Parses a window size parameter: 8 to 15, without a leading zero.
 fn window_bits(text: &str) -> Option<u8> {
     text.parse().ok().filter(|bits| (8..=15).contains(bits) && !text.starts_with(['0', '+']))
 }
@@ -51,26 +54,26 @@ fn window_bits(text: &str) -> Option<u8> {
 mod tests {
     use super::*;
 
-    fn agreed(fields: &[&str]) -> Option<&'static str> {
-        agree(fields.iter().map(|field| field.as_bytes()))
+    fn negotiated(fields: &[&str]) -> Option<&'static str> {
+        negotiate_deflate(fields.iter().map(|field| field.as_bytes()))
     }
 
     #[test]
-    fn offers_of_browsers_and_libraries_are_taken_up() {
+    fn common_client_offers_are_accepted() {
         for offer in [
             "permessage-deflate",
             "permessage-deflate; client_max_window_bits",
             "x-webkit-deflate-frame, permessage-deflate;client_no_context_takeover ; client_max_window_bits=9",
         ] {
-            assert_eq!(agreed(&[offer]), Some(ANSWER), "{offer}");
+            assert_eq!(negotiated(&[offer]), Some(RESPONSE), "{offer}");
         }
         let of_python = "permessage-deflate; server_max_window_bits=12; client_max_window_bits=12";
-        assert_eq!(agreed(&["other", of_python]), Some(BOUNDED_ANSWER));
-        assert_eq!(agreed(&["permessage-deflate; server_max_window_bits=\"15\""]), Some(BOUNDED_ANSWER));
+        assert_eq!(negotiated(&["other", of_python]), Some(RESPONSE_WITH_WINDOW_BITS));
+        assert_eq!(negotiated(&["permessage-deflate; server_max_window_bits=\"15\""]), Some(RESPONSE_WITH_WINDOW_BITS));
     }
 
     #[test]
-    fn what_shared_frames_cannot_keep_is_declined() {
+    fn offers_incompatible_with_shared_compression_are_declined() {
         for offer in [
             "",
             "deflate",
@@ -84,20 +87,20 @@ mod tests {
             "permessage-deflate; client_max_window_bits; client_max_window_bits",
             "permessage-deflate; else",
         ] {
-            assert_eq!(agreed(&[offer]), None, "{offer}");
+            assert_eq!(negotiated(&[offer]), None, "{offer}");
         }
         let second = "permessage-deflate; server_no_context_takeover, permessage-deflate";
-        assert_eq!(agreed(&[second]), Some(ANSWER), "the next offer may do");
-        assert_eq!(agree([b"\xffpermessage-deflate".as_slice()].into_iter()), None);
+        assert_eq!(negotiated(&[second]), Some(RESPONSE), "the next offer may do");
+        assert_eq!(negotiate_deflate([b"\xffpermessage-deflate".as_slice()].into_iter()), None);
     }
 
     proptest::proptest! {
         #[test]
-        fn a_window_is_named_only_to_who_has_asked_for_one(
+        fn window_bits_are_returned_only_if_offered(
             offer in "(permessage-deflate|[,é])(; ?(client|server)_max_window_bits(=[0-9\"+é ]{0,3}|=1[0-9])?|[;=é]){0,3}",
         ) {
-            if let Some(answer) = agreed(&[offer.as_str()]) {
-                assert_eq!(answer == BOUNDED_ANSWER, offer.contains("server_max_window_bits"));
+            if let Some(accept_offer) = negotiated(&[offer.as_str()]) {
+                assert_eq!(accept_offer == RESPONSE_WITH_WINDOW_BITS, offer.contains("server_max_window_bits"));
             }
         }
     }

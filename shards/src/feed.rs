@@ -1,7 +1,7 @@
-//! A feed: the encoded frames that subscribers of one (stream, transform) have not all taken yet.
+//! The frame buffer of a feed: encoded frames that not all subscribers have received yet.
 //!
-//! Frames lie contiguously in segments; a subscriber is a position. Nothing is copied or queued per
-//! subscriber, and what everybody has taken is freed.
+//! Frames are stored contiguously in segments, and a subscriber is only a position. Nothing is copied or queued per
+//! subscriber. Frames are freed once all subscribers have passed them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,22 +9,22 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::meter::{Charge, Meter};
+use crate::meter::{MemoryCharge, MemoryMeter};
 
-/// A segment grows to this many bytes before a new one is begun. A larger frame has one of its own.
+/// Maximum size of a segment in bytes. A larger frame gets a segment of its own.
 pub const SEGMENT_BYTES: usize = 256 * 1024;
 
-/// Contiguous bytes of whole frames.
+/// A contiguous buffer of whole frames in a [`FrameRing`].
 #[derive(Debug)]
-pub struct Segment {
+pub struct FrameSegment {
     /// The feed position of the first byte.
     start: u64,
     bytes: RefCell<Vec<u8>>,
-    /// They count for as long as the segment is there, in a ring or in a [`Run`].
-    charge: Charge,
+    /// Memory charge, held as long as a ring or a [`SegmentRange`] references the segment.
+    charge: MemoryCharge,
 }
 
-impl Segment {
+impl FrameSegment {
     fn extend(&self, frames: &[u8]) {
         self.bytes.borrow_mut().extend_from_slice(frames);
         self.charge.add(frames.len());
@@ -39,105 +39,105 @@ impl Segment {
         self.start + self.bytes.borrow().len() as u64
     }
 
-    /// Calls `read` with up to `limit_bytes` from `position` on.
-    pub fn with<R>(&self, position: u64, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
+    /// Calls `read` with up to `limit_bytes` starting at feed position `position`.
+    pub(crate) fn with_bytes<R>(&self, position: u64, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
         let bytes = self.bytes.borrow();
         let from = (position - self.start) as usize;
         read(&bytes[from..bytes.len().min(from.saturating_add(limit_bytes))])
     }
 }
 
-/// A run of bytes that keeps its segment alive after the feed has moved on.
+/// A byte range of a segment. Keeps the segment alive after the ring has trimmed it.
 #[derive(Debug, Clone)]
-pub struct Run {
-    /// Where the bytes are.
-    pub segment: Rc<Segment>,
-    /// The first byte, as a feed position.
+pub struct SegmentRange {
+    /// Segment that contains the range.
+    pub segment: Rc<FrameSegment>,
+    /// Feed position of the first byte.
     pub start: u64,
-    /// After the last byte.
+    /// Feed position after the last byte.
     pub end: u64,
 }
 
-/// The ring of segments with the ends of the frames in them. Positions count bytes since the feed began.
+/// A queue of segments with an index of frame boundaries. Positions are byte counts since the feed was created.
 #[derive(Debug, Default)]
-pub struct Ring {
-    segments: VecDeque<Rc<Segment>>,
-    /// The position after each retained frame, ascending.
+pub struct FrameRing {
+    segments: VecDeque<Rc<FrameSegment>>,
+    /// End position of each retained frame, ascending.
     ends: VecDeque<u64>,
-    /// Frames whose end is no longer retained.
+    /// Number of frames trimmed so far.
     dropped_frames: u64,
     start: u64,
     end: u64,
-    meter: Meter,
-    id: RingId,
+    meter: MemoryMeter,
+    id: FrameRingId,
 }
 
-/// Tells a ring from every other that there is or has been. With a position it names a byte for good.
+/// Process-wide unique id of a ring. Together with a position, it identifies a byte permanently.
 #[derive(Debug)]
-struct RingId(u64);
+struct FrameRingId(u64);
 
-impl Default for RingId {
+impl Default for FrameRingId {
     fn default() -> Self {
         static LAST: AtomicU64 = AtomicU64::new(0);
         Self(LAST.fetch_add(1, Relaxed) + 1)
     }
 }
 
-impl Ring {
-    /// An empty ring whose bytes `meter` counts.
+impl FrameRing {
+    /// Creates an empty ring that charges its memory to `meter`.
     #[must_use]
-    pub fn new(meter: Meter) -> Self {
+    pub(crate) fn new(meter: MemoryMeter) -> Self {
         Self { meter, ..Self::default() }
     }
 
-    /// A number that no other ring has or has had.
+    /// Returns the ring's process-wide unique id.
     #[must_use]
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id.0
     }
 
-    /// The position after the last frame.
+    /// Feed position after the last frame.
     #[must_use]
-    pub fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Bytes retained.
+    /// Bytes between the first retained frame and the end.
     #[must_use]
-    pub fn retained_bytes(&self) -> u64 {
+    pub(crate) fn retained_bytes(&self) -> u64 {
         self.end - self.start
     }
 
-    /// Frames retained.
+    /// Number of frames not yet trimmed.
     #[must_use]
-    pub fn retained_frames(&self) -> usize {
+    pub(crate) fn retained_frames(&self) -> usize {
         self.ends.len()
     }
 
-    /// Frames ever appended.
+    /// Number of frames appended since the ring was created.
     #[must_use]
-    pub fn frames_total(&self) -> u64 {
+    pub(crate) fn frames_total(&self) -> u64 {
         self.dropped_frames + self.ends.len() as u64
     }
 
-    /// Appends whole frames; `ends` are relative to `bytes`.
-    pub fn append(&mut self, bytes: &[u8], ends: impl Iterator<Item = u32>) {
+    /// Appends whole frames. `ends` are the frame end positions within `bytes`.
+    pub(crate) fn append(&mut self, bytes: &[u8], ends: impl Iterator<Item = u32>) {
         if bytes.is_empty() {
             return;
         }
-        if bytes.len() > self.room() {
-            self.slide();
+        if bytes.len() > self.free_bytes() {
+            self.compact_last_segment();
         }
         let mut base = self.end;
         let mut done = 0usize;
         let mut ends = ends.peekable();
         while done < bytes.len() {
-            let room = self.room();
-            // As many whole frames as fit; at least one, which may have to have a segment of its own.
+            let available = self.free_bytes();
+            // Take as many whole frames as fit, but at least one, which may need a new segment.
             let mut take = 0usize;
             while let Some(&end) = ends.peek() {
                 let length = end as usize - done;
-                if take > 0 && length > room {
+                if take > 0 && length > available {
                     break;
                 }
                 take = length;
@@ -145,15 +145,15 @@ impl Ring {
                 ends.next();
             }
             if take == 0 {
-                // More bytes than frame ends: a caller's error, kept harmless.
+                // Caller bug: bytes beyond the last frame end. Release builds treat them as one frame.
                 debug_assert!(false, "frames without ends");
                 take = bytes.len() - done;
                 self.ends.push_back(base + take as u64);
             }
-            if take > room {
-                let least_bytes = if self.segments.is_empty() { 0 } else { SEGMENT_BYTES / 4 };
-                let bytes = RefCell::new(Vec::with_capacity(take.max(least_bytes)));
-                self.segments.push_back(Rc::new(Segment { start: self.end, bytes, charge: self.meter.charge(0) }));
+            if take > available {
+                let min_capacity = if self.segments.is_empty() { 0 } else { SEGMENT_BYTES / 4 };
+                let bytes = RefCell::new(Vec::with_capacity(take.max(min_capacity)));
+                self.segments.push_back(Rc::new(FrameSegment { start: self.end, bytes, charge: self.meter.charge(0) }));
             }
             if let Some(segment) = self.segments.back() {
                 segment.extend(&bytes[done..done + take]);
@@ -164,27 +164,27 @@ impl Ring {
         }
     }
 
-    /// Makes room in the last segment by giving up what everybody has taken of it, if that is worth moving the rest. A send
-    /// ends where its segment does, and what lies behind that would wait for the next pass over all subscribers.
-    fn slide(&mut self) {
+    /// Frees the consumed prefix of the last segment, if it is large enough to justify the copy. A send never crosses a
+    /// segment boundary, so data in a new segment would have to wait for another fan-out pass.
+    fn compact_last_segment(&mut self) {
         let Some(last) = self.segments.back_mut().and_then(Rc::get_mut) else { return };
-        let taken = self.start.saturating_sub(last.start) as usize;
-        if taken >= SEGMENT_BYTES / 4 {
+        let consumed = self.start.saturating_sub(last.start) as usize;
+        if consumed >= SEGMENT_BYTES / 4 {
             let bytes = last.bytes.get_mut();
-            bytes.drain(..taken);
+            bytes.drain(..consumed);
             last.charge.set(bytes.len());
             last.start = self.start;
         }
     }
 
-    /// Bytes the last segment still takes.
-    fn room(&self) -> usize {
+    /// Remaining capacity of the last segment.
+    fn free_bytes(&self) -> usize {
         self.segments.back().map_or(0, |segment| SEGMENT_BYTES.saturating_sub(segment.bytes.borrow().len()))
     }
 
     /// How many retained frames end at or before `position`.
     fn frames_before(&self, position: u64) -> usize {
-        // Subscribers are mostly at one of the two ends.
+        // Fast paths: most subscribers are at the start or the end.
         if position >= self.end {
             return self.ends.len();
         }
@@ -194,16 +194,16 @@ impl Ring {
         self.ends.partition_point(|end| *end <= position)
     }
 
-    /// Frames from `position` to the end; a frame that is partly before `position` does not count.
+    /// Number of whole frames from `position` to the end. A partially sent frame is not counted.
     #[must_use]
-    pub fn lag_frames(&self, position: u64) -> usize {
+    pub(crate) fn lag_frames(&self, position: u64) -> usize {
         let whole = self.ends.len() - self.frames_before(position);
         whole - usize::from(whole > 0 && !self.is_boundary(position))
     }
 
     /// Whether a frame begins (or the feed ends) at `position`.
     #[must_use]
-    pub fn is_boundary(&self, position: u64) -> bool {
+    pub(crate) fn is_boundary(&self, position: u64) -> bool {
         if position == self.end || position == self.start {
             return true;
         }
@@ -213,13 +213,13 @@ impl Ring {
 
     /// The first frame boundary at or after `position`.
     #[must_use]
-    pub fn boundary_after(&self, position: u64) -> u64 {
+    pub(crate) fn boundary_after(&self, position: u64) -> u64 {
         if self.is_boundary(position) { position } else { self.ends[self.frames_before(position)] }
     }
 
-    /// The position `frames` whole frames after the first boundary at or after `position`, at most the end.
+    /// Returns the position `frames` frames after the first boundary at or after `position`, clamped to the end.
     #[must_use]
-    pub fn advance(&self, position: u64, frames: usize) -> u64 {
+    pub(crate) fn advance(&self, position: u64, frames: usize) -> u64 {
         let boundary = self.boundary_after(position);
         if frames == 0 {
             return boundary;
@@ -227,9 +227,9 @@ impl Ring {
         self.ends.get(self.frames_before(boundary) + frames - 1).copied().unwrap_or(self.end)
     }
 
-    /// The segment that holds the byte at `position`, which must be before the end.
+    /// Returns the segment that contains `position`, or `None` if that position is not retained.
     #[must_use]
-    pub fn segment_at(&self, position: u64) -> Option<&Rc<Segment>> {
+    pub(crate) fn segment_at(&self, position: u64) -> Option<&Rc<FrameSegment>> {
         let last = self.segments.back()?;
         if position >= last.start {
             return (position < self.end).then_some(last);
@@ -238,22 +238,22 @@ impl Ring {
         self.segments.get(index).filter(|segment| segment.start <= position)
     }
 
-    /// The bytes of `[from, to)` as runs that outlive the feed's own retention.
+    /// Returns the bytes in `from..to` as ranges that stay valid after the ring is trimmed.
     #[must_use]
-    pub fn runs(&self, from: u64, to: u64) -> Vec<Run> {
-        let mut runs = Vec::new();
+    pub(crate) fn ranges(&self, from: u64, to: u64) -> Vec<SegmentRange> {
+        let mut ranges_out = Vec::new();
         let mut position = from;
         while position < to {
             let Some(segment) = self.segment_at(position) else { break };
             let end = segment.end().min(to);
-            runs.push(Run { segment: Rc::clone(segment), start: position, end });
+            ranges_out.push(SegmentRange { segment: Rc::clone(segment), start: position, end });
             position = end;
         }
-        runs
+        ranges_out
     }
 
-    /// Frees what lies before `position`, the lowest that anybody still needs.
-    pub fn trim(&mut self, position: u64) {
+    /// Frees the frames that end at or before `position`, the lowest position of any subscriber.
+    pub(crate) fn trim(&mut self, position: u64) {
         if position <= self.start {
             return;
         }
@@ -263,22 +263,22 @@ impl Ring {
             }
             self.ends.pop_front();
             self.dropped_frames += 1;
-            // The start stays a frame boundary: of a frame partly taken the beginning still counts.
+            // Keep `start` on a frame boundary, so a partially sent frame is retained whole.
             self.start = end;
         }
         while self.segments.len() > 1 && self.segments[0].end() <= position {
             self.segments.pop_front();
         }
         if position == self.end {
-            self.forget_last();
+            self.recycle_last_segment();
             if self.ends.capacity() > 1024 {
                 self.ends.shrink_to(64);
             }
         }
     }
 
-    /// Everything was taken: the last segment's memory is reused if nobody else holds it.
-    fn forget_last(&mut self) {
+    /// Clears the last segment for reuse once everything is sent, unless it is still referenced or oversized.
+    fn recycle_last_segment(&mut self) {
         if let Some(mut last) = self.segments.pop_back()
             && let Some(segment) = Rc::get_mut(&mut last)
             && segment.bytes.get_mut().capacity() <= 2 * SEGMENT_BYTES
@@ -296,7 +296,7 @@ mod tests {
 
     use super::*;
 
-    fn append(ring: &mut Ring, frames: &[&[u8]]) {
+    fn append(ring: &mut FrameRing, frames: &[&[u8]]) {
         let mut ends = Vec::new();
         let mut bytes = Vec::new();
         for frame in frames {
@@ -306,17 +306,19 @@ mod tests {
         ring.append(&bytes, ends.into_iter());
     }
 
-    fn read(ring: &Ring, from: u64, to: u64) -> Vec<u8> {
+    fn read(ring: &FrameRing, from: u64, to: u64) -> Vec<u8> {
         let mut out = Vec::new();
-        for run in ring.runs(from, to) {
-            run.segment.with(run.start, (run.end - run.start) as usize, |bytes| out.extend_from_slice(bytes));
+        for range in ring.ranges(from, to) {
+            range
+                .segment
+                .with_bytes(range.start, (range.end - range.start) as usize, |bytes| out.extend_from_slice(bytes));
         }
         out
     }
 
     #[test]
     fn positions_and_boundaries() {
-        let mut ring = Ring::default();
+        let mut ring = FrameRing::default();
         append(&mut ring, &[b"aa", b"bbb", b"c"]);
         assert_eq!((ring.end(), ring.retained_frames()), (6, 3));
         for (position, boundary, lag) in [(0, 0, 3), (1, 2, 2), (2, 2, 2), (3, 5, 1), (5, 5, 1), (6, 6, 0)] {
@@ -329,19 +331,19 @@ mod tests {
     }
 
     #[test]
-    fn runs_outlive_the_feed() {
-        let mut ring = Ring::default();
+    fn ranges_outlive_trimming() {
+        let mut ring = FrameRing::default();
         append(&mut ring, &[b"aa", b"bbb"]);
-        let runs = ring.runs(1, 5);
+        let ranges_out = ring.ranges(1, 5);
         ring.trim(5);
         append(&mut ring, &[b"later"]);
-        runs[0].segment.with(1, 4, |bytes| assert_eq!(bytes, b"abbb"));
+        ranges_out[0].segment.with_bytes(1, 4, |bytes| assert_eq!(bytes, b"abbb"));
         assert_eq!(read(&ring, 5, 10), b"later");
     }
 
     #[test]
-    fn memory_is_reused_when_everybody_has_caught_up() {
-        let mut ring = Ring::default();
+    fn segment_is_reused_when_all_subscribers_catch_up() {
+        let mut ring = FrameRing::default();
         for _ in 0..10_000 {
             append(&mut ring, &[&[7; 100]]);
             ring.trim(ring.end());
@@ -352,37 +354,37 @@ mod tests {
     }
 
     #[test]
-    fn who_is_always_a_little_behind_gets_everything_in_one_piece() {
+    fn small_constant_backlog_stays_contiguous() {
         const BEHIND: u64 = 100_000;
-        let (meter, mut model) = (Meter::default(), Vec::new());
-        let mut ring = Ring::new(meter.clone());
+        let (meter, mut model) = (MemoryMeter::default(), Vec::new());
+        let mut ring = FrameRing::new(meter.clone());
         for number in 0..1_000u32 {
             let frame = number.to_le_bytes().repeat(250);
             append(&mut ring, &[&frame]);
             model.extend(frame);
             let low = ring.end().saturating_sub(BEHIND);
             ring.trim(low);
-            assert_eq!(ring.runs(low, ring.end()).len(), 1);
+            assert_eq!(ring.ranges(low, ring.end()).len(), 1);
             assert!(read(&ring, low, ring.end()) == model[low as usize..]);
             assert_eq!(meter.bytes(), ring.end() - ring.segments[0].start);
         }
     }
 
     #[test]
-    fn a_frame_larger_than_a_segment_lies_in_one_piece() {
-        let mut ring = Ring::default();
+    fn frame_larger_than_segment_is_contiguous() {
+        let mut ring = FrameRing::default();
         append(&mut ring, &[b"a", &vec![1; SEGMENT_BYTES * 2], b"b"]);
-        let runs = ring.runs(1, 1 + 2 * SEGMENT_BYTES as u64);
-        assert_eq!(runs.len(), 1);
+        let ranges_out = ring.ranges(1, 1 + 2 * SEGMENT_BYTES as u64);
+        assert_eq!(ranges_out.len(), 1);
     }
 
     proptest! {
-        /// Against a plain byte vector and a list of ends.
+        /// Compares the ring with a model made of a byte vector and a list of frame ends.
         #[test]
         fn a_ring_is_a_window_on_a_byte_stream(
             blocks in prop::collection::vec((prop::collection::vec(1usize..90_000, 1..6), 0u32..100), 1..12)
         ) {
-            let (mut ring, mut model, mut ends, mut low) = (Ring::default(), Vec::new(), Vec::new(), 0u64);
+            let (mut ring, mut model, mut ends, mut low) = (FrameRing::default(), Vec::new(), Vec::new(), 0u64);
             for (lengths, trim_percent) in blocks {
                 let frames: Vec<Vec<u8>> = lengths.iter().map(|length| vec![(length % 251) as u8; *length]).collect();
                 append(&mut ring, &frames.iter().map(Vec::as_slice).collect::<Vec<_>>());

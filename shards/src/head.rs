@@ -1,4 +1,4 @@
-//! The first bytes of a connection: is it a WebSocket upgrade, a plain HTTP request, or nothing yet?
+//! Parses the HTTP request head of a new connection and recognizes WebSocket upgrades.
 
 use std::any::Any;
 use std::fmt;
@@ -6,91 +6,91 @@ use std::sync::Arc;
 
 use tungstenite::handshake::derive_accept_key;
 
-/// The longest request head the shard waits for, in bytes; a longer one is handed over unread.
+/// Maximum size of a request head in bytes. A longer one is handed to the HTTP server unparsed.
 pub const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// Headers a request may have before it is handed over.
+/// Maximum number of headers. A request with more is handed to the HTTP server.
 const MAX_HEADERS: usize = 64;
 
-/// What the application found out about whoever asks, on its way from where that happens to the session.
+/// Opaque authentication result, carried with an upgrade request from the authenticator to the session.
 #[derive(Clone)]
-pub struct Pass(pub Arc<dyn Any + Send + Sync>);
+pub struct UpgradeAuthContext(pub Arc<dyn Any + Send + Sync>);
 
-impl fmt::Debug for Pass {
+impl fmt::Debug for UpgradeAuthContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pass")
     }
 }
 
-impl PartialEq for Pass {
+impl PartialEq for UpgradeAuthContext {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Pass {}
+impl Eq for UpgradeAuthContext {}
 
-/// What an upgrade asked for.
+/// The target and headers of a WebSocket upgrade request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UpgradeHead {
+pub struct UpgradeRequest {
     /// The request target as sent: path and query, still percent-encoded.
     pub target: Vec<u8>,
-    /// Every header as sent, in order.
+    /// All headers as (name, value), in the order received.
     pub headers: Vec<(String, Vec<u8>)>,
-    /// What the application knows of who asks.
-    pub pass: Option<Pass>,
-    /// The answer to an offer of compression that is taken up; see [`crate::extension`].
+    /// Authentication result attached by the application.
+    pub auth: Option<UpgradeAuthContext>,
+    /// Negotiated `Sec-WebSocket-Extensions` response value; see [`crate::negotiate_deflate`].
     pub extension: Option<&'static str>,
 }
 
-impl UpgradeHead {
-    /// The values of every header called `name`, in any case.
+impl UpgradeRequest {
+    /// Returns the values of all headers called `name`, compared case-insensitively.
     pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
         let named = self.headers.iter().filter(move |(found, _)| found.eq_ignore_ascii_case(name));
         named.map(|(_, value)| value.as_slice())
     }
 }
 
-/// What the bytes read so far are.
+/// Classification of the bytes read so far on a new connection.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Head {
-    /// The head is not complete.
+pub enum ParsedRequestHead {
+    /// The request head is incomplete.
     Partial,
-    /// A well-formed WebSocket upgrade: the head ends at `length`, and `response` is the 101.
+    /// A valid WebSocket upgrade request.
     Upgrade {
-        /// Bytes of the head.
+        /// Length of the request head in bytes.
         length: usize,
-        /// What was asked for.
-        head: UpgradeHead,
-        /// The whole answer that accepts it.
+        /// The parsed request.
+        head: UpgradeRequest,
+        /// The complete 101 response that accepts the upgrade.
         response: Vec<u8>,
     },
-    /// Anything else: the HTTP plane decides.
-    Plain,
+    /// Any other request, including a malformed one. The HTTP server handles it.
+    Http,
 }
 
-/// Looks at the bytes read so far (RFC 6455 section 4.2.1, RFC 9112 section 3).
+/// Parses the bytes read so far as a request head (RFC 6455 section 4.2.1, RFC 9112 section 3).
 #[must_use]
-pub fn parse(bytes: &[u8]) -> Head {
+pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     let length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
-        Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return Head::Partial,
-        Ok(httparse::Status::Partial) | Err(_) => return Head::Plain,
+        Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return ParsedRequestHead::Partial,
+        Ok(httparse::Status::Partial) | Err(_) => return ParsedRequestHead::Http,
     };
-    let Some(key) = upgrade_key(&request) else { return Head::Plain };
-    let response = accept_response(key);
-    let head = UpgradeHead {
+    let Some(key) = upgrade_key(&request) else { return ParsedRequestHead::Http };
+    let response = upgrade_response(key);
+    let head = UpgradeRequest {
         target: origin_form(request.path.unwrap_or("/")).into_bytes(),
         headers: request.headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect(),
-        pass: None,
+        auth: None,
         extension: None,
     };
-    Head::Upgrade { length, head, response }
+    ParsedRequestHead::Upgrade { length, head, response }
 }
 
-/// Path and query of a target, also where it is a whole address, as it is for proxies (RFC 9112 section 3.2).
+/// Reduces a request target to path and query, also if it is in absolute form (RFC 9112 section 3.2).
 fn origin_form(target: &str) -> String {
     let address =
         target.split_once("://").filter(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()));
@@ -99,9 +99,10 @@ fn origin_form(target: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
-/// The answer that accepts an upgrade with this `Sec-WebSocket-Key`. No subprotocol is ever taken up (wire.md section 1.1).
+/// Builds the 101 response for the given `Sec-WebSocket-Key`. No subprotocol is ever selected
+/// (docs/reference/protocol.md, "Transport").
 #[must_use]
-pub fn accept_response(key: &[u8]) -> Vec<u8> {
+pub fn upgrade_response(key: &[u8]) -> Vec<u8> {
     let accept = derive_accept_key(key);
     let mut response = Vec::with_capacity(160);
     response.extend_from_slice(
@@ -112,13 +113,13 @@ pub fn accept_response(key: &[u8]) -> Vec<u8> {
     response
 }
 
-/// Adds the answer to an offer of an extension to the answer to the upgrade.
+/// Adds a `Sec-WebSocket-Extensions` header to a 101 response.
 pub(crate) fn add_extension(response: &mut Vec<u8>, extension: &str) {
     response.truncate(response.len() - 2);
     response.extend_from_slice(format!("Sec-WebSocket-Extensions: {extension}\r\n\r\n").as_bytes());
 }
 
-/// The key of a request that is a complete and correct upgrade, else nothing.
+/// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket upgrade.
 fn upgrade_key<'a>(request: &httparse::Request<'_, 'a>) -> Option<&'a [u8]> {
     let (mut upgrade, mut connection, mut version, mut key, mut host) = (false, false, None, None, false);
     for header in request.headers.iter() {
@@ -150,7 +151,7 @@ fn upgrade_key<'a>(request: &httparse::Request<'_, 'a>) -> Option<&'a [u8]> {
     (whole && upgrade && connection && version == Some(b"13")).then_some(key)
 }
 
-/// Sixteen bytes in base64: 22 characters and two paddings.
+/// Checks that `key` is 16 bytes in base64: 22 characters and two padding characters.
 fn is_key(key: &[u8]) -> bool {
     key.len() == 24
         && key.ends_with(b"==")
@@ -173,19 +174,21 @@ mod tests {
                         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
     #[test]
-    fn an_upgrade_is_recognised_with_what_follows_it() {
+    fn upgrade_is_parsed_with_trailing_bytes() {
         let mut bytes = GOOD.as_bytes().to_vec();
         bytes.extend_from_slice(b"\x81\x80");
-        let Head::Upgrade { length, head, response } = parse(&bytes) else { panic!("not an upgrade") };
+        let ParsedRequestHead::Upgrade { length, head, response } = parse_request_head(&bytes) else {
+            panic!("not an upgrade")
+        };
         assert_eq!(length, GOOD.len());
         assert_eq!(head.target, b"/trades?offset=0");
         assert_eq!(head.values("host").collect::<Vec<_>>(), [b"x"]);
-        // The key and the answer are the example of RFC 6455 section 1.3.
+        // The key and accept value are the example in RFC 6455 section 1.3.
         assert!(String::from_utf8(response).unwrap().contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
     }
 
     #[test]
-    fn a_whole_address_leads_to_its_path() {
+    fn absolute_target_is_reduced_to_origin_form() {
         for (target, expected) in [
             ("/a?b", "/a?b"),
             ("http://x:1/a?b", "/a?b"),
@@ -197,19 +200,21 @@ mod tests {
             assert_eq!(origin_form(target), expected, "{target}");
         }
         let whole = GOOD.replacen("/trades", "http://x/trades", 1);
-        let Head::Upgrade { head, .. } = parse(whole.as_bytes()) else { panic!("not an upgrade") };
+        let ParsedRequestHead::Upgrade { head, .. } = parse_request_head(whole.as_bytes()) else {
+            panic!("not an upgrade")
+        };
         assert_eq!(head.target, b"/trades?offset=0");
     }
 
     #[test]
-    fn a_head_is_awaited_until_it_is_whole() {
+    fn incomplete_head_is_partial() {
         for length in 0..GOOD.len() {
-            assert_eq!(parse(&GOOD.as_bytes()[..length]), Head::Partial, "{length}");
+            assert_eq!(parse_request_head(&GOOD.as_bytes()[..length]), ParsedRequestHead::Partial, "{length}");
         }
     }
 
     #[test]
-    fn what_is_not_a_correct_upgrade_goes_to_http() {
+    fn invalid_upgrade_goes_to_http() {
         for (from, to) in [
             ("GET", "POST"),
             ("Sec-WebSocket-Version: 13", "Sec-WebSocket-Version: 8"),
@@ -222,13 +227,17 @@ mod tests {
             ("HTTP/1.1", "HTTP/1.0"),
             ("HTTP/1.1", "HTTP/9.9"),
         ] {
-            assert_eq!(parse(GOOD.replacen(from, to, 1).as_bytes()), Head::Plain, "{from} -> {to}");
+            assert_eq!(
+                parse_request_head(GOOD.replacen(from, to, 1).as_bytes()),
+                ParsedRequestHead::Http,
+                "{from} -> {to}"
+            );
         }
     }
 
     #[test]
-    fn a_head_that_never_ends_is_handed_over() {
+    fn oversized_head_goes_to_http() {
         let endless = [b"GET / HTTP/1.1\r\nA: ".to_vec(), vec![b'b'; MAX_HEAD_BYTES]].concat();
-        assert_eq!(parse(&endless), Head::Plain);
+        assert_eq!(parse_request_head(&endless), ParsedRequestHead::Http);
     }
 }

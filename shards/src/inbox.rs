@@ -1,7 +1,7 @@
-//! The way into a shard from other threads: a queue, and an eventfd that wakes the shard.
+//! A shard's message queue, with an eventfd for wakeups.
 //!
-//! A sender wakes the shard only when it has gone to sleep; a busy shard finds the queue by itself, so a
-//! message costs it no system call. The eventfd is never read: the shard is told of every write to it.
+//! Senders write to the eventfd only while the shard sleeps, so a message to a busy shard costs no system call. The
+//! eventfd is never read: a multishot poll reports every write.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -10,29 +10,29 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, unbounded};
 
-struct Shared {
+struct InboxWakeState {
     /// True while the shard sleeps and wants to be woken.
     asleep: AtomicBool,
-    bell: Arc<OwnedFd>,
-    /// Bytes of the messages in the queue, as their senders declared them.
+    eventfd: Arc<OwnedFd>,
+    /// Total size of the queued messages, as declared by their senders.
     queued_bytes: AtomicU64,
 }
 
-/// The sending end; cheap to clone, never blocks.
-pub struct InboxSender<M> {
+/// Sending half of a shard's inbox. Cheap to clone; never blocks.
+pub struct ShardInboxSender<M> {
     queue: Sender<(M, u64)>,
-    ahead: Sender<M>,
-    shared: Arc<Shared>,
+    urgent: Sender<M>,
+    shared: Arc<InboxWakeState>,
 }
 
-impl<M> Clone for InboxSender<M> {
+impl<M> Clone for ShardInboxSender<M> {
     fn clone(&self) -> Self {
-        Self { queue: self.queue.clone(), ahead: self.ahead.clone(), shared: Arc::clone(&self.shared) }
+        Self { queue: self.queue.clone(), urgent: self.urgent.clone(), shared: Arc::clone(&self.shared) }
     }
 }
 
-impl<M> InboxSender<M> {
-    /// Queues a message of about `bytes`. A message to a shard that has ended is dropped.
+impl<M> ShardInboxSender<M> {
+    /// Queues a message whose approximate size is `bytes`. The message is dropped if the shard has stopped.
     pub fn send(&self, message: M, bytes: usize) {
         self.shared.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.queue.send((message, bytes as u64)).is_ok() {
@@ -40,38 +40,38 @@ impl<M> InboxSender<M> {
         }
     }
 
-    /// The same for a message that goes before all of those: they may be seconds of work.
-    pub fn send_ahead(&self, message: M) {
-        if self.ahead.send(message).is_ok() {
+    /// Queues a message ahead of all normal messages, which may amount to seconds of work.
+    pub fn send_urgent(&self, message: M) {
+        if self.urgent.send(message).is_ok() {
             self.wake();
         }
     }
 
     fn wake(&self) {
         if self.shared.asleep.swap(false, Ordering::SeqCst) {
-            ring(&self.shared.bell);
+            signal(&self.shared.eventfd);
         }
     }
 
-    /// Bytes that wait in the queue: what a sender looks at before it adds bulk.
+    /// Returns the declared size of the queued messages. Senders check it before adding bulk data.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
         self.shared.queued_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// The shard's end.
-pub struct Inbox<M> {
+/// Receiving half of a shard's inbox.
+pub struct ShardInbox<M> {
     queue: Receiver<(M, u64)>,
-    ahead: Receiver<M>,
-    shared: Arc<Shared>,
-    bell: Option<Arc<OwnedFd>>,
+    urgent: Receiver<M>,
+    shared: Arc<InboxWakeState>,
+    eventfd: Option<Arc<OwnedFd>>,
 }
 
-impl<M> Inbox<M> {
-    /// The next message, if one is queued.
+impl<M> ShardInbox<M> {
+    /// Returns the next message without blocking, urgent messages first.
     pub fn take(&self) -> Option<M> {
-        if let Ok(message) = self.ahead.try_recv() {
+        if let Ok(message) = self.urgent.try_recv() {
             return Some(message);
         }
         match self.queue.try_recv() {
@@ -83,16 +83,17 @@ impl<M> Inbox<M> {
         }
     }
 
-    /// The eventfd that is written to when a sleeping shard gets a message; it can be taken once.
-    pub fn take_bell(&mut self) -> Option<Arc<OwnedFd>> {
-        self.bell.take()
+    /// Takes the eventfd that wakes the sleeping shard. Returns `None` after the first call.
+    pub(crate) fn take_eventfd(&mut self) -> Option<Arc<OwnedFd>> {
+        self.eventfd.take()
     }
 
-    /// Asks for the bell at the next message. False if a message is there already: do not sleep then.
+    /// Requests a wakeup on the next message. Returns `false` if a message is already queued, in which case the shard
+    /// must not sleep.
     #[must_use]
-    pub fn sleep(&self) -> bool {
+    pub(crate) fn prepare_sleep(&self) -> bool {
         self.shared.asleep.store(true, Ordering::SeqCst);
-        if self.queue.is_empty() && self.ahead.is_empty() {
+        if self.queue.is_empty() && self.urgent.is_empty() {
             return true;
         }
         self.shared.asleep.store(false, Ordering::SeqCst);
@@ -100,74 +101,75 @@ impl<M> Inbox<M> {
     }
 }
 
-/// An inbox and its sender.
+/// Creates a shard inbox and its sender.
 ///
 /// # Errors
-/// When there is no descriptor left for the bell.
-pub fn inbox<M>() -> io::Result<(InboxSender<M>, Inbox<M>)> {
-    let ((sender, receiver), (to_ahead, ahead)) = (unbounded(), unbounded());
-    // SAFETY: eventfd takes no pointers; its result is checked before it is owned.
+/// If the eventfd cannot be created.
+pub fn shard_inbox<M>() -> io::Result<(ShardInboxSender<M>, ShardInbox<M>)> {
+    let ((sender, receiver), (urgent_sender, urgent)) = (unbounded(), unbounded());
+    // SAFETY: `eventfd` takes no pointers.
     let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a fresh descriptor without another owner.
-    let bell = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
+    // SAFETY: the descriptor is valid and has no other owner.
+    let eventfd = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
     let queued_bytes = AtomicU64::new(0);
-    let shared = Arc::new(Shared { asleep: AtomicBool::new(false), bell: Arc::clone(&bell), queued_bytes });
-    let sender = InboxSender { queue: sender, ahead: to_ahead, shared: Arc::clone(&shared) };
-    Ok((sender, Inbox { queue: receiver, ahead, shared, bell: Some(bell) }))
+    let shared =
+        Arc::new(InboxWakeState { asleep: AtomicBool::new(false), eventfd: Arc::clone(&eventfd), queued_bytes });
+    let sender = ShardInboxSender { queue: sender, urgent: urgent_sender, shared: Arc::clone(&shared) };
+    Ok((sender, ShardInbox { queue: receiver, urgent, shared, eventfd: Some(eventfd) }))
 }
 
-fn ring(bell: &OwnedFd) {
+fn signal(eventfd: &OwnedFd) {
     let one = 1_u64.to_ne_bytes();
-    // SAFETY: eight bytes are read from `one`. It cannot fail before it was rung 2^64 times.
-    unsafe { libc::write(bell.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+    // SAFETY: `one` is valid for eight bytes. The write cannot fail until the counter nears 2^64.
+    unsafe { libc::write(eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// How often the bell was rung since the last look.
-    fn rung(bell: &OwnedFd) -> u64 {
+    /// Reads and resets the eventfd counter.
+    fn read_wakeups(eventfd: &OwnedFd) -> u64 {
         let mut count = [0; 8];
-        // SAFETY: eight bytes may be written to `count`.
-        let read = unsafe { libc::read(bell.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
+        // SAFETY: `count` is writable for eight bytes.
+        let read = unsafe { libc::read(eventfd.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
         if read == 8 { u64::from_ne_bytes(count) } else { 0 }
     }
 
     #[test]
-    fn only_a_sleeper_is_woken_and_only_once() {
-        let (sender, mut inbox) = inbox().unwrap();
-        let bell = inbox.take_bell().unwrap();
+    fn only_sleeping_shard_is_woken_and_only_once() {
+        let (sender, mut inbox) = shard_inbox().unwrap();
+        let eventfd = inbox.take_eventfd().unwrap();
         sender.send(1, 10);
-        assert!(!inbox.sleep(), "slept on a message");
+        assert!(!inbox.prepare_sleep(), "slept on a message");
         assert_eq!((inbox.take(), sender.queued_bytes()), (Some(1), 0));
-        assert_eq!(rung(&bell), 0);
-        assert!(inbox.sleep());
+        assert_eq!(read_wakeups(&eventfd), 0);
+        assert!(inbox.prepare_sleep());
         sender.send(2, 10);
         sender.send(3, 10);
-        assert_eq!(rung(&bell), 1);
+        assert_eq!(read_wakeups(&eventfd), 1);
         assert_eq!((inbox.take(), inbox.take(), inbox.take()), (Some(2), Some(3), None));
     }
 
     #[test]
-    fn a_message_that_is_sent_ahead_is_taken_first_and_wakes_as_well() {
-        let (sender, mut inbox) = inbox().unwrap();
-        let bell = inbox.take_bell().unwrap();
-        assert!(inbox.sleep());
-        sender.send_ahead(1);
-        assert!(rung(&bell) == 1 && !inbox.sleep());
+    fn urgent_message_is_received_first_and_wakes_shard() {
+        let (sender, mut inbox) = shard_inbox().unwrap();
+        let eventfd = inbox.take_eventfd().unwrap();
+        assert!(inbox.prepare_sleep());
+        sender.send_urgent(1);
+        assert!(read_wakeups(&eventfd) == 1 && !inbox.prepare_sleep());
         sender.send(3, 10);
-        sender.send_ahead(2);
+        sender.send_urgent(2);
         assert_eq!(std::iter::from_fn(|| inbox.take()).collect::<Vec<_>>(), [1, 2, 3]);
     }
 
     #[test]
-    fn a_message_to_a_shard_that_is_gone_is_dropped() {
-        let (sender, inbox) = inbox().unwrap();
-        assert!(inbox.sleep());
+    fn message_to_stopped_shard_is_dropped() {
+        let (sender, inbox) = shard_inbox().unwrap();
+        assert!(inbox.prepare_sleep());
         drop(inbox);
         sender.send(1, 1);
         sender.send(2, 1);

@@ -1,46 +1,48 @@
-//! Connections whose records the kernel makes (kTLS): what is sent to them and read from them is plain, so feeds send them
-//! their own bytes, as to connections in clear. What remains is what is no data - alerts, and changes of keys.
+//! Kernel TLS (kTLS) connections.
+//!
+//! The shard reads and writes plaintext, so feeds use the same send path as without TLS. This module handles the rest:
+//! alerts, key updates and key usage limits.
 
 use std::io;
 use std::mem::{size_of, zeroed};
 use std::os::fd::RawFd;
 
 use crate::conn::ConnId;
-use crate::engine::Engine;
+use crate::engine::ShardEngine;
 
-/// The content types of records (RFC 8446 section 5.1).
+/// TLS record content types (RFC 8446 section 5.1).
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const DATA: u8 = 23;
 
-/// The alert that nothing follows: a warning, close_notify.
+/// Body of the `close_notify` alert: level warning, description 0.
 const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 
-/// Bytes of plain text that the kernel puts into a record.
+/// Maximum plaintext bytes per TLS record.
 const RECORD_BYTES: u64 = 16 * 1024;
 
-/// The code and the reasons with which a connection ends that cannot go on with the keys it has (wire.md section 9): whoever
-/// comes back gets others.
+/// Close code and reasons for a connection whose keys cannot be used further (docs/reference/protocol.md, "Close
+/// codes"). Reconnecting negotiates new keys.
 const CLOSE_CODE: u16 = 1012;
-const USED_UP: &str = "keys used up";
-const CHANGED: &str = "keys changed";
+const KEYS_EXHAUSTED_REASON: &str = "keys used up";
+const KEYS_CHANGED_REASON: &str = "keys changed";
 
-/// What a connection's keys are still good for.
+/// Remaining usage allowance of a kTLS connection's keys.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keys {
-    /// Blocks that may be sent.
+pub(crate) struct KtlsKeyUsage {
+    /// Number of 16-byte blocks that may still be encrypted.
     blocks: u64,
-    /// The peer has others by now.
+    /// The peer has sent a key update, so its records can no longer be decrypted.
     pub(crate) changed: bool,
 }
 
-impl Keys {
-    /// Keys that may encrypt as many blocks of 16 bytes, where each record counts one more.
+impl KtlsKeyUsage {
+    /// Creates an allowance of `blocks` 16-byte blocks. Each record costs one extra block.
     pub(crate) fn new(blocks: u64) -> Self {
         Self { blocks, changed: false }
     }
 
-    /// Counts what was sent at once; true if the keys are used up.
+    /// Charges one send of `bytes`. Returns `true` if the keys are exhausted.
     pub(crate) fn spend(&mut self, bytes: usize) -> bool {
         let bytes = bytes as u64;
         self.blocks = self.blocks.saturating_sub(bytes.div_ceil(16) + bytes.div_ceil(RECORD_BYTES));
@@ -48,62 +50,63 @@ impl Keys {
     }
 }
 
-impl<S> Engine<S> {
-    /// Counts what was sent at once to a connection that the kernel encrypts. Ends any whose keys are used up.
-    pub(crate) fn encrypted(&mut self, id: ConnId, bytes: usize) {
+impl<S> ShardEngine<S> {
+    /// Charges a send to a kTLS connection's key usage, and closes any TLS connection whose keys are exhausted.
+    pub(crate) fn charge_key_usage(&mut self, id: ConnId, bytes: usize) {
         let Some(conn) = self.conn_mut(id) else { return };
-        if conn.kernel.as_mut().is_some_and(|keys| keys.spend(bytes))
-            || conn.secured.as_ref().is_some_and(|secured| secured.is_used_up())
+        if conn.ktls.as_mut().is_some_and(|keys| keys.spend(bytes))
+            || conn.tls.as_ref().is_some_and(|secured| secured.is_exhausted())
         {
-            self.close(id, CLOSE_CODE, USED_UP);
+            self.close(id, CLOSE_CODE, KEYS_EXHAUSTED_REASON);
         }
     }
 
-    /// The peer has changed its keys and cannot be understood any more, but what it has been sent can be.
-    pub(crate) fn changed_keys(&mut self, id: ConnId) {
+    /// Closes a kTLS connection after a key update from the peer. Input can no longer be decrypted, but output still
+    /// works.
+    pub(crate) fn on_peer_key_update(&mut self, id: ConnId) {
         let Some(conn) = self.conn_mut(id) else { return };
-        conn.deaf = true;
-        if let Some(keys) = conn.kernel.as_mut() {
+        conn.discards_input = true;
+        if let Some(keys) = conn.ktls.as_mut() {
             keys.changed = true;
         }
-        self.close(id, CLOSE_CODE, CHANGED);
+        self.close(id, CLOSE_CODE, KEYS_CHANGED_REASON);
     }
 }
 
-/// What was received.
+/// Result of one read from a socket, by TLS record type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Received {
-    /// Data of so many bytes; with none the peer has ended the connection.
+pub(crate) enum ReceivedTlsRecord {
+    /// Application data of this length; zero means EOF.
     Data(usize),
-    /// The peer says that it ends the connection, or why it has to.
+    /// A TLS alert: `close_notify` or an error.
     Alert,
-    /// A handshake message: new keys, mostly. What follows cannot be read.
+    /// A handshake message, usually a key update. Later records cannot be decrypted.
     Handshake,
-    /// A record that has no business here.
+    /// A record of an unexpected content type.
     Other,
 }
 
-/// Room for one control message with a byte in it, aligned as those are.
+/// Aligned storage for one control message with a one-byte payload.
 #[repr(C)]
-union Control {
+union CmsgBuffer {
     header: libc::cmsghdr,
     bytes: [u8; 32],
 }
 
-/// Reads data, or one record that is none. Never waits.
-pub(crate) fn receive(fd: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
+/// Reads application data or one non-data record, without blocking.
+pub(crate) fn receive_record(fd: RawFd, buffer: &mut [u8]) -> io::Result<ReceivedTlsRecord> {
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-    let mut control = Control { bytes: [0; 32] };
-    // SAFETY: zeroes are a valid header without anything.
+    let mut control = CmsgBuffer { bytes: [0; 32] };
+    // SAFETY: an all-zero `msghdr` is valid.
     let mut message: libc::msghdr = unsafe { zeroed() };
     message.msg_iov = &mut part;
     message.msg_iovlen = 1;
     message.msg_control = (&raw mut control).cast();
-    message.msg_controllen = size_of::<Control>() as _;
-    // SAFETY: the kernel writes at most as many bytes as the parts of the message have.
+    message.msg_controllen = size_of::<CmsgBuffer>() as _;
+    // SAFETY: `message` points to live buffers with their correct lengths.
     let count = unsafe { libc::recvmsg(fd, &mut message, libc::MSG_DONTWAIT) };
     let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: the kernel has left a valid list of control messages in `control`, and says how long it is.
+    // SAFETY: `recvmsg` wrote a valid control message list to `control` and set its length.
     let kind = unsafe {
         let found = libc::CMSG_FIRSTHDR(&message);
         let known =
@@ -111,19 +114,19 @@ pub(crate) fn receive(fd: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
         if known { *libc::CMSG_DATA(found) } else { DATA }
     };
     Ok(match kind {
-        DATA => Received::Data(count),
-        ALERT => Received::Alert,
-        HANDSHAKE => Received::Handshake,
-        _ => Received::Other,
+        DATA => ReceivedTlsRecord::Data(count),
+        ALERT => ReceivedTlsRecord::Alert,
+        HANDSHAKE => ReceivedTlsRecord::Handshake,
+        _ => ReceivedTlsRecord::Other,
     })
 }
 
-/// Says that nothing more follows, if the socket takes it.
+/// Sends a `close_notify` alert through kTLS, best effort.
 pub(crate) fn close_notify(fd: RawFd) {
     let mut alert = CLOSE_NOTIFY;
     let mut part = libc::iovec { iov_base: alert.as_mut_ptr().cast(), iov_len: alert.len() };
-    let mut control = Control { bytes: [0; 32] };
-    // SAFETY: zeroes are a valid header without anything; the control message has room for a header and a byte.
+    let mut control = CmsgBuffer { bytes: [0; 32] };
+    // SAFETY: an all-zero `msghdr` is valid, and `control` is large enough for a header and one byte.
     unsafe {
         let mut message: libc::msghdr = zeroed();
         message.msg_iov = &mut part;
@@ -146,37 +149,37 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
-    use crate::cipher::Encryption;
-    use crate::conn::Phase;
-    use crate::engine::{FeedId, FeedLimits, Settings};
+    use crate::cipher::TlsMode;
+    use crate::conn::ConnectionPhase;
+    use crate::engine::{FeedId, FeedLimits, ShardSettings};
     use crate::loopback_tests::{flush, pair};
 
-    struct Peer {
+    struct TestSubscriber {
         id: ConnId,
         socket: UnixStream,
     }
 
-    impl Peer {
-        fn subscribed(engine: &mut Engine<()>, feed: FeedId, encryption: Encryption) -> Self {
+    impl TestSubscriber {
+        fn subscribed(engine: &mut ShardEngine<()>, feed: FeedId, encryption: TlsMode) -> Self {
             let (near, socket) = UnixStream::pair().unwrap();
             socket.set_nonblocking(true).unwrap();
             let id = engine.insert(near.into());
-            engine.conn_mut(id).unwrap().phase = Phase::Open;
-            engine.encrypt(id, encryption);
+            engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
+            engine.set_tls_mode(id, encryption);
             engine.subscribe(id, feed, false);
             Self { id, socket }
         }
 
-        fn heard(&mut self) -> Vec<u8> {
-            let mut heard = Vec::new();
-            // Ends with "nothing more yet".
-            let _ = self.socket.read_to_end(&mut heard);
-            heard
+        fn read_all(&mut self) -> Vec<u8> {
+            let mut received = Vec::new();
+            // The read always ends with `WouldBlock`.
+            let _ = self.socket.read_to_end(&mut received);
+            received
         }
     }
 
-    fn engine() -> (Engine<()>, FeedId) {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn engine() -> (ShardEngine<()>, FeedId) {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
         (engine, feed)
     }
@@ -186,72 +189,72 @@ mod tests {
     }
 
     #[test]
-    fn who_has_used_up_its_keys_is_told_to_come_back_and_others_go_on() {
+    fn key_exhaustion_closes_only_affected_connection() {
         let (mut engine, feed) = engine();
-        let mut clear = Peer::subscribed(&mut engine, feed, Encryption::Clear);
-        let mut short = Peer::subscribed(&mut engine, feed, Encryption::Kernel { blocks: 30 });
-        let mut long = Peer::subscribed(&mut engine, feed, Encryption::Kernel { blocks: u64::MAX });
-        let mut own = Peer::subscribed(&mut engine, feed, Encryption::Kernel { blocks: 70 });
-        assert_eq!(engine.counts.tls_kernel_connections, 3);
+        let mut clear = TestSubscriber::subscribed(&mut engine, feed, TlsMode::Plaintext);
+        let mut short = TestSubscriber::subscribed(&mut engine, feed, TlsMode::Kernel { blocks: 30 });
+        let mut long = TestSubscriber::subscribed(&mut engine, feed, TlsMode::Kernel { blocks: u64::MAX });
+        let mut own = TestSubscriber::subscribed(&mut engine, feed, TlsMode::Kernel { blocks: 70 });
+        assert_eq!(engine.counters.tls_kernel_connections, 3);
         for _ in 0..5 {
             assert!(engine.append(feed, &[b'x'; 160], &[160]).is_empty());
             flush(&mut engine);
         }
-        // Ten blocks and a record each time.
-        assert_eq!(short.heard(), [&[b'x'; 3 * 160][..], &close(USED_UP)].concat());
-        assert_eq!(own.heard(), [b'x'; 5 * 160]);
+        // Each send costs ten blocks plus one for the record.
+        assert_eq!(short.read_all(), [&[b'x'; 3 * 160][..], &close(KEYS_EXHAUSTED_REASON)].concat());
+        assert_eq!(own.read_all(), [b'x'; 5 * 160]);
         engine.queue(own.id, vec![b'o'; 300]);
         flush(&mut engine);
-        assert_eq!(own.heard(), [&[b'o'; 300][..], &close(USED_UP)].concat());
+        assert_eq!(own.read_all(), [&[b'o'; 300][..], &close(KEYS_EXHAUSTED_REASON)].concat());
         for peer in [&mut clear, &mut long] {
-            assert_eq!(peer.heard(), [b'x'; 5 * 160]);
+            assert_eq!(peer.read_all(), [b'x'; 5 * 160]);
         }
         for peer in [&clear, &short, &long, &own] {
             engine.abort(peer.id);
         }
-        assert_eq!(engine.counts.tls_kernel_connections, 0);
+        assert_eq!(engine.counters.tls_kernel_connections, 0);
     }
 
     #[test]
-    fn who_has_changed_its_keys_is_told_to_come_back() {
+    fn peer_key_update_closes_with_1012() {
         let (mut engine, feed) = engine();
-        let mut peer = Peer::subscribed(&mut engine, feed, Encryption::Kernel { blocks: u64::MAX });
-        engine.changed_keys(peer.id);
+        let mut peer = TestSubscriber::subscribed(&mut engine, feed, TlsMode::Kernel { blocks: u64::MAX });
+        engine.on_peer_key_update(peer.id);
         flush(&mut engine);
         let conn = engine.conn(peer.id).unwrap();
-        assert!(conn.deaf && conn.kernel.is_some_and(|keys| keys.changed));
-        // A pipe that is no TCP connection may take the alert that follows for bytes.
-        assert!(peer.heard().starts_with(&close(CHANGED)));
+        assert!(conn.discards_input && conn.ktls.is_some_and(|keys| keys.changed));
+        // A Unix socket may deliver the alert that follows as ordinary bytes.
+        assert!(peer.read_all().starts_with(&close(KEYS_CHANGED_REASON)));
     }
 
     #[test]
-    fn keys_last_for_so_many_blocks() {
-        let mut keys = Keys::new(3 + 2 * 1_025);
+    fn key_usage_counts_blocks_and_records() {
+        let mut keys = KtlsKeyUsage::new(3 + 2 * 1_025);
         assert!(!keys.spend(0) && !keys.spend(1) && !keys.spend(2 * 16_384));
         assert!(keys.spend(1));
         assert!(keys.spend(0));
-        let mut endless = Keys::new(u64::MAX);
+        let mut endless = KtlsKeyUsage::new(u64::MAX);
         assert!(!endless.spend(usize::MAX));
     }
 
-    /// Without keys the kernel says nothing of records, and all is data.
+    /// Without kTLS the kernel reports no record type, so all input counts as data.
     #[test]
-    fn what_comes_without_records_is_data() {
+    fn socket_without_ktls_yields_data() {
         let (server, mut client) = pair();
         let mut buffer = [0; 16];
-        let waits = receive(server.as_raw_fd(), &mut buffer).unwrap_err();
+        let waits = receive_record(server.as_raw_fd(), &mut buffer).unwrap_err();
         assert_eq!(waits.kind(), io::ErrorKind::WouldBlock);
         client.write_all(b"frame").unwrap();
-        while receive(server.as_raw_fd(), &mut buffer).is_err() {}
+        while receive_record(server.as_raw_fd(), &mut buffer).is_err() {}
         assert_eq!(&buffer[..5], b"frame");
         drop(client);
-        while receive(server.as_raw_fd(), &mut buffer).is_err() {}
-        assert_eq!(receive(server.as_raw_fd(), &mut buffer).unwrap(), Received::Data(0));
+        while receive_record(server.as_raw_fd(), &mut buffer).is_err() {}
+        assert_eq!(receive_record(server.as_raw_fd(), &mut buffer).unwrap(), ReceivedTlsRecord::Data(0));
     }
 
-    /// A socket that knows no records takes the alert for bytes, or refuses it: it must not wait or end the process.
+    /// A socket without kTLS sends the alert as data or rejects it. The call must not block or raise `SIGPIPE`.
     #[test]
-    fn an_alert_to_nobody_is_harmless() {
+    fn close_notify_without_ktls_is_harmless() {
         let (server, mut client) = pair();
         close_notify(server.as_raw_fd());
         server.shutdown(std::net::Shutdown::Both).unwrap();

@@ -2,7 +2,7 @@
 //! nothing of rows, schemas, SQL or HTTP routes.
 //!
 //! A shard is one pinned thread with its own executor, connections and feeds ([`shard::spawn`]). What it does
-//! with connections is an [`App`]'s business, which acts on the shard's [`Engine`]. Other threads reach a shard
+//! with connections is an [`App`]'s business, which acts on the shard's [`ShardEngine`]. Other threads reach a shard
 //! through its inbox and in no other way.
 
 mod backlog;
@@ -42,13 +42,13 @@ mod shedding;
 mod timers;
 mod wheel;
 
-pub use core::{Admission, App, Command, Handoff, Peer, placement};
+pub use core::{App, HttpHandoff, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};
 
-pub use buffers::PAGE_BYTES;
-pub use cipher::{Cipher, Encryption};
-pub use conn::{ConnId, Ended};
-pub use engine::{Counts, Engine, FeedId, FeedLimits, Lagging, Settings};
-pub use head::{Pass, UpgradeHead};
-pub use meter::{Charge, Meter};
-pub use sender::{BATCH_SENDS, Sender, Sent};
-pub use shedding::Shedding;
+pub use buffers::REPLAY_PAGE_BYTES;
+pub use cipher::{TlsMode, TlsRecordLayer};
+pub use conn::{ConnId, DisconnectCause};
+pub use engine::{EngineCounters, FeedId, FeedLimits, LaggingSubscriber, ShardEngine, ShardSettings};
+pub use head::{UpgradeAuthContext, UpgradeRequest};
+pub use meter::{MemoryCharge, MemoryMeter};
+pub use sender::{BatchSender, MAX_BATCH_SENDS, SendOutcome};
+pub use shedding::LoadSheddingState;

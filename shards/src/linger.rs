@@ -1,6 +1,7 @@
-//! Sockets whose last bytes may still be on their way. Closing one with something unread, or that comes to something later,
-//! resets it, and a reset overtakes what was sent before: a peer that has closed and then answers a ping that was under way
-//! would not get the answer to its close.
+//! Lingering close for sockets whose last bytes may still be in flight.
+//!
+//! Closing a socket that has unread input, or receives input later, sends a TCP reset, which can discard data sent
+//! earlier. A peer that sends a close frame and then answers an in-flight ping would lose the reply to its close.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -9,48 +10,48 @@ use socket2::SockRef;
 
 use crate::conn::unacknowledged_bytes;
 
-/// How long a socket stays, in seconds of the wheel, and as long again while its peer's host has not got everything.
+/// Seconds a socket lingers. The period repeats while the socket has unacknowledged data.
 const LINGER_S: u32 = 2;
 
-/// How long at most.
+/// Maximum total linger time in seconds.
 const MAX_LINGER_S: u32 = 30;
 
-/// Sockets that stay at once. Where there are more, those go that are next.
+/// Maximum number of lingering sockets per shard. Beyond it, those due next are closed early.
 const MAX_LINGERING: usize = 1024;
 
-/// The sockets, in the order in which they are looked at.
+/// Half-closed sockets waiting to be closed, ordered by their next check.
 #[derive(Debug, Default)]
-pub(crate) struct Lingering(VecDeque<Kept>);
+pub(crate) struct LingerQueue(VecDeque<LingeringSocket>);
 
 #[derive(Debug)]
-struct Kept {
+struct LingeringSocket {
     socket: OwnedFd,
-    /// The second at which it is looked at next, and that at which it goes in any case.
-    look_s: u32,
-    last_s: u32,
+    /// Timer wheel seconds of the next check and of the unconditional close.
+    check_at_s: u32,
+    deadline_s: u32,
 }
 
-impl Lingering {
-    /// Says that nothing more follows, and closes the socket later.
-    pub(crate) fn keep(&mut self, socket: OwnedFd, now_s: u32) {
+impl LingerQueue {
+    /// Shuts down the sending side of a socket and schedules its close.
+    pub(crate) fn push(&mut self, socket: OwnedFd, now_s: u32) {
         // SAFETY: the descriptor is open.
         unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_WR) };
-        self.shorten(MAX_LINGERING - 1);
-        self.0.push_back(Kept { socket, look_s: now_s + LINGER_S, last_s: now_s + MAX_LINGER_S });
+        self.shrink_to(MAX_LINGERING - 1);
+        self.0.push_back(LingeringSocket { socket, check_at_s: now_s + LINGER_S, deadline_s: now_s + MAX_LINGER_S });
     }
 
-    /// Closes those that are next, so that `most` are left.
-    pub(crate) fn shorten(&mut self, most: usize) {
-        self.0.drain(..self.0.len().saturating_sub(most));
+    /// Closes the sockets due next until at most `max_len` remain.
+    pub(crate) fn shrink_to(&mut self, max_len: usize) {
+        self.0.drain(..self.0.len().saturating_sub(max_len));
     }
 
-    /// Closes those whose time is over.
+    /// Closes the sockets whose linger time has elapsed.
     pub(crate) fn tick(&mut self, now_s: u32) {
-        while let Some(kept) = self.0.pop_front_if(|kept| kept.look_s <= now_s) {
-            // One that was reset has no peer any more, and counts its bytes for ever.
-            let is_connected = || SockRef::from(&kept.socket).peer_addr().is_ok();
-            if now_s < kept.last_s && unacknowledged_bytes(&kept.socket) > 0 && is_connected() {
-                self.0.push_back(Kept { look_s: now_s + LINGER_S, ..kept });
+        while let Some(entry) = self.0.pop_front_if(|entry| entry.check_at_s <= now_s) {
+            // A reset socket keeps reporting unacknowledged bytes, so check that it is still connected.
+            let is_connected = || SockRef::from(&entry.socket).peer_addr().is_ok();
+            if now_s < entry.deadline_s && unacknowledged_bytes(&entry.socket) > 0 && is_connected() {
+                self.0.push_back(LingeringSocket { check_at_s: now_s + LINGER_S, ..entry });
             }
         }
     }
@@ -65,8 +66,8 @@ mod tests {
     use super::*;
     use crate::loopback_tests::pair;
 
-    /// Whether all go from `now_s` on, long before they have to. The kernel takes its time for an acknowledgement.
-    fn is_gone_early(lingering: &mut Lingering, now_s: u32) -> bool {
+    /// Whether the queue empties well before the maximum linger time. Sleeps between ticks to allow for delayed ACKs.
+    fn is_gone_early(lingering: &mut LingerQueue, now_s: u32) -> bool {
         (now_s..now_s + MAX_LINGER_S / 2).any(|now_s| {
             std::thread::sleep(Duration::from_millis(100));
             lingering.tick(now_s);
@@ -74,19 +75,19 @@ mod tests {
         })
     }
 
-    /// A socket that is kept at second 0 with more than its peer takes, how much that is, and the peer.
-    fn with_backlog() -> (Lingering, usize, TcpStream) {
-        let (mut lingering, (mut socket, peer), mut bytes) = (Lingering::default(), pair(), 0);
+    /// Returns a queue with one socket that has a full send buffer, the bytes written, and the peer.
+    fn with_backlog() -> (LingerQueue, usize, TcpStream) {
+        let (mut lingering, (mut socket, peer), mut bytes) = (LingerQueue::default(), pair(), 0);
         socket.set_nonblocking(true).unwrap();
         while let Ok(taken) = socket.write(&[b'x'; 65_536]) {
             bytes += taken;
         }
-        lingering.keep(socket.into(), 0);
+        lingering.push(socket.into(), 0);
         (lingering, bytes, peer)
     }
 
     #[test]
-    fn whoever_reads_slowly_is_waited_for_but_not_for_ever() {
+    fn socket_lingers_for_slow_reader_up_to_limit() {
         let (mut lingering, bytes, mut peer) = with_backlog();
         (1..=10).for_each(|now_s| lingering.tick(now_s));
         peer.write_all(b"pong").unwrap();
@@ -102,21 +103,21 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_arrive_although_more_comes_and_few_sockets_stay() {
-        let mut lingering = Lingering::default();
+    fn final_bytes_arrive_despite_input_and_queue_is_bounded() {
+        let mut lingering = LingerQueue::default();
         let (mut socket, mut peer) = pair();
         peer.write_all(b"unread").unwrap();
         socket.write_all(b"farewell").unwrap();
-        lingering.keep(socket.into(), 10);
+        lingering.push(socket.into(), 10);
         peer.write_all(b"more").unwrap();
-        let mut heard = String::new();
-        peer.read_to_string(&mut heard).unwrap();
-        assert_eq!(heard, "farewell");
+        let mut received = String::new();
+        peer.read_to_string(&mut received).unwrap();
+        assert_eq!(received, "farewell");
         lingering.tick(11);
         assert_eq!(lingering.0.len(), 1);
         assert!(is_gone_early(&mut lingering, 12));
         let file = || std::fs::File::open("/dev/null").unwrap().into();
-        (0..2 * MAX_LINGERING).for_each(|_| lingering.keep(file(), 0));
+        (0..2 * MAX_LINGERING).for_each(|_| lingering.push(file(), 0));
         assert_eq!(lingering.0.len(), MAX_LINGERING);
     }
 }

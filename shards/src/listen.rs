@@ -1,4 +1,4 @@
-//! Listening sockets: one a shard on the same address (SO_REUSEPORT), or those a service manager hands over.
+//! Listening sockets: one per shard with `SO_REUSEPORT`, or inherited through systemd socket activation.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -6,113 +6,122 @@ use std::os::fd::{FromRawFd, RawFd};
 
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
-/// Connections that may wait to be accepted, per listener; the kernel caps it at net.core.somaxconn.
-pub const BACKLOG_CONNECTIONS: i32 = 8192;
+/// Accept queue length per listener. The kernel caps it at `net.core.somaxconn`.
+pub const LISTEN_BACKLOG: i32 = 8192;
 
 /// The first descriptor systemd passes (sd_listen_fds(3)).
 const LISTEN_FDS_START: RawFd = 3;
 
-/// Why nothing listens.
+/// Failure to set up the listening sockets.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Somebody else has the address.
+    /// Another socket is listening on the address.
     #[error("{address} is already in use; stop what listens there, or choose another address with --listen")]
     InUse {
-        /// The address.
+        /// Requested listen address.
         address: SocketAddr,
     },
-    /// The kernel refused.
+    /// Creating, binding or listening on a socket failed.
     #[error("cannot listen on {address}: {source}")]
-    Refused {
-        /// The address.
+    Io {
+        /// Requested listen address.
         address: SocketAddr,
-        /// The kernel's words.
+        /// Error from the system call.
         source: io::Error,
     },
-    /// The service manager handed over something that is not a listening TCP socket.
+    /// A descriptor passed by socket activation is not a listening TCP socket.
     #[error("descriptor {fd} from the service manager is not a listening TCP socket: {source}")]
     Inherited {
-        /// The descriptor.
+        /// Number of the inherited descriptor.
         fd: RawFd,
-        /// The kernel's words.
+        /// Error from the system call.
         source: io::Error,
     },
 }
 
-/// Sockets that have their address while nobody listens yet: who connects is refused.
-pub struct Bound {
+/// Sockets that are bound but not yet listening. Connection attempts are refused.
+pub struct BoundListeners {
     address: SocketAddr,
     sockets: Vec<Socket>,
 }
 
-/// Takes an address for `count` listeners. Port 0 is chosen once and shared.
-pub fn bind(address: SocketAddr, count: usize) -> Result<Bound, ListenError> {
-    let refused = |source| refused(address, source);
-    let address = free(address).map_err(refused)?;
-    let sockets = (0..count).map(|_| socket(address, true)).collect::<io::Result<_>>().map_err(refused)?;
-    Ok(Bound { address, sockets })
+/// Binds `count` sockets to `address`. For port 0, all share one ephemeral port.
+///
+/// # Errors
+/// If the address is in use or cannot be bound.
+pub fn bind_listeners(address: SocketAddr, count: usize) -> Result<BoundListeners, ListenError> {
+    let to_error = |source| listen_error(address, source);
+    let address = check_address_free(address).map_err(to_error)?;
+    let sockets = (0..count).map(|_| socket(address, true)).collect::<io::Result<_>>().map_err(to_error)?;
+    Ok(BoundListeners { address, sockets })
 }
 
-impl Bound {
-    /// The address, with the port that was chosen.
+impl BoundListeners {
+    /// Returns the bound address, with the actual port.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Listens.
+    /// Starts listening on all sockets, in non-blocking mode.
+    ///
+    /// # Errors
+    /// [`ListenError::InUse`] if another process started listening on the address after it was bound.
     pub fn listen(self) -> Result<Vec<TcpListener>, ListenError> {
-        let listen = || -> io::Result<()> {
-            // Two that have bound an address do not see each other; one that listens is seen.
-            free(self.address)?;
+        let open_listeners = || -> io::Result<()> {
+            // Check again: two bound sockets do not conflict until one of them listens.
+            check_address_free(self.address)?;
             for socket in &self.sockets {
-                socket.listen(BACKLOG_CONNECTIONS)?;
+                socket.listen(LISTEN_BACKLOG)?;
                 socket.set_nonblocking(true)?;
             }
             Ok(())
         };
-        listen().map_err(|source| refused(self.address, source))?;
+        open_listeners().map_err(|source| listen_error(self.address, source))?;
         Ok(self.sockets.into_iter().map(TcpListener::from).collect())
     }
 }
 
 /// Opens `count` listeners on one address.
-pub fn listen(address: SocketAddr, count: usize) -> Result<Vec<TcpListener>, ListenError> {
-    bind(address, count)?.listen()
+///
+/// # Errors
+/// If the address is in use or cannot be bound.
+pub fn open_listeners(address: SocketAddr, count: usize) -> Result<Vec<TcpListener>, ListenError> {
+    bind_listeners(address, count)?.listen()
 }
 
-fn refused(address: SocketAddr, source: io::Error) -> ListenError {
+fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse { address },
-        _ => ListenError::Refused { address, source },
+        _ => ListenError::Io { address, source },
     }
 }
 
-/// The address, with a port if it has none yet, unless somebody listens there. SO_REUSEPORT would silently share the port
-/// with another broker of the same user; a socket without it is refused then.
-fn free(address: SocketAddr) -> io::Result<SocketAddr> {
+/// Checks that no socket listens on `address`, and resolves port 0. The probe omits `SO_REUSEPORT`, which would
+/// silently share the port with another broker of the same user.
+fn check_address_free(address: SocketAddr) -> io::Result<SocketAddr> {
     let bound = socket(address, false)?.local_addr()?;
     Ok(bound.as_socket().unwrap_or(address))
 }
 
-fn socket(address: SocketAddr, shared: bool) -> io::Result<Socket> {
+fn socket(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
-    // Replies and rows are whole when they are sent; nothing is gained by waiting for more. Whoever is accepted has it, too.
+    // Replies and rows are complete when sent, so disable Nagle's algorithm. Accepted sockets inherit the option.
     socket.set_tcp_nodelay(true)?;
-    if shared {
+    if reuse_port {
         socket.set_reuse_port(true)?;
     }
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-/// All sockets passed by socket activation (`LISTEN_PID`, `LISTEN_FDS`), duplicated until there are `count` at least.
-/// `None` if the environment names none for this process.
-pub fn inherited(count: usize) -> Option<Result<Vec<TcpListener>, ListenError>> {
+/// Returns the sockets passed by socket activation (`LISTEN_PID`, `LISTEN_FDS`), duplicated until there are at least
+/// `count`. Returns `None` if none were passed to this process.
+pub fn inherited_listeners(count: usize) -> Option<Result<Vec<TcpListener>, ListenError>> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
     if number("LISTEN_PID")? != std::process::id() {
         return None;
@@ -134,7 +143,7 @@ fn adopt(passed: usize, count: usize) -> Result<Vec<TcpListener>, ListenError> {
             return Err(failed(io::Error::other("it does not listen")));
         }
         listener.local_addr().map_err(failed)?;
-        // As those of our own have it; it may be no TCP socket.
+        // Set `TCP_NODELAY` as on our own listeners. Ignore failure, since the socket may not be TCP.
         let _ = socket.set_tcp_nodelay(true);
         listener.set_nonblocking(true).map_err(failed)?;
         listeners.push(listener);
@@ -160,25 +169,25 @@ mod tests {
 
     #[test]
     fn all_listeners_share_one_port() {
-        let listeners = listen(loopback(), 3).unwrap();
+        let listeners = open_listeners(loopback(), 3).unwrap();
         let ports: Vec<u16> = listeners.iter().map(|listener| listener.local_addr().unwrap().port()).collect();
         assert!(ports[0] != 0 && ports.iter().all(|port| *port == ports[0]), "{ports:?}");
     }
 
     #[test]
-    fn who_has_bound_an_address_is_told_when_another_was_faster() {
-        let bound = bind(loopback(), 2).unwrap();
+    fn listen_fails_if_another_socket_listened_first() {
+        let bound = bind_listeners(loopback(), 2).unwrap();
         assert!(TcpStream::connect(bound.address()).is_err(), "nobody listens yet");
-        let other = listen(bound.address(), 1).unwrap();
+        let other = open_listeners(bound.address(), 1).unwrap();
         assert!(matches!(bound.listen(), Err(ListenError::InUse { .. })));
         drop(other);
     }
 
     #[test]
-    fn an_address_in_use_is_refused_although_it_was_opened_for_sharing() {
-        let first = listen(loopback(), 1).unwrap();
+    fn address_in_use_is_rejected_despite_reuseport() {
+        let first = open_listeners(loopback(), 1).unwrap();
         let address = first[0].local_addr().unwrap();
-        let error = listen(address, 1).unwrap_err();
+        let error = open_listeners(address, 1).unwrap_err();
         assert!(matches!(error, ListenError::InUse { .. }), "{error}");
         assert!(error.to_string().contains(&address.to_string()));
     }

@@ -1,37 +1,37 @@
-//! Counting the bytes that many things of one shard hold together.
+//! Single-threaded memory accounting with RAII charges.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// The sum of its [`Charge`]s.
+/// Running total of the live [`MemoryCharge`]s created from it. Clones share the total.
 #[derive(Debug, Default, Clone)]
-pub struct Meter(Rc<Cell<u64>>);
+pub struct MemoryMeter(Rc<Cell<u64>>);
 
-impl Meter {
-    /// How many bytes there are.
+impl MemoryMeter {
+    /// Returns the current total in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.get()
     }
 
-    /// A part of the sum, `bytes` to begin with.
+    /// Adds `bytes` to the total until the returned charge is dropped.
     #[must_use]
-    pub fn charge(&self, bytes: usize) -> Charge {
-        let charge = Charge { meter: self.clone(), bytes: Cell::new(0) };
+    pub fn charge(&self, bytes: usize) -> MemoryCharge {
+        let charge = MemoryCharge { meter: self.clone(), bytes: Cell::new(0) };
         charge.set(bytes);
         charge
     }
 }
 
-/// Bytes that count towards a bound of the shard until this is dropped.
+/// Bytes counted in a [`MemoryMeter`] until this value is dropped.
 #[derive(Debug)]
-pub struct Charge {
-    meter: Meter,
+pub struct MemoryCharge {
+    meter: MemoryMeter,
     bytes: Cell<usize>,
 }
 
-impl Charge {
-    /// What it counts for.
+impl MemoryCharge {
+    /// Returns the size of this charge in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.get()
@@ -47,7 +47,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.set(0);
     }

@@ -1,11 +1,12 @@
-//! Sending without a copy for each socket: `sendfile` from a file in memory.
+//! Zero-copy fan-out with `sendfile` from a memfd.
 //!
-//! A `send` copies its bytes into memory of that one socket, which is most of what a large one costs. Bytes that many are
-//! sent go once into a file that exists only in memory, and each socket takes references to its pages. The kernel reads them
-//! until the peer has acknowledged them, or over loopback until it has read them, so they must never change: the file is
-//! only appended to, or cut to nothing, which leaves its pages to those who still refer to them.
+//! Most of the cost of a large `send` is the copy into the socket buffer. Bytes bound for many sockets are instead
+//! written once to a memfd, and each socket references its pages. The kernel reads those pages until the peer
+//! acknowledges them (over loopback, until the peer reads them), so they must never change. The file is only appended
+//! to or truncated to zero, which leaves referenced pages intact.
 //!
-//! It takes a system call for each socket, where copies go in batches. `benches/send.rs` shows from what size on it pays.
+//! `sendfile` costs one system call per socket, whereas copying sends are batched. `benches/send.rs` measures the
+//! break-even size.
 
 use std::fs::File;
 use std::io;
@@ -13,110 +14,114 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use crate::sender::Sent;
+use crate::sender::SendOutcome;
 
-/// The fewest bytes of a send that are cheaper without a copy.
-pub const LEAST_BYTES: usize = 20 * 1024;
+/// Smallest send for which `sendfile` is cheaper than a copy.
+pub const MIN_SENDFILE_BYTES: usize = 20 * 1024;
 
-/// The fewest sockets for which it pays to begin the file anew: filling it costs as much as a few copies.
-pub const LEAST_SOCKETS: usize = 8;
+/// Minimum number of recipients that justifies refilling the memfd, which costs as much as a few copies.
+pub const MIN_SENDFILE_SOCKETS: usize = 8;
 
-/// The file begins anew before it would hold more than this.
-const MOST_BYTES: u64 = 512 * 1024;
+/// The memfd is truncated and refilled rather than grown beyond this size.
+const MAX_FILE_BYTES: u64 = 512 * 1024;
 
-/// The largest page that the file may be made of. A socket that holds one byte of a page keeps all of it.
-const MOST_PAGE_BYTES: u64 = 64 * 1024;
+/// Largest acceptable memfd page size. A socket that references one byte pins the whole page.
+const MAX_PAGE_BYTES: u64 = 64 * 1024;
 
-/// A file in memory with a range of the bytes of one source, such as a feed.
+/// A memfd that holds one contiguous byte range of a source, such as a feed, for `sendfile`.
 #[derive(Debug)]
-pub struct Mirror {
-    /// None where the system does not allow it; everything is copied then.
+pub struct SendfileBuffer {
+    /// `None` if the system does not support this path; all sends then copy.
     file: Option<File>,
     source: u64,
-    /// The positions in the source of what the file has.
-    held: Range<u64>,
-    /// Whether anything was sent from it since the last tick.
+    /// Source positions of the bytes in the file.
+    range: Range<u64>,
+    /// Whether the buffer was used since the last tick.
     is_used: bool,
 }
 
-impl Default for Mirror {
+impl Default for SendfileBuffer {
     fn default() -> Self {
-        // SAFETY: the name ends with a zero.
+        // SAFETY: the name is NUL-terminated.
         let fd = unsafe { libc::memfd_create(c"streamcast-frames".as_ptr(), libc::MFD_CLOEXEC) };
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is valid and has no other owner.
         let file = (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) });
-        let mut mirror = Self { file, source: 0, held: 0..0, is_used: false };
+        let mut buffer = Self { file, source: 0, range: 0..0, is_used: false };
         if fd < 0 {
-            mirror.give_up(&io::Error::last_os_error());
+            buffer.disable(&io::Error::last_os_error());
         }
-        mirror
+        buffer
     }
 }
 
-impl Mirror {
-    /// Sends `bytes` to the socket `fd`, which must not block. They are at `position` in `source`: a number that is never used
-    /// for other bytes at that position. `is_common` is asked whether [`LEAST_SOCKETS`] want the same, if the file has to begin
-    /// anew for them. `None` if nothing was sent and the caller has to send a copy.
+impl SendfileBuffer {
+    /// Sends `bytes` to the non-blocking socket `fd`. Returns `None` if nothing was sent and the caller must use a
+    /// copying send.
     ///
-    /// A peer that is gone raises `SIGPIPE`, which every Rust program ignores.
+    /// `(source, position)` must identify these bytes permanently. If the file has to be refilled, `is_worth_refill`
+    /// decides whether enough sockets need the same bytes.
+    ///
+    /// Sending to a closed peer raises `SIGPIPE`, which Rust programs ignore by default.
     pub fn send(
         &mut self,
         fd: RawFd,
         (source, position): (u64, u64),
         bytes: &[u8],
-        is_common: impl FnOnce() -> bool,
-    ) -> Option<Sent> {
+        is_worth_refill: impl FnOnce() -> bool,
+    ) -> Option<SendOutcome> {
         let end = position + bytes.len() as u64;
-        let goes_on = source == self.source
-            && !self.held.is_empty()
-            && (self.held.start..=self.held.end).contains(&position)
-            && end - self.held.start <= MOST_BYTES;
-        if self.file.is_none() || !(goes_on || is_common()) {
+        let is_contiguous = source == self.source
+            && !self.range.is_empty()
+            && (self.range.start..=self.range.end).contains(&position)
+            && end - self.range.start <= MAX_FILE_BYTES;
+        if self.file.is_none() || !(is_contiguous || is_worth_refill()) {
             return None;
         }
         self.is_used = true;
-        let filled = if goes_on { self.extend(position, bytes) } else { self.begin(source, position, bytes) };
+        let filled = if is_contiguous { self.extend(position, bytes) } else { self.restart(source, position, bytes) };
         if let Err(error) = filled {
-            self.give_up(&error);
+            self.disable(&error);
             return None;
         }
-        let (file, mut from) = (self.file.as_ref()?.as_raw_fd(), (position - self.held.start) as libc::off_t);
-        // SAFETY: `from` is valid for the call.
-        let taken = unsafe { libc::sendfile(fd, file, &raw mut from, bytes.len()) };
-        if let Ok(taken) = usize::try_from(taken) {
-            return Some(Sent::Bytes(taken));
+        let (file, mut from) = (self.file.as_ref()?.as_raw_fd(), (position - self.range.start) as libc::off_t);
+        // SAFETY: `from` is a valid, writable offset.
+        let written = unsafe { libc::sendfile(fd, file, &raw mut from, bytes.len()) };
+        if let Ok(written) = usize::try_from(written) {
+            return Some(SendOutcome::Bytes(written));
         }
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
-            Some(libc::EAGAIN) => return Some(Sent::Full),
-            Some(libc::ENOSYS | libc::EPERM | libc::EINVAL) => self.give_up(&error),
-            // If it is the connection that has failed, the copy says so.
+            Some(libc::EAGAIN) => return Some(SendOutcome::Full),
+            Some(libc::ENOSYS | libc::EPERM | libc::EINVAL) => self.disable(&error),
+            // If the connection itself has failed, the fallback send reports it.
             _ => {}
         }
         None
     }
 
-    /// Empties the file if nothing was sent from it since the last call, so that no row lies in it that may be erased.
-    pub fn tick(&mut self) {
+    /// Truncates the file if it was unused since the last call, so that rows which may later be erased do not stay in
+    /// memory.
+    pub(crate) fn tick(&mut self) {
         if !std::mem::take(&mut self.is_used)
-            && !self.held.is_empty()
-            && let Err(error) = self.empty()
+            && !self.range.is_empty()
+            && let Err(error) = self.truncate()
         {
-            self.give_up(&error);
+            self.disable(&error);
         }
     }
 
-    fn empty(&mut self) -> io::Result<()> {
-        self.held = 0..0;
+    fn truncate(&mut self) -> io::Result<()> {
+        self.range = 0..0;
         self.file.as_ref().map_or(Ok(()), |file| file.set_len(0))
     }
 
-    fn begin(&mut self, source: u64, position: u64, bytes: &[u8]) -> io::Result<()> {
-        self.empty()?;
-        (self.source, self.held) = (source, position..position);
+    fn restart(&mut self, source: u64, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.truncate()?;
+        (self.source, self.range) = (source, position..position);
         self.extend(position, bytes)?;
-        let taken_bytes = self.file.as_ref().map_or(Ok(0), |file| file.metadata().map(|found| found.blocks() * 512))?;
-        if taken_bytes >= bytes.len() as u64 + MOST_PAGE_BYTES {
+        let allocated_bytes =
+            self.file.as_ref().map_or(Ok(0), |file| file.metadata().map(|found| found.blocks() * 512))?;
+        if allocated_bytes >= bytes.len() as u64 + MAX_PAGE_BYTES {
             return Err(io::Error::other(
                 "files in memory are made of huge pages; write never to /sys/kernel/mm/transparent_hugepage/shmem_enabled",
             ));
@@ -124,17 +129,17 @@ impl Mirror {
         Ok(())
     }
 
-    /// Appends what the file lacks of `bytes`, which begin within it or at its end.
+    /// Appends the part of `bytes` that the file lacks. `position` must be within the file's range or at its end.
     fn extend(&mut self, position: u64, bytes: &[u8]) -> io::Result<()> {
-        let lacking = bytes.get((self.held.end - position) as usize..).unwrap_or_default();
+        let missing = bytes.get((self.range.end - position) as usize..).unwrap_or_default();
         if let Some(file) = &self.file {
-            file.write_all_at(lacking, self.held.end - self.held.start)?;
+            file.write_all_at(missing, self.range.end - self.range.start)?;
         }
-        self.held.end += lacking.len() as u64;
+        self.range.end += missing.len() as u64;
         Ok(())
     }
 
-    fn give_up(&mut self, error: &io::Error) {
+    fn disable(&mut self, error: &io::Error) {
         self.file = None;
         tracing::warn!(%error, "a shard copies frames for each subscriber from now on: it cannot send them from a file in memory");
     }

@@ -1,69 +1,71 @@
-//! When the next pass over a feed's subscribers begins.
+//! Fan-out pacing: decides when the next pass over a feed's subscribers starts.
 //!
-//! As soon as the last one ends, as long as the core has time: then nothing waits for company. But a send costs some
-//! microseconds however few frames it carries, and a core that has nothing left to give spends them on many small sends.
-//! A shard that is saturated therefore lets [`SPACE`] pass between the beginnings of two passes, so that each send
-//! carries more. It can only matter when rows come faster than passes can be made: a send must have carried some frames
-//! before, and not just because of the space itself or because the core stood still for a moment.
+//! While the core has idle time, a pass starts as soon as there is data. But a send costs several microseconds however
+//! few frames it carries, so a saturated shard would waste its core on small sends. It therefore starts passes at least
+//! [`PASS_INTERVAL`] apart, and each send carries more frames. Pacing applies only if rows arrive faster than passes
+//! complete, and not merely because of the delay itself or a brief stall.
 
 use std::time::{Duration, Instant};
 
-use crate::backlog::LargeBatches;
-use crate::deflate::Deflated;
-use crate::engine::{FeedLimits, Slot};
-use crate::feed::Ring;
-use crate::meter::Meter;
+use crate::backlog::OversizedBatches;
+use crate::deflate::DeflateFeedState;
+use crate::engine::{FeedLimits, SubscriberSlot};
+use crate::feed::FrameRing;
+use crate::meter::MemoryMeter;
 
-/// Between the beginnings of two passes over one feed, when the shard is saturated. A row waits for half of it, which is
-/// about as long as the passes take that it saves.
-const SPACE: Duration = Duration::from_millis(6);
+/// Minimum time between the starts of two passes over one feed on a saturated shard. The average added latency, half of
+/// this, roughly equals the time of the passes saved.
+const PASS_INTERVAL: Duration = Duration::from_millis(6);
 
-/// So many parts has the space, of which one at least lies between two passes. Passes that fill it by themselves would
-/// otherwise take the whole core at any rate of rows.
-const SPACE_PARTS: u32 = 6;
+/// At least `PASS_INTERVAL` divided by this separates the end of a pass from the next. Long passes would otherwise use
+/// the whole core at any row rate.
+const MIN_GAP_DIVISOR: u32 = 6;
 
-/// A pass is worth waiting for while less than this is new: larger sends save little more.
-const FULL_BYTES: u64 = 48 * 1024;
+/// A pass is not delayed once this many new bytes are pending; larger sends save little more.
+const FULL_SEND_BYTES: u64 = 48 * 1024;
 
-/// Frames a send carries where it pays to put more together.
-const WORTH_FRAMES: u64 = 3;
+/// Minimum average frames per send at which pacing is worthwhile.
+const MIN_FRAMES_PER_SEND: u64 = 3;
 
-/// How many of these have to come while a pass is under way. Those that come in the space say nothing about the need for one.
-const PASS_FRAMES: u64 = 2;
+/// Minimum frames per send that must arrive during passes. Frames that arrive during the delay are no evidence that the
+/// delay is needed.
+const MIN_FRAMES_DURING_PASS: u64 = 2;
 
-/// What is looked at to say whether a shard is saturated.
-const WINDOW: Duration = Duration::from_millis(20);
+/// Length of the sampling window for saturation detection.
+const SAMPLE_WINDOW: Duration = Duration::from_millis(20);
 
-/// Busy windows in a row that make it so. A single pause of the machine may have two: its own, and that of catching up.
+/// Consecutive busy windows after which a shard is saturated. One machine stall can cause two: the stall and the
+/// catch-up.
 const BUSY_WINDOWS: u32 = 3;
 
-/// A shard becomes saturated when it waits for events for at most this share of a window. The rest of the core's time is
-/// then the writer's, if the two share the core.
-const BUSY_PERCENT: u32 = 25;
+/// A window counts as busy if the shard was idle for at most this percentage of it. On a shared core, the writer uses
+/// that idle time.
+const ENTER_IDLE_PERCENT: u32 = 25;
 
-/// It stays saturated, with the work that the space saves it, while it waits for at most this share.
-const CALM_PERCENT: u32 = 60;
+/// Hysteresis: a saturated shard stays saturated while idle for at most this percentage, since pacing itself frees
+/// time.
+const EXIT_IDLE_PERCENT: u32 = 60;
 
-/// How busy a shard is.
+/// Detects whether a shard is saturated and should delay fan-out passes.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct FanoutPacer {
     busy_windows: u32,
-    space: Duration,
-    /// Of the present window: since when, how long the shard has waited and made passes, and the totals at its beginning.
+    interval: Duration,
+    /// Current window: start time, idle time, time in passes, and the send and frame totals at its start.
     since: Instant,
     waited: Duration,
     pub(crate) in_passes: Duration,
     sends: u64,
     frames: u64,
-    /// Sends to subscribers of feeds.
+    /// Total sends to feed subscribers.
     pub(crate) sends_total: u64,
 }
 
-impl Pace {
+impl FanoutPacer {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             busy_windows: 0,
-            space: SPACE,
+            interval: PASS_INTERVAL,
             since: now,
             waited: Duration::ZERO,
             in_passes: Duration::ZERO,
@@ -77,18 +79,20 @@ impl Pace {
         self.busy_windows >= BUSY_WINDOWS
     }
 
-    /// The shard has waited for events from `before` to `now`; `frames_total` have been delivered from feeds so far.
-    pub(crate) fn turned(&mut self, before: Instant, now: Instant, frames_total: u64) {
+    /// Records that the shard waited for events from `before` to `now`. `frames_total` is the number of feed frames
+    /// delivered so far.
+    pub(crate) fn record_wait(&mut self, before: Instant, now: Instant, frames_total: u64) {
         self.waited += now.saturating_duration_since(before);
         let window = now.saturating_duration_since(self.since);
-        if window < WINDOW {
+        if window < SAMPLE_WINDOW {
             return;
         }
         let (sends, frames) = (self.sends_total - self.sends, frames_total.saturating_sub(self.frames));
-        let most = if self.is_saturated() { CALM_PERCENT } else { BUSY_PERCENT };
+        let max_idle_percent = if self.is_saturated() { EXIT_IDLE_PERCENT } else { ENTER_IDLE_PERCENT };
         let pass_frames = (frames as f64 * self.in_passes.div_duration_f64(window)) as u64;
-        let is_worth = sends > 0 && frames >= WORTH_FRAMES * sends && pass_frames >= PASS_FRAMES * sends;
-        let is_busy = is_worth && self.waited * 100 <= window * most;
+        let benefits =
+            sends > 0 && frames >= MIN_FRAMES_PER_SEND * sends && pass_frames >= MIN_FRAMES_DURING_PASS * sends;
+        let is_busy = benefits && self.waited * 100 <= window * max_idle_percent;
         self.busy_windows = if is_busy { self.busy_windows.saturating_add(1) } else { 0 };
         self.since = now;
         (self.waited, self.in_passes) = (Duration::ZERO, Duration::ZERO);
@@ -96,103 +100,103 @@ impl Pace {
     }
 }
 
-/// A stream's frames, or some of them, and who follows them.
-pub(crate) struct Feed {
-    pub(crate) ring: Ring,
-    pub(crate) slots: Vec<Slot>,
-    pub(crate) large: LargeBatches,
+/// A sequence of encoded frames (a stream or a filtered view of it) and the subscribers that receive it.
+pub(crate) struct BroadcastFeed {
+    pub(crate) ring: FrameRing,
+    pub(crate) slots: Vec<SubscriberSlot>,
+    pub(crate) oversized: OversizedBatches,
     pub(crate) limits: FeedLimits,
-    /// In the engine's list of feeds with something to send, or of those that rest.
-    pub(crate) listed: bool,
-    /// Where the last flush was interrupted.
+    /// The feed is in the engine's ready or delayed list.
+    pub(crate) scheduled: bool,
+    /// Slot index at which an interrupted fan-out pass resumes.
     pub(crate) cursor: usize,
-    pass: LastPass,
-    /// The feed of the same frames in their compressed form, and whether anybody here waits for it.
-    pub(crate) beside: Option<u32>,
-    pub(crate) has_inflating: bool,
-    /// Of a feed of compressed frames.
-    pub(crate) deflated: Option<Box<Deflated>>,
+    pass: FanoutPass,
+    /// Index of the compressed companion feed, and whether any subscriber is waiting to switch to it.
+    pub(crate) deflate_feed: Option<u32>,
+    pub(crate) has_deflate_subscribers: bool,
+    /// Compression state, if this is a compressed companion feed.
+    pub(crate) deflated: Option<Box<DeflateFeedState>>,
 }
 
-/// The pass that has begun last.
+/// Timing and extent of a feed's most recent fan-out pass.
 #[derive(Debug, Default)]
-struct LastPass {
-    begun: Option<Instant>,
-    /// When it had been with every subscriber.
+struct FanoutPass {
+    started: Option<Instant>,
+    /// Time at which the pass had visited every subscriber.
     ended: Option<Instant>,
-    /// The end of the feed then, as a position and in frames.
+    /// End of the feed when the pass started, as a position and as a frame count.
     end: u64,
     end_frames: u64,
-    /// Frames that were new then.
+    /// Frames appended between the previous pass and this one.
     frames: u64,
-    /// Whether it left somebody far behind.
-    behind: bool,
+    /// Whether the pass left a subscriber at least `FULL_SEND_BYTES` behind.
+    left_backlog: bool,
 }
 
-impl Feed {
-    pub(crate) fn new(limits: FeedLimits, meter: Meter) -> Self {
-        let (ring, large, pass) = (Ring::new(meter), LargeBatches::default(), LastPass::default());
+impl BroadcastFeed {
+    pub(crate) fn new(limits: FeedLimits, meter: MemoryMeter) -> Self {
+        let (ring, large, pass) = (FrameRing::new(meter), OversizedBatches::default(), FanoutPass::default());
         Self {
             ring,
             slots: Vec::new(),
-            large,
+            oversized: large,
             limits,
-            listed: false,
+            scheduled: false,
             cursor: 0,
             pass,
-            beside: None,
-            has_inflating: false,
+            deflate_feed: None,
+            has_deflate_subscribers: false,
             deflated: None,
         }
     }
 
-    /// Until when the next pass waits for more, if it does.
-    pub(crate) fn rests_until(&self, pace: &Pace) -> Option<Instant> {
-        let rests = pace.is_saturated()
+    /// Returns the time until which the next pass is delayed, if pacing applies.
+    pub(crate) fn delayed_until(&self, pacer: &FanoutPacer) -> Option<Instant> {
+        let is_delayed = pacer.is_saturated()
             && self.cursor == 0
-            && self.pass.frames >= WORTH_FRAMES
-            && !self.pass.behind
+            && self.pass.frames >= MIN_FRAMES_PER_SEND
+            && !self.pass.left_backlog
             && !self.is_full();
-        let begun = self.pass.begun.filter(|_| rests)?;
-        Some((begun + pace.space).max(self.pass.ended.unwrap_or(begun) + pace.space / SPACE_PARTS))
+        let begun = self.pass.started.filter(|_| is_delayed)?;
+        Some((begun + pacer.interval).max(self.pass.ended.unwrap_or(begun) + pacer.interval / MIN_GAP_DIVISOR))
     }
 
-    /// The position up to which a subscriber that keeps up has had the chance to take everything.
-    pub(crate) fn offered(&self, pace: &Pace) -> u64 {
-        if self.rests_until(pace).is_some() { self.pass.end } else { self.ring.end() }
+    /// Feed position that a subscriber which keeps up could have reached by now.
+    pub(crate) fn offered(&self, pacer: &FanoutPacer) -> u64 {
+        if self.delayed_until(pacer).is_some() { self.pass.end } else { self.ring.end() }
     }
 
-    /// Whether the next pass has enough to carry, or comes near to what subscribers may be behind.
+    /// Whether enough data is pending for a full send, or half of a backlog limit is reached.
     fn is_full(&self) -> bool {
         let bytes = self.ring.end() - self.pass.end;
         let frames = self.ring.frames_total() - self.pass.end_frames;
-        bytes >= FULL_BYTES.min(self.limits.max_backlog_bytes / 2)
+        bytes >= FULL_SEND_BYTES.min(self.limits.max_backlog_bytes / 2)
             || frames >= (self.limits.max_backlog_frames as u64).div_ceil(2)
     }
 
-    /// A pass begins, or goes on where it was interrupted.
+    /// Records the start of a pass. Does nothing when an interrupted pass resumes.
     pub(crate) fn begin_pass(&mut self, now: Instant) {
         if self.cursor > 0 {
             return;
         }
-        self.pass.behind = false;
+        self.pass.left_backlog = false;
         let (end, end_frames) = (self.ring.end(), self.ring.frames_total());
         if end == self.pass.end {
-            // Only what was left over goes out.
+            // This pass only sends leftovers of the previous one.
             return;
         }
         let frames = end_frames - self.pass.end_frames;
-        self.pass = LastPass { begun: Some(now), ended: None, end, end_frames, frames, behind: false };
+        self.pass = FanoutPass { started: Some(now), ended: None, end, end_frames, frames, left_backlog: false };
     }
 
-    /// A pass is through. One that only sent what was left over does not put off the next.
+    /// Records the end of a pass. A pass that only sent leftovers does not delay the next.
     pub(crate) fn end_pass(&mut self, now: Instant) {
         self.pass.ended.get_or_insert(now);
     }
 
-    /// Whoever is at `position` has had its send of this pass.
-    pub(crate) fn passed(&mut self, position: u64) {
-        self.pass.behind |= self.pass.end.saturating_sub(position) >= FULL_BYTES;
+    /// Records a subscriber's position after its send in the current pass.
+    pub(crate) fn note_position(&mut self, position: u64) {
+        self.pass.left_backlog |= self.pass.end.saturating_sub(position) >= FULL_SEND_BYTES;
     }
 }
 

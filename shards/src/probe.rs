@@ -1,45 +1,48 @@
-//! Asks the kernel for io_uring before an executor does, because the executor's answer to a "no" is `exit(1)`.
+//! Checks for io_uring support at startup, because glommio calls `exit(1)` if it is missing.
 
 use std::io;
 
-/// Why the shards cannot start here.
+/// Reason why io_uring cannot be used by this process.
 #[derive(Debug, thiserror::Error)]
-pub enum ProbeError {
-    /// `kernel.io_uring_disabled` or a seccomp filter forbids it.
+pub enum IoUringProbeError {
+    /// `kernel.io_uring_disabled` or a seccomp filter denies io_uring.
     #[error(
         "io_uring is forbidden for this process; set the sysctl kernel.io_uring_disabled=0, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
     )]
     Forbidden,
-    /// The kernel is too old or was built without it, or a seccomp filter says so: engines of containers answer like this.
+    /// `ENOSYS`: the kernel is too old or built without io_uring, or a container's seccomp profile hides it.
     #[error(
         "io_uring is not there: Linux 5.19 or newer is needed, and in a container a seccomp profile that allows io_uring_setup, io_uring_enter and io_uring_register"
     )]
     Missing,
-    /// The memlock limit is too low.
+    /// `RLIMIT_MEMLOCK` is too low to create a ring.
     #[error("the memlock limit is too low for io_uring rings; raise it (`ulimit -l 65536`, systemd: LimitMEMLOCK=64M)")]
     Memlock,
-    /// An operation the shards need is not there.
+    /// The kernel lacks an io_uring operation that shards need.
     #[error("this kernel's io_uring lacks {operation}; Linux 5.19 or newer is needed")]
-    Lacks {
-        /// The operation's name.
+    Unsupported {
+        /// Name of the missing operation.
         operation: &'static str,
     },
-    /// Anything else.
+    /// Ring setup failed for another reason.
     #[error("io_uring cannot be set up: {0}")]
     Other(#[from] io::Error),
 }
 
-/// Sets up a small ring and asks it for the operations that the shards use.
-pub fn probe_io_uring() -> Result<(), ProbeError> {
+/// Creates a small ring and checks that it supports the operations that shards use.
+///
+/// # Errors
+/// If io_uring is unavailable or too old.
+pub fn probe_io_uring() -> Result<(), IoUringProbeError> {
     let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => ProbeError::Forbidden,
-        Some(libc::ENOSYS) => ProbeError::Missing,
-        Some(libc::ENOMEM) => ProbeError::Memlock,
-        _ => ProbeError::Other(error),
+        Some(libc::EPERM | libc::EACCES) => IoUringProbeError::Forbidden,
+        Some(libc::ENOSYS) => IoUringProbeError::Missing,
+        Some(libc::ENOMEM) => IoUringProbeError::Memlock,
+        _ => IoUringProbeError::Other(error),
     })?;
-    // No operation tells of them; this came with them, in Linux 5.13.
+    // Multishot polls cannot be probed directly. Resource tagging was added in the same release, Linux 5.13.
     if !ring.params().is_feature_resource_tagging() {
-        return Err(ProbeError::Lacks { operation: "multishot polls" });
+        return Err(IoUringProbeError::Unsupported { operation: "multishot polls" });
     }
     let mut probe = io_uring::Probe::new();
     ring.submitter().register_probe(&mut probe)?;
@@ -51,7 +54,7 @@ pub fn probe_io_uring() -> Result<(), ProbeError> {
         (io_uring::opcode::AsyncCancel::CODE, "cancel"),
     ];
     match needed.into_iter().find(|(code, _)| !probe.is_supported(*code)) {
-        Some((_, operation)) => Err(ProbeError::Lacks { operation }),
+        Some((_, operation)) => Err(IoUringProbeError::Unsupported { operation }),
         None => Ok(()),
     }
 }

@@ -1,10 +1,10 @@
-//! What a shard waits for: bytes from peers, room in full sockets, the bell of its inbox - on one ring.
+//! A shard's readiness reactor: polls sockets and the inbox eventfd on one io_uring.
 //!
-//! Sockets are watched with multishot polls, which are armed once and report every arrival (and only arrivals: what
-//! was not read stays unreported). All that is to be armed or given up since the last wait goes to the kernel with
-//! the next one, so a wait costs one system call whatever happened.
+//! Reads use multishot polls, which are edge-triggered: they report each arrival, not data left unread. New polls and
+//! cancellations are submitted with the next wait, so a wait costs one system call.
 //!
-//! A watched socket lives until its watch is given up, even when its descriptor is closed before.
+//! A poll holds a reference to its socket. The socket stays open until the poll is cancelled, even after its descriptor
+//! is closed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,128 +16,130 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::conn::ConnId;
 
-/// Entries that are handed over with one wait; more are handed over in between.
-const ENTRIES: u32 = 256;
+/// Submission queue size. When it fills, entries are submitted before the next wait.
+const SQ_ENTRIES: u32 = 256;
 
-/// Events the ring holds before the kernel keeps them elsewhere.
-const EVENTS: u32 = 4096;
+/// Completion queue size. Further completions go to the kernel's overflow list.
+const CQ_ENTRIES: u32 = 4096;
 
-/// Kinds of watches, in the bits of a word above those of a connection's.
+/// Bit position of the poll kind in `user_data`, above the packed `ConnId`.
 const KIND_BITS: u32 = 60;
 const READ: u64 = 0;
-const ROOM: u64 = 1;
-const BELL: u64 = 2;
-const GIVEN_UP: u64 = 3;
+const WRITE: u64 = 1;
+const WAKEUP: u64 = 2;
+const CANCEL: u64 = 3;
 
-/// Something that was waited for.
+/// A readiness event returned by the reactor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Event {
-    /// Bytes have come, or the end of them.
-    Read {
-        /// Whose.
+pub(crate) enum ReactorEvent {
+    /// A socket has new data or EOF.
+    Readable {
+        /// Connection that became readable.
         id: ConnId,
-        /// Whether the peer sends nothing more, so that the end follows what can be read.
+        /// The peer has shut down its sending side, or the socket failed.
         hung_up: bool,
-        /// Whether the watch goes on.
-        watched: bool,
+        /// Whether the poll remains registered.
+        still_armed: bool,
     },
-    /// A full socket may take bytes again.
-    Room {
-        /// Whose.
+    /// A full socket may accept data again.
+    Writable {
+        /// Connection that became writable.
         id: ConnId,
-        /// Whether the peer sends nothing more. That ends every single watch at once, asked for or not, with or without room.
+        /// The peer has shut down its sending side. This completes any one-shot poll immediately, even if the socket is
+        /// still full.
         hung_up: bool,
-        /// Whether the watch goes on.
-        watched: bool,
+        /// Whether the poll remains registered.
+        still_armed: bool,
     },
-    /// The inbox has rung.
-    Bell {
-        /// Whether the watch goes on.
-        watched: bool,
+    /// The inbox eventfd was signalled.
+    Wakeup {
+        /// Whether the poll remains registered.
+        still_armed: bool,
     },
 }
 
-/// The ring.
-pub(crate) struct Reactor {
+/// An io_uring used for readiness polling by one shard.
+pub(crate) struct IoUringReactor {
     ring: IoUring,
-    /// What the kernel would not take for now, in order.
-    refused: VecDeque<squeue::Entry>,
+    /// Entries that did not fit in the submission queue, in order.
+    overflow: VecDeque<squeue::Entry>,
 }
 
-impl Reactor {
-    /// A ring for the calling thread.
+impl IoUringReactor {
+    /// Creates a reactor that only the calling thread may use.
     pub(crate) fn new() -> io::Result<Self> {
-        // Work is done when it is asked for and not by interrupting; kernels before 6.1 interrupt.
+        // Prefer `DEFER_TASKRUN`, which runs completion work only when the shard waits. Kernels before 6.1 lack it.
         let ring = IoUring::builder()
-            .setup_cqsize(EVENTS)
+            .setup_cqsize(CQ_ENTRIES)
             .setup_single_issuer()
             .setup_defer_taskrun()
             .setup_taskrun_flag()
-            .build(ENTRIES)
-            .or_else(|_| IoUring::builder().setup_cqsize(EVENTS).build(ENTRIES))?;
-        Ok(Self { ring, refused: VecDeque::new() })
+            .build(SQ_ENTRIES)
+            .or_else(|_| IoUring::builder().setup_cqsize(CQ_ENTRIES).build(SQ_ENTRIES))?;
+        Ok(Self { ring, overflow: VecDeque::new() })
     }
 
-    /// Reports arrivals at a connection's socket from here on, and what is there already.
-    pub(crate) fn watch(&mut self, fd: RawFd, id: ConnId) {
+    /// Registers a multishot read poll, which also reports data that is already buffered.
+    pub(crate) fn poll_readable(&mut self, fd: RawFd, id: ConnId) {
         let events = (libc::POLLIN | libc::POLLRDHUP) as u32;
         let poll = opcode::PollAdd::new(types::Fd(fd), events).multi(true).build();
-        self.push(poll.user_data(word(READ, id)));
+        self.push(poll.user_data(user_data(READ, id)));
     }
 
-    /// Reports when a socket takes bytes: once, or, with `lasting`, whenever it does after it was full.
-    pub(crate) fn watch_room(&mut self, fd: RawFd, id: ConnId, lasting: bool) {
-        let poll = opcode::PollAdd::new(types::Fd(fd), libc::POLLOUT as u32).multi(lasting).build();
-        self.push(poll.user_data(word(ROOM, id)));
+    /// Registers a write poll. A `multishot` poll fires each time the socket stops being full.
+    pub(crate) fn poll_writable(&mut self, fd: RawFd, id: ConnId, multishot: bool) {
+        let poll = opcode::PollAdd::new(types::Fd(fd), libc::POLLOUT as u32).multi(multishot).build();
+        self.push(poll.user_data(user_data(WRITE, id)));
     }
 
-    /// Reports every ring of a bell.
-    pub(crate) fn watch_bell(&mut self, fd: RawFd) {
+    /// Registers a multishot poll on the inbox eventfd.
+    pub(crate) fn poll_wakeup(&mut self, fd: RawFd) {
         let poll = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).multi(true).build();
-        self.push(poll.user_data(BELL << KIND_BITS));
+        self.push(poll.user_data(WAKEUP << KIND_BITS));
     }
 
-    /// Gives up the watches of a connection; `room` says whether there is one for room.
-    pub(crate) fn forget(&mut self, id: ConnId, room: bool) {
-        // Not by removing the poll: that fails while an arrival is being reported, and the watch would go on, and with
-        // it the socket, for ever.
-        for kind in [READ].into_iter().chain(room.then_some(ROOM)) {
-            self.push(opcode::AsyncCancel::new(word(kind, id)).build().user_data(GIVEN_UP << KIND_BITS));
+    /// Cancels a connection's read poll and, if `has_write_poll` is set, its write poll.
+    pub(crate) fn cancel_polls(&mut self, id: ConnId, has_write_poll: bool) {
+        // Use `AsyncCancel`. `PollRemove` fails while the poll is being completed, which would leak the poll and its
+        // socket.
+        for kind in [READ].into_iter().chain(has_write_poll.then_some(WRITE)) {
+            self.push(opcode::AsyncCancel::new(user_data(kind, id)).build().user_data(CANCEL << KIND_BITS));
         }
     }
 
     fn push(&mut self, entry: squeue::Entry) {
-        self.refused.push_back(entry);
-        self.push_refused();
+        self.overflow.push_back(entry);
+        self.drain_overflow();
     }
 
-    /// Puts what waits into the ring, as far as the kernel takes it.
-    fn push_refused(&mut self) {
-        while let Some(entry) = self.refused.front() {
-            // SAFETY: polls and their removal name a descriptor or a number; they refer to no memory.
+    /// Moves overflow entries into the submission queue for as long as the kernel accepts them.
+    fn drain_overflow(&mut self) {
+        while let Some(entry) = self.overflow.front() {
+            // SAFETY: poll and cancel entries refer to no user memory.
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
-                self.refused.pop_front();
+                self.overflow.pop_front();
             } else if self.ring.submit().is_err() {
-                // The ring is full, and the kernel has no memory or too many events: the next wait tries again.
+                // The queue is full and the kernel is out of memory or completion space. The next wait retries.
                 return;
             }
         }
     }
 
-    /// Waits for an event for at most `patience`, or only looks when that is zero, and appends what there is.
-    pub(crate) fn wait(&mut self, patience: Duration, events: &mut Vec<Event>) -> io::Result<()> {
-        // Before 6.1 events come by themselves, on a busy shard between any two looks; watches must be handed over all the same.
+    /// Waits up to `timeout` for an event and appends all available events. A zero timeout does not block.
+    pub(crate) fn wait(&mut self, timeout: Duration, events: &mut Vec<ReactorEvent>) -> io::Result<()> {
+        // Before Linux 6.1, completions arrive asynchronously, so a busy shard always has some. Pending entries must be
+        // submitted anyway.
         let has_events = !self.ring.completion().is_empty();
-        self.enter(if has_events { Duration::ZERO } else { patience })?;
+        self.enter(if has_events { Duration::ZERO } else { timeout })?;
         for entry in self.ring.completion() {
-            events.extend(event(&entry));
+            events.extend(decode_event(&entry));
         }
         Ok(())
     }
 
-    fn enter(&mut self, patience: Duration) -> io::Result<()> {
-        self.push_refused();
-        let entered = if patience.is_zero() {
+    fn enter(&mut self, timeout: Duration) -> io::Result<()> {
+        self.drain_overflow();
+        let entered = if timeout.is_zero() {
             let mut submission = self.ring.submission();
             submission.sync();
             let idle = submission.is_empty() && !submission.taskrun() && !submission.cq_overflow();
@@ -147,7 +149,7 @@ impl Reactor {
             }
             self.ring.submit()
         } else {
-            let limit = Timespec::new().sec(patience.as_secs()).nsec(patience.subsec_nanos());
+            let limit = Timespec::new().sec(timeout.as_secs()).nsec(timeout.subsec_nanos());
             self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&limit))
         };
         match entered {
@@ -162,23 +164,27 @@ impl Reactor {
     }
 }
 
-fn word(kind: u64, id: ConnId) -> u64 {
+fn user_data(kind: u64, id: ConnId) -> u64 {
     kind << KIND_BITS | id.to_word()
 }
 
-fn event(entry: &cqueue::Entry) -> Option<Event> {
+fn decode_event(entry: &cqueue::Entry) -> Option<ReactorEvent> {
     let id = ConnId::from_word(entry.user_data());
-    let (result, watched) = (entry.result(), cqueue::more(entry.flags()));
+    let (result, still_armed) = (entry.result(), cqueue::more(entry.flags()));
     match entry.user_data() >> KIND_BITS {
-        // It was given up.
-        READ | ROOM if result == -libc::ECANCELED => None,
-        // Anything else that went wrong is found out by reading or writing.
+        // The poll was cancelled.
+        READ | WRITE if result == -libc::ECANCELED => None,
+        // Other errors surface on the next read or write.
         READ => {
             let ends = i32::from(libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR);
-            Some(Event::Read { id, hung_up: result < 0 || result & ends != 0, watched })
+            Some(ReactorEvent::Readable { id, hung_up: result < 0 || result & ends != 0, still_armed })
         }
-        ROOM => Some(Event::Room { id, hung_up: result > 0 && result & i32::from(libc::POLLRDHUP) != 0, watched }),
-        BELL => Some(Event::Bell { watched }),
+        WRITE => Some(ReactorEvent::Writable {
+            id,
+            hung_up: result > 0 && result & i32::from(libc::POLLRDHUP) != 0,
+            still_armed,
+        }),
+        WAKEUP => Some(ReactorEvent::Wakeup { still_armed }),
         _ => None,
     }
 }
@@ -197,31 +203,31 @@ mod tests {
         ConnId { index, generation: 7 }
     }
 
-    fn next(reactor: &mut Reactor) -> Vec<Event> {
+    fn next(reactor: &mut IoUringReactor) -> Vec<ReactorEvent> {
         let mut events = Vec::new();
         reactor.wait(LONG, &mut events).unwrap();
         events
     }
 
     #[test]
-    fn every_arrival_is_reported_and_the_end_as_well() {
-        let mut reactor = Reactor::new().unwrap();
+    fn every_arrival_and_eof_is_reported() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, mut client) = pair();
-        reactor.watch(server.as_raw_fd(), id(3));
+        reactor.poll_readable(server.as_raw_fd(), id(3));
         for _ in 0..3 {
             client.write_all(b"row").unwrap();
-            assert_eq!(next(&mut reactor), [Event::Read { id: id(3), hung_up: false, watched: true }]);
+            assert_eq!(next(&mut reactor), [ReactorEvent::Readable { id: id(3), hung_up: false, still_armed: true }]);
         }
         drop(client);
         let events = next(&mut reactor);
-        assert!(matches!(events[..], [Event::Read { hung_up: true, .. }]), "{events:?}");
+        assert!(matches!(events[..], [ReactorEvent::Readable { hung_up: true, .. }]), "{events:?}");
     }
 
     #[test]
-    fn nothing_happens_in_no_time() {
-        let mut reactor = Reactor::new().unwrap();
+    fn idle_socket_produces_no_events() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, _client) = pair();
-        reactor.watch(server.as_raw_fd(), id(1));
+        reactor.poll_readable(server.as_raw_fd(), id(1));
         let mut events = Vec::new();
         reactor.wait(Duration::ZERO, &mut events).unwrap();
         reactor.wait(Duration::from_millis(5), &mut events).unwrap();
@@ -229,27 +235,27 @@ mod tests {
     }
 
     #[test]
-    fn a_look_finds_what_came_meanwhile() {
-        let mut reactor = Reactor::new().unwrap();
+    fn zero_timeout_wait_returns_new_events() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, mut client) = pair();
-        reactor.watch(server.as_raw_fd(), id(1));
+        reactor.poll_readable(server.as_raw_fd(), id(1));
         let mut events = Vec::new();
         reactor.wait(Duration::ZERO, &mut events).unwrap();
         client.write_all(b"row").unwrap();
         while events.is_empty() {
             reactor.wait(Duration::ZERO, &mut events).unwrap();
         }
-        assert_eq!(events, [Event::Read { id: id(1), hung_up: false, watched: true }]);
+        assert_eq!(events, [ReactorEvent::Readable { id: id(1), hung_up: false, still_armed: true }]);
     }
 
     #[test]
-    fn a_ring_of_an_old_kernel_takes_watches_while_events_keep_coming() {
-        let mut reactor = Reactor { ring: IoUring::new(ENTRIES).unwrap(), refused: VecDeque::new() };
+    fn ring_without_defer_taskrun_submits_while_events_are_pending() {
+        let mut reactor = IoUringReactor { ring: IoUring::new(SQ_ENTRIES).unwrap(), overflow: VecDeque::new() };
         let ((busy, mut sender), (new, _client)) = (pair(), pair());
-        reactor.watch(busy.as_raw_fd(), id(1));
+        reactor.poll_readable(busy.as_raw_fd(), id(1));
         let mut events = Vec::new();
         reactor.wait(Duration::ZERO, &mut events).unwrap();
-        reactor.watch_room(new.as_raw_fd(), id(2), false);
+        reactor.poll_writable(new.as_raw_fd(), id(2), false);
         sender.write_all(b"row").unwrap();
         let began = std::time::Instant::now();
         while reactor.ring.completion().is_empty() {
@@ -257,39 +263,42 @@ mod tests {
             std::thread::yield_now();
         }
         reactor.wait(LONG, &mut events).unwrap();
-        assert!(events.contains(&Event::Room { id: id(2), hung_up: false, watched: false }), "{events:?}");
+        assert!(
+            events.contains(&ReactorEvent::Writable { id: id(2), hung_up: false, still_armed: false }),
+            "{events:?}"
+        );
     }
 
     #[test]
-    fn looks_find_the_events_for_which_the_ring_had_no_room() {
-        let mut reactor = Reactor::new().unwrap();
+    fn overflowed_completions_are_returned() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, _client) = pair();
-        (0..4 * EVENTS).for_each(|index| reactor.watch_room(server.as_raw_fd(), id(index), false));
+        (0..4 * CQ_ENTRIES).for_each(|index| reactor.poll_writable(server.as_raw_fd(), id(index), false));
         let mut events = Vec::new();
         (0..10).for_each(|_| reactor.wait(Duration::ZERO, &mut events).unwrap());
-        assert_eq!(events.len(), 4 * EVENTS as usize);
+        assert_eq!(events.len(), 4 * CQ_ENTRIES as usize);
     }
 
     #[test]
-    fn room_is_reported_once() {
-        let mut reactor = Reactor::new().unwrap();
+    fn writability_is_reported_once() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, _client) = pair();
-        reactor.watch_room(server.as_raw_fd(), id(2), false);
-        assert_eq!(next(&mut reactor), [Event::Room { id: id(2), hung_up: false, watched: false }]);
+        reactor.poll_writable(server.as_raw_fd(), id(2), false);
+        assert_eq!(next(&mut reactor), [ReactorEvent::Writable { id: id(2), hung_up: false, still_armed: false }]);
         let mut events = Vec::new();
         reactor.wait(Duration::from_millis(5), &mut events).unwrap();
         assert_eq!(events, []);
     }
 
     #[test]
-    fn a_socket_that_is_closed_and_given_up_ends_for_the_peer() {
-        let mut reactor = Reactor::new().unwrap();
+    fn cancelling_polls_closes_dropped_socket() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, mut client) = pair();
-        reactor.watch(server.as_raw_fd(), id(4));
+        reactor.poll_readable(server.as_raw_fd(), id(4));
         let mut events = Vec::new();
         reactor.wait(Duration::ZERO, &mut events).unwrap();
         drop(server);
-        reactor.forget(id(4), true);
+        reactor.cancel_polls(id(4), true);
         reactor.wait(Duration::from_millis(1), &mut events).unwrap();
         assert_eq!(events, []);
         client.set_read_timeout(Some(LONG)).unwrap();
@@ -297,21 +306,21 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_that_is_given_up_while_bytes_arrive_ends_for_the_peer() {
-        let mut reactor = Reactor::new().unwrap();
+    fn cancelling_polls_during_arrival_closes_socket() {
+        let mut reactor = IoUringReactor::new().unwrap();
         let (server, mut client) = pair();
-        reactor.watch(server.as_raw_fd(), id(5));
+        reactor.poll_readable(server.as_raw_fd(), id(5));
         let mut events = Vec::new();
         reactor.wait(Duration::from_millis(1), &mut events).unwrap();
-        // The kernel reports it with the next wait, which hands over first that the watch is given up.
+        // The next wait submits the cancellation before the kernel reports this arrival.
         client.write_all(b"row").unwrap();
         drop(server);
-        reactor.forget(id(5), false);
+        reactor.cancel_polls(id(5), false);
         for _ in 0..3 {
             reactor.wait(Duration::from_millis(1), &mut events).unwrap();
         }
         client.set_read_timeout(Some(LONG)).unwrap();
-        // What was not read makes the end a reset.
+        // Unread data turns the close into a reset.
         let end = client.read_to_end(&mut Vec::new());
         assert!(
             matches!(&end, Ok(0)) || end.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::ECONNRESET)),
@@ -320,11 +329,11 @@ mod tests {
     }
 
     #[test]
-    fn more_watches_than_the_ring_has_entries_are_all_armed() {
-        let mut reactor = Reactor::new().unwrap();
-        let mut pairs: Vec<_> = (0..ENTRIES + 50).map(|_| pair()).collect();
+    fn more_polls_than_sq_entries_are_all_armed() {
+        let mut reactor = IoUringReactor::new().unwrap();
+        let mut pairs: Vec<_> = (0..SQ_ENTRIES + 50).map(|_| pair()).collect();
         for (index, (server, client)) in pairs.iter_mut().enumerate() {
-            reactor.watch(server.as_raw_fd(), id(index as u32));
+            reactor.poll_readable(server.as_raw_fd(), id(index as u32));
             client.write_all(b"row").unwrap();
         }
         let mut seen = std::collections::HashSet::new();
@@ -332,7 +341,7 @@ mod tests {
             let events = next(&mut reactor);
             assert!(!events.is_empty(), "only {} of {} were reported", seen.len(), pairs.len());
             seen.extend(events.iter().map(|event| match event {
-                Event::Read { id, .. } => id.index,
+                ReactorEvent::Readable { id, .. } => id.index,
                 other => panic!("{other:?}"),
             }));
         }

@@ -3,7 +3,7 @@
 //! Publishers that wait for each answer come back microseconds apart, and the writer waits for all of them before it commits. On a
 //! core that the two share, a shard that passes on what it has and sleeps is woken again for each straggler, and the core changes
 //! hands twice every time. So it keeps the core until they are back. The writer says for how many it would wait
-//! ([`SharedCore::awaits`](streamcast_sys::SharedCore::awaits)), which is none once waiting has not paid.
+//! ([`SharedCoreSignals::awaits`](streamcast_sys::SharedCoreSignals::awaits)), which is none once waiting has not paid.
 
 use std::time::{Duration, Instant};
 

@@ -1,72 +1,76 @@
-//! Many sends, one system call: SEND entries on a ring of the shard's own.
+//! Batched socket sends: many io_uring `SEND` entries per system call.
 //!
-//! Every entry carries MSG_DONTWAIT, so the kernel finishes it while the batch is submitted and its buffer is
-//! free again when [`Sender::submit`] returns. `benches/send.rs` compares this with one `send()` a socket.
+//! Every entry has `MSG_DONTWAIT`, so the kernel completes it during submission and its buffer is free when
+//! [`BatchSender::submit`] returns. `benches/send.rs` compares this with one `send()` per socket.
 
 use std::io;
 use std::os::fd::RawFd;
 
 use io_uring::{IoUring, opcode, squeue, types};
 
-/// Entries in one submission. A kernel that does not preempt itself carries a submission out as a whole, some 4 us a
-/// send, and a writer on the same core whose sync is done waits for its end: with 256 of them acknowledgements came 3 to
-/// 4 times later at 1,000 subscribers. The system call is a hundredth of 32 sends.
-pub const BATCH_SENDS: usize = 32;
+/// Maximum sends per io_uring submission.
+///
+/// A non-preemptible kernel runs a submission to completion, at about 4 µs per send, and delays a writer on the same
+/// core meanwhile. With 256 entries, acknowledgements took 3 to 4 times as long at 1,000 subscribers. At 32, the system
+/// call is 1 % of the cost.
+pub const MAX_BATCH_SENDS: usize = 32;
 
-/// Entries in one submission to the subscribers of a feed while the writer has work on the same core. A commit needs the
-/// core four times, for some microseconds each: to write, after each of its waits for the disk, and to answer. Each time it
-/// waits for half a submission.
+/// Feed sends per submission while the writer is busy on the same core. A commit needs the core four times for a few
+/// microseconds, and waits half a submission each time.
 pub const SHARED_BATCH_SENDS: usize = 8;
 
-/// The same on a core that is saturated, whether the writer has work or not. Sends may take 10 to 15 us each then,
-/// and a publisher gets no more frames through than its window for every commit.
+/// Feed sends per submission on a saturated shared core. A send can then take 10 to 15 µs, and commit latency caps the
+/// throughput of each publisher's window.
 pub const SATURATED_BATCH_SENDS: usize = 16;
 
-/// What became of one send.
+/// Result of one non-blocking send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sent {
-    /// This many bytes were taken; fewer than offered means that the socket is full.
+pub enum SendOutcome {
+    /// The socket accepted this many bytes. A short write means that it is now full.
     Bytes(usize),
-    /// The socket is full.
+    /// The socket buffer is full; nothing was sent.
     Full,
-    /// The connection is gone; an errno.
+    /// The connection failed with this errno.
     Failed(i32),
 }
 
-/// The batch that is being filled.
-pub struct Sender {
+/// An io_uring that submits a batch of socket sends with one system call.
+pub struct BatchSender {
     ring: IoUring,
     queued: usize,
 }
 
-impl Sender {
-    /// A sender with room for [`BATCH_SENDS`].
+impl BatchSender {
+    /// Creates a sender for batches of up to [`MAX_BATCH_SENDS`].
+    ///
+    /// # Errors
+    /// If the ring cannot be created.
     pub fn new() -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_single_issuer()
-            .setup_cqsize(2 * BATCH_SENDS as u32)
-            .build(BATCH_SENDS as u32)
-            .or_else(|_| IoUring::new(BATCH_SENDS as u32))?;
+            .setup_cqsize(2 * MAX_BATCH_SENDS as u32)
+            .build(MAX_BATCH_SENDS as u32)
+            .or_else(|_| IoUring::new(MAX_BATCH_SENDS as u32))?;
         Ok(Self { ring, queued: 0 })
     }
 
     /// Whether the batch must be submitted before another send fits.
     #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.queued == BATCH_SENDS
+    pub(crate) fn is_full(&self) -> bool {
+        self.queued == MAX_BATCH_SENDS
     }
 
-    /// Whether nothing was queued.
+    /// Whether the batch has no sends.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queued == 0
     }
 
-    /// Queues one send; `tag` comes back with its result.
+    /// Adds a send to the batch. `tag` is passed back with its result.
     ///
     /// # Safety
     ///
-    /// `bytes` must stay where they are and unchanged until [`Sender::submit`] has returned.
+    /// `bytes` must remain valid and unmodified until [`BatchSender::submit`] returns.
     pub unsafe fn push(&mut self, fd: RawFd, bytes: &[u8], tag: u64) {
         debug_assert!(!self.is_full(), "submit a full batch before pushing more");
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -80,8 +84,11 @@ impl Sender {
         }
     }
 
-    /// Submits the batch and calls `each` with every tag and result.
-    pub fn submit(&mut self, mut each: impl FnMut(u64, Sent)) -> io::Result<()> {
+    /// Submits the batch and calls `on_result` with the tag and outcome of each send.
+    ///
+    /// # Errors
+    /// If `io_uring_enter` fails with a non-retryable error.
+    pub fn submit(&mut self, mut on_result: impl FnMut(u64, SendOutcome)) -> io::Result<()> {
         let mut left = self.queued;
         self.queued = 0;
         while left > 0 {
@@ -94,12 +101,12 @@ impl Sender {
             for entry in self.ring.completion() {
                 left = left.saturating_sub(1);
                 let sent = match entry.result() {
-                    bytes if bytes >= 0 => Sent::Bytes(bytes as usize),
-                    error if -error == libc::EAGAIN || -error == libc::ENOBUFS => Sent::Full,
-                    error if -error == libc::EINTR => Sent::Bytes(0),
-                    error => Sent::Failed(-error),
+                    bytes if bytes >= 0 => SendOutcome::Bytes(bytes as usize),
+                    error if -error == libc::EAGAIN || -error == libc::ENOBUFS => SendOutcome::Full,
+                    error if -error == libc::EINTR => SendOutcome::Bytes(0),
+                    error => SendOutcome::Failed(-error),
                 };
-                each(entry.user_data(), sent);
+                on_result(entry.user_data(), sent);
             }
         }
         Ok(())
@@ -116,16 +123,16 @@ mod tests {
 
     #[test]
     fn a_batch_reaches_every_socket() {
-        let mut sender = Sender::new().unwrap();
-        let pairs: Vec<_> = (0..BATCH_SENDS).map(|_| pair()).collect();
+        let mut sender = BatchSender::new().unwrap();
+        let pairs: Vec<_> = (0..MAX_BATCH_SENDS).map(|_| pair()).collect();
         for (index, (server, _)) in pairs.iter().enumerate() {
-            // SAFETY: the literal lives for ever.
+            // SAFETY: the buffer is a static literal.
             unsafe { sender.push(server.as_raw_fd(), b"frame", index as u64) };
         }
         assert!(sender.is_full());
         let mut results = vec![None; pairs.len()];
         sender.submit(|tag, sent| results[tag as usize] = Some(sent)).unwrap();
-        assert!(results.iter().all(|sent| *sent == Some(Sent::Bytes(5))), "{results:?}");
+        assert!(results.iter().all(|sent| *sent == Some(SendOutcome::Bytes(5))), "{results:?}");
         for (_, mut client) in pairs {
             let mut bytes = [0; 5];
             client.read_exact(&mut bytes).unwrap();
@@ -134,25 +141,25 @@ mod tests {
     }
 
     #[test]
-    fn a_full_socket_does_not_wait_and_a_dead_one_is_reported() {
-        let mut sender = Sender::new().unwrap();
+    fn full_socket_does_not_block_and_closed_socket_fails() {
+        let mut sender = BatchSender::new().unwrap();
         let (full, _reader) = pair();
         let (dead, _) = pair();
         dead.shutdown(std::net::Shutdown::Both).unwrap();
         let bytes = vec![0; 1 << 20];
-        let mut last = Sent::Bytes(0);
+        let mut last = SendOutcome::Bytes(0);
         for _ in 0..100 {
             // SAFETY: `bytes` outlives the submission.
             unsafe { sender.push(full.as_raw_fd(), &bytes, 0) };
             sender.submit(|_, sent| last = sent).unwrap();
-            if last == Sent::Full {
+            if last == SendOutcome::Full {
                 break;
             }
         }
-        assert_eq!(last, Sent::Full);
+        assert_eq!(last, SendOutcome::Full);
         // SAFETY: `bytes` outlives the submission.
         unsafe { sender.push(dead.as_raw_fd(), &bytes, 1) };
         sender.submit(|_, sent| last = sent).unwrap();
-        assert!(matches!(last, Sent::Failed(_)), "{last:?}");
+        assert!(matches!(last, SendOutcome::Failed(_)), "{last:?}");
     }
 }

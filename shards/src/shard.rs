@@ -1,10 +1,8 @@
-//! One shard: accepting, reading, flushing, the clock, on a pinned thread of a glommio executor.
+//! The shard thread and its event loop: read, process inbox messages, send, wait.
 //!
-//! The executor brings the thread to its core; the waiting is done by [`Reactor`], on a ring of the shard's own.
-//! glommio 0.9 makes a dozen system calls to go to sleep and wake up again, and it can go to sleep on tasks that are
-//! ready: when something lies in its latency ring at the moment it begins to run tasks, it runs none, takes the
-//! ring's entry for nothing, and parks. A shard has one thing to do at a time and needs no tasks, so here is a loop:
-//! read what has come, take messages and send ([`Core::turn`]), wait. One wait is one system call.
+//! The loop runs inside a glommio executor but waits on its own ring, [`IoUringReactor`], with one system call per
+//! wait. glommio 0.9 needs about a dozen system calls to sleep and wake, and can park with runnable tasks if its
+//! latency ring has a completion just as it starts running them. A shard does one thing at a time and needs no tasks.
 
 use std::io;
 use std::net::TcpListener;
@@ -15,81 +13,85 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use streamcast_sys::shared::SharedCore;
+use streamcast_sys::shared::SharedCoreSignals;
 
-use crate::conn::{ConnId, Ended};
-use crate::core::{Adopted, App, Command, Core, Handoff, Peer, placement};
-use crate::crowd::Crowd;
-use crate::doorbell::Doorbell;
-use crate::engine::{Engine, Settings};
-use crate::inbox::Inbox;
-use crate::kernel::{self, Received};
-use crate::listen::BACKLOG_CONNECTIONS;
-use crate::reactor::{Event, Reactor};
+use crate::conn::{ConnId, DisconnectCause};
+use crate::core::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
+use crate::crowd::AcceptPollState;
+use crate::doorbell::AcceptNotifier;
+use crate::engine::{ShardEngine, ShardSettings};
+use crate::inbox::ShardInbox;
+use crate::kernel::{self, ReceivedTlsRecord};
+use crate::listen::LISTEN_BACKLOG;
+use crate::reactor::{IoUringReactor, ReactorEvent};
 use crate::returning::Returning;
-use crate::sender::Sent;
+use crate::sender::SendOutcome;
 
-/// Bytes one read takes at most.
+/// Maximum bytes per socket read.
 const READ_BYTES: usize = 64 * 1024;
-/// Reads of one connection in a row before the others' turn.
-const READS_IN_A_ROW: usize = 4;
-/// Looks at the sockets before what was read is passed on, and how long they may take.
-const LOOKS_IN_A_ROW: usize = 6;
-const LOOKING: Duration = Duration::from_micros(100);
-/// How long connections are read before others get what is ready for them.
-const READING: Duration = Duration::from_micros(500);
-/// Connections accepted in a row before the others' turn.
-const ACCEPTS_IN_A_ROW: usize = 64;
-/// How long accepting rests when there is no descriptor or no place for another connection.
-const ACCEPT_REST: Duration = Duration::from_millis(20);
-/// How often the log is told that this is so.
-const TELL_FULL_EVERY: Duration = Duration::from_secs(60);
-/// The longest wait: the clock is looked at as often.
-const TICK: Duration = Duration::from_millis(100);
-/// Entries of the executor's rings, which have next to nothing to do.
+/// Maximum consecutive reads from one connection before others are served.
+const MAX_CONSECUTIVE_READS: usize = 4;
+/// Maximum number and total time of extra polls that collect more input before it is submitted to the writer.
+const MAX_BATCHING_POLLS: usize = 6;
+const BATCHING_POLL_BUDGET: Duration = Duration::from_micros(100);
+/// Time budget for one round of socket reads.
+const READ_BUDGET: Duration = Duration::from_micros(500);
+/// Maximum connections accepted from one listener per loop iteration.
+const MAX_CONSECUTIVE_ACCEPTS: usize = 64;
+/// Delay before accepting again after running out of descriptors or reaching the connection limit.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+/// Minimum interval between warnings that the shard cannot accept connections.
+const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Longest wait for events, which bounds how late timers run.
+const MAX_WAIT: Duration = Duration::from_millis(100);
+/// Size of the glommio executor's rings, which are almost unused.
 const RING_ENTRIES: usize = 32;
-/// When the executor would take the turn from a task: in effect never. If that time passes before it has begun the shard's, as
-/// it can on a busy or throttled machine, it parks for good.
+/// glommio's preemption timer, set to effectively never. If it expired before the shard's task started, as can happen
+/// on a loaded machine, the executor would park forever.
 const PREEMPT_AFTER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// The time slice a shard asks for: longer than the writer's, which may share the core and should run at once
-/// when a sync is done.
+/// Scheduler time slice requested by a shard. It is longer than the writer's, so that a writer on the same core
+/// preempts the shard when an fsync completes.
 const SLICE_NS: u64 = 300_000;
-/// Memory the executor pins for file I/O, which a shard does not do.
+/// Memory that glommio locks for file I/O, which shards do not use.
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 
-/// All that a shard needs to begin.
-pub struct Setup<R> {
-    /// Its place among its peers.
+/// Everything needed to start a shard.
+pub struct ShardSetup<R> {
+    /// Index of this shard in `peers`.
     pub index: usize,
-    /// The processor it is pinned to.
+    /// CPU core to pin the shard thread to.
     pub core: usize,
-    /// Where it accepts.
+    /// Listening sockets that this shard accepts from.
     pub listeners: Vec<TcpListener>,
-    /// Rings when somebody connects.
-    pub doorbell: Doorbell,
-    /// Gets a message when the shard accepts, and is dropped without one when it fails before.
-    pub begun: mpsc::Sender<()>,
-    /// Limits and periods.
-    pub settings: Settings,
-    /// Its inbox.
-    pub inbox: Inbox<Command<R>>,
-    /// All shards, this one included.
-    pub peers: Vec<Peer<R>>,
-    /// Takes plain HTTP requests.
-    pub handoff: Handoff,
-    /// Tells how many of the connections that all shards have handed over are still open: they count as theirs.
-    pub handed: Box<dyn Fn() -> usize + Send>,
-    /// Its processor, if somebody else works there for it.
-    pub shared: Option<Arc<SharedCore>>,
+    /// Notifies the shard of pending connections.
+    pub accept_notifier: AcceptNotifier,
+    /// Receives a message once the shard accepts connections. Dropped without a message if startup fails.
+    pub ready: mpsc::Sender<()>,
+    /// Limits and timeouts.
+    pub settings: ShardSettings,
+    /// Receiving half of the shard's inbox.
+    pub inbox: ShardInbox<ShardCommand<R>>,
+    /// Handles of all shards, including this one.
+    pub peers: Vec<ShardHandle<R>>,
+    /// Receives connections that are not WebSocket upgrades, or need TLS.
+    pub handoff: HttpHandoff,
+    /// Returns the number of open connections on the HTTP server, which count towards `max_connections`.
+    pub http_connections: Box<dyn Fn() -> usize + Send>,
+    /// Coordination state, if the journal writer runs on the same core.
+    pub shared: Option<Arc<SharedCoreSignals>>,
 }
 
-/// Starts a shard on a thread of its own. `make` builds the application on that thread.
-pub fn spawn<A: App>(
-    setup: Setup<A::Remote>,
-    make: impl FnOnce(&mut Engine<A::Session>) -> A + Send + 'static,
+/// Starts a shard on a new thread, where `make_app` builds its application.
+///
+/// # Errors
+/// If the thread cannot be spawned. Later startup failures are returned through the join handle.
+pub fn spawn_shard<A: App>(
+    setup: ShardSetup<A::Remote>,
+    make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A + Send + 'static,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
     std::thread::Builder::new().name(format!("shard-{}", setup.index)).spawn(move || {
-        // The executor would pin the thread only after reading about every processor in /sys, and fail over what it misses there.
+        // Pin the thread ourselves. glommio's placement reads the topology of every CPU from /sys and fails if any of
+        // it is missing.
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{}", setup.index))
             .io_memory(IO_MEMORY_BYTES)
@@ -98,20 +100,20 @@ pub fn spawn<A: App>(
             .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
             .make()
             .map_err(|error| {
-                let error = explained(error.into());
+                let error = explain_memlock(error.into());
                 io::Error::other(format!("the executor of core {} cannot start: {error}", setup.core))
             })?;
         if !streamcast_sys::cores::pin_current_thread(setup.core) {
             let error = io::Error::last_os_error();
             return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
         }
-        streamcast_sys::cores::ask_for_slices(SLICE_NS);
-        executor.run(async { Shard::new(setup, make).map_err(explained)?.run() })
+        streamcast_sys::cores::request_time_slice(SLICE_NS);
+        executor.run(async { ShardEventLoop::new(setup, make_app).map_err(explain_memlock)?.run() })
     })
 }
 
-/// Adds the way out where the kernel has no memory for a ring: that counts as locked.
-fn explained(error: io::Error) -> io::Error {
+/// Replaces `ENOMEM` from ring setup with a message about `RLIMIT_MEMLOCK`, which limits ring memory.
+fn explain_memlock(error: io::Error) -> io::Error {
     if error.raw_os_error() != Some(libc::ENOMEM) {
         return error;
     }
@@ -121,32 +123,36 @@ fn explained(error: io::Error) -> io::Error {
     )
 }
 
-struct Shard<A: App> {
-    core: Core<A>,
-    reactor: Reactor,
-    bell: Arc<OwnedFd>,
-    /// None when nobody is accepted any more.
+struct ShardEventLoop<A: App> {
+    driver: ShardDriver<A>,
+    reactor: IoUringReactor,
+    eventfd: Arc<OwnedFd>,
+    /// Empty once the shard has stopped accepting.
     listeners: Vec<TcpListener>,
-    /// One for each of them.
-    crowds: Vec<Crowd>,
-    doorbell: Doorbell,
-    handed: Box<dyn Fn() -> usize + Send>,
-    /// When accepting goes on without the doorbell: after a rest, or for a crowd.
+    /// Polling state of each listener.
+    accept_polling: Vec<AcceptPollState>,
+    accept_notifier: AcceptNotifier,
+    http_connections: Box<dyn Fn() -> usize + Send>,
+    /// Time of the next accept attempt without a notification, after a backoff or during a burst.
     accept_at: Option<Instant>,
-    /// When the log was last told that it takes none.
-    told_full: Option<Instant>,
-    /// Connections whose turn to be read comes: they have done enough in a row, or the time was over. Each is in it once.
-    rested: Vec<ConnId>,
+    /// Time of the last warning that the shard cannot accept connections.
+    last_accept_warning: Option<Instant>,
+    /// Round-robin queue of connections with input to read. Contains no duplicates.
+    read_queue: Vec<ConnId>,
     returning: Returning,
-    events: Vec<Event>,
+    events: Vec<ReactorEvent>,
 }
 
-impl<A: App> Shard<A> {
-    fn new(mut setup: Setup<A::Remote>, make: impl FnOnce(&mut Engine<A::Session>) -> A) -> io::Result<Self> {
-        let bell = setup.inbox.take_bell().ok_or_else(|| io::Error::other("the inbox belongs to another shard"))?;
-        let mut engine = Engine::new(setup.settings)?;
-        let app = make(&mut engine);
-        let core = Core {
+impl<A: App> ShardEventLoop<A> {
+    fn new(
+        mut setup: ShardSetup<A::Remote>,
+        make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A,
+    ) -> io::Result<Self> {
+        let eventfd =
+            setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("the inbox belongs to another shard"))?;
+        let mut engine = ShardEngine::new(setup.settings)?;
+        let app = make_app(&mut engine);
+        let driver = ShardDriver {
             engine,
             app,
             inbox: setup.inbox,
@@ -154,32 +160,32 @@ impl<A: App> Shard<A> {
             index: setup.index,
             handoff: setup.handoff,
             shared: setup.shared,
-            scratch: vec![0; READ_BYTES],
-            opened: Vec::new(),
-            begun: Instant::now(),
-            adopted: Vec::new(),
-            accept: false,
+            read_buffer: vec![0; READ_BYTES],
+            plaintext_buffer: Vec::new(),
+            started_at: Instant::now(),
+            new_connections: Vec::new(),
+            accept_pending: false,
             close_listener: None,
             quit: false,
         };
-        let mut reactor = Reactor::new()?;
-        reactor.watch_bell(bell.as_raw_fd());
+        let mut reactor = IoUringReactor::new()?;
+        reactor.poll_wakeup(eventfd.as_raw_fd());
         for listener in &setup.listeners {
-            setup.doorbell.watch(listener, setup.index)?;
+            setup.accept_notifier.watch(listener, setup.index)?;
         }
-        // Nobody may want to know.
-        let _ = setup.begun.send(());
+        // The receiver may have been dropped.
+        let _ = setup.ready.send(());
         Ok(Self {
-            core,
+            driver,
             reactor,
-            bell,
-            crowds: vec![Crowd::default(); setup.listeners.len()],
+            eventfd,
+            accept_polling: vec![AcceptPollState::default(); setup.listeners.len()],
             listeners: setup.listeners,
-            doorbell: setup.doorbell,
-            handed: setup.handed,
+            accept_notifier: setup.accept_notifier,
+            http_connections: setup.http_connections,
             accept_at: None,
-            told_full: None,
-            rested: Vec::new(),
+            last_accept_warning: None,
+            read_queue: Vec::new(),
             returning: Returning::default(),
             events: Vec::new(),
         })
@@ -188,60 +194,60 @@ impl<A: App> Shard<A> {
     fn run(mut self) -> io::Result<()> {
         let mut since = Instant::now();
         loop {
-            let sends = self.core.engine.counts.sends_total;
-            let ended = self.core.turn(since)?;
-            if let Some(peers) = self.core.shared.as_deref().and_then(SharedCore::take_awaited) {
+            let sends = self.driver.engine.counters.sends_total;
+            let ended = self.driver.run_iteration(since)?;
+            if let Some(peers) = self.driver.shared.as_deref().and_then(SharedCoreSignals::take_awaited) {
                 // Some may be those of other shards.
-                self.returning.answered(peers.min((self.core.engine.counts.sends_total - sends) as usize), ended);
+                self.returning.answered(peers.min((self.driver.engine.counters.sends_total - sends) as usize), ended);
             }
-            for adopted in std::mem::take(&mut self.core.adopted) {
-                self.start(adopted);
+            for connection in std::mem::take(&mut self.driver.new_connections) {
+                self.register(connection);
             }
-            if let Some(done) = self.core.close_listener.take() {
+            if let Some(done) = self.driver.close_listener.take() {
                 self.close_listeners()?;
                 drop(done);
             }
             self.accept()?;
-            if self.core.quit {
+            if self.driver.quit {
                 return Ok(());
             }
-            self.look_after();
-            self.core.engine.give_turns();
-            let patience = self.patience();
+            self.service_woken();
+            self.driver.engine.grant_read_permits();
+            let timeout = self.wait_timeout();
             let before = Instant::now();
-            self.reactor.wait(patience, &mut self.events)?;
+            self.reactor.wait(timeout, &mut self.events)?;
             let now = Instant::now();
-            let engine = &mut self.core.engine;
-            let before = if patience.is_zero() { now } else { before };
+            let engine = &mut self.driver.engine;
+            let before = if timeout.is_zero() { now } else { before };
             since = ended + (now - before);
-            engine.pace.turned(before, now, engine.counts.delivered_frames_total);
-            self.serve();
-            if self.core.engine.turn_wanted {
-                let until = Instant::now() + LOOKING;
+            engine.pacer.record_wait(before, now, engine.counters.delivered_frames_total);
+            self.handle_events();
+            if self.driver.engine.iteration_requested {
+                let until = Instant::now() + BATCHING_POLL_BUDGET;
                 self.look_for_returning(until)?;
-                self.listen_on(until)?;
+                self.poll_for_more_input(until)?;
             }
-            self.core.tick();
+            self.driver.tick();
         }
     }
 
-    /// How long nothing has to be done but by those who are waited for.
-    fn patience(&self) -> Duration {
-        let engine = &self.core.engine;
-        let busy = engine.turn_wanted
+    /// Returns how long the shard may block waiting for events; zero if it has work.
+    fn wait_timeout(&self) -> Duration {
+        let engine = &self.driver.engine;
+        let busy = engine.iteration_requested
             || engine.has_output()
             || !engine.ended.is_empty()
             || !engine.drained.is_empty()
             || !engine.woken.is_empty()
-            || !self.rested.is_empty()
-            || !self.core.adopted.is_empty()
-            || (self.core.accept && !self.listeners.is_empty());
-        if busy || !self.core.inbox.sleep() {
+            || !self.read_queue.is_empty()
+            || !self.driver.new_connections.is_empty()
+            || (self.driver.accept_pending && !self.listeners.is_empty());
+        if busy || !self.driver.inbox.prepare_sleep() {
             return Duration::ZERO;
         }
-        let rests = [self.accept_at, engine.rest_ends(), engine.alarm];
-        let rest = rests.into_iter().flatten().min().map(|at| at.saturating_duration_since(Instant::now()));
-        rest.map_or(TICK, |rest| rest.min(TICK)).max(Duration::from_micros(1))
+        let deadlines = [self.accept_at, engine.next_feed_deadline(), engine.alarm];
+        let delay = deadlines.into_iter().flatten().min().map(|at| at.saturating_duration_since(Instant::now()));
+        delay.map_or(MAX_WAIT, |delay| delay.min(MAX_WAIT)).max(Duration::from_micros(1))
     }
 
     /// Reads those who come back for their answers, as long as there is nothing else to do.
@@ -250,12 +256,12 @@ impl<A: App> Shard<A> {
         let mut heard_at = now;
         while self.returning.looks(heard_at, now)
             && now < until
-            && self.rested.is_empty()
-            && !self.core.engine.has_output()
+            && self.read_queue.is_empty()
+            && !self.driver.engine.has_output()
         {
             self.reactor.wait(Duration::ZERO, &mut self.events)?;
             if !self.events.is_empty() {
-                self.serve();
+                self.handle_events();
                 heard_at = Instant::now();
             }
             now = Instant::now();
@@ -263,15 +269,15 @@ impl<A: App> Shard<A> {
         Ok(())
     }
 
-    /// Reads those too who have spoken while others were read, so that what they say is passed on together: whoever is
-    /// woken by it may take the core at once, and peers that were answered together come back within microseconds.
-    fn listen_on(&mut self, until: Instant) -> io::Result<()> {
-        for _ in 1..LOOKS_IN_A_ROW {
+    /// Polls a few more times so that closely spaced publishes share a transaction. Publishers that were acknowledged
+    /// together respond within microseconds, and the writer may take the core as soon as it is woken.
+    fn poll_for_more_input(&mut self, until: Instant) -> io::Result<()> {
+        for _ in 1..MAX_BATCHING_POLLS {
             self.reactor.wait(Duration::ZERO, &mut self.events)?;
             if self.events.is_empty() {
                 break;
             }
-            self.serve();
+            self.handle_events();
             if Instant::now() >= until {
                 break;
             }
@@ -279,41 +285,40 @@ impl<A: App> Shard<A> {
         Ok(())
     }
 
-    /// Acts on what the wait has brought. Whoever has waited for its turn comes first, and reading has an end: the others wait
-    /// for theirs.
-    fn serve(&mut self) {
-        let until = Instant::now() + READING;
+    /// Handles reactor events, then reads queued connections in order until the read budget is spent.
+    fn handle_events(&mut self) {
+        let until = Instant::now() + READ_BUDGET;
         let mut events = std::mem::take(&mut self.events);
         for event in events.drain(..) {
             match event {
-                Event::Read { id, hung_up, watched } => {
-                    let Some(conn) = self.core.engine.conn_mut(id) else { continue };
+                ReactorEvent::Readable { id, hung_up, still_armed: watched } => {
+                    let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
                     conn.readable = true;
                     conn.hung_up |= hung_up;
                     if !watched {
                         let fd = conn.fd();
-                        self.reactor.watch(fd, id);
+                        self.reactor.poll_readable(fd, id);
                     }
-                    self.line_up(id);
+                    self.enqueue_read(id);
                 }
-                Event::Room { id, hung_up, watched } => {
-                    let Some(conn) = self.core.engine.conn_mut(id) else { continue };
-                    conn.room_watched = watched || hung_up;
+                ReactorEvent::Writable { id, hung_up, still_armed: watched } => {
+                    let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
+                    conn.polls_writable = watched || hung_up;
                     if hung_up && !watched {
-                        self.reactor.watch_room(conn.fd(), id, true);
+                        self.reactor.poll_writable(conn.fd(), id, true);
                     }
                     self.write(id);
                 }
-                Event::Bell { watched: true } => {}
-                Event::Bell { watched: false } => self.reactor.watch_bell(self.bell.as_raw_fd()),
+                ReactorEvent::Wakeup { still_armed: true } => {}
+                ReactorEvent::Wakeup { still_armed: false } => self.reactor.poll_wakeup(self.eventfd.as_raw_fd()),
             }
         }
         self.events = events;
-        let mut turn = std::mem::take(&mut self.rested);
+        let mut queue = std::mem::take(&mut self.read_queue);
         let mut served = 0;
-        for id in &turn {
-            if let Some(conn) = self.core.engine.conn_mut(*id) {
-                conn.waits_turn = false;
+        for id in &queue {
+            if let Some(conn) = self.driver.engine.conn_mut(*id) {
+                conn.in_read_queue = false;
             }
             self.read(*id, until);
             served += 1;
@@ -321,58 +326,59 @@ impl<A: App> Shard<A> {
                 break;
             }
         }
-        turn.drain(..served);
-        turn.append(&mut self.rested);
-        self.rested = turn;
+        queue.drain(..served);
+        queue.append(&mut self.read_queue);
+        self.read_queue = queue;
         if self.accept_at.is_some_and(|at| at <= Instant::now()) {
             self.accept_at = None;
-            self.core.accept = true;
+            self.driver.accept_pending = true;
         }
     }
 
-    /// Puts a connection among those whose turn to be read comes.
-    fn line_up(&mut self, id: ConnId) {
-        if let Some(conn) = self.core.engine.conn_mut(id)
-            && !std::mem::replace(&mut conn.waits_turn, true)
+    /// Adds a connection to the read queue, unless it is already there.
+    fn enqueue_read(&mut self, id: ConnId) {
+        if let Some(conn) = self.driver.engine.conn_mut(id)
+            && !std::mem::replace(&mut conn.in_read_queue, true)
         {
-            self.rested.push(id);
+            self.read_queue.push(id);
         }
     }
 
-    /// Gives up the watches of connections that are gone, and looks after those that asked for it.
-    fn look_after(&mut self) {
-        let until = Instant::now() + READING;
-        for id in std::mem::take(&mut self.core.engine.woken) {
-            let Some(conn) = self.core.engine.conn_mut(id) else { continue };
+    /// Resumes reads and registers write polls for woken connections, and cancels the polls of removed ones.
+    fn service_woken(&mut self) {
+        let until = Instant::now() + READ_BUDGET;
+        for id in std::mem::take(&mut self.driver.engine.woken) {
+            let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
             conn.woken = false;
-            if conn.blocked && !conn.room_watched {
-                conn.room_watched = true;
+            if conn.blocked && !conn.polls_writable {
+                conn.polls_writable = true;
                 let fd = conn.fd();
-                self.reactor.watch_room(fd, id, false);
+                self.reactor.poll_writable(fd, id, false);
             }
-            if Instant::now() < until { self.read(id, until) } else { self.line_up(id) }
+            if Instant::now() < until { self.read(id, until) } else { self.enqueue_read(id) }
         }
-        for (id, room) in self.core.engine.gone.drain(..) {
-            self.reactor.forget(id, room);
+        for (id, remaining) in self.driver.engine.polls_to_cancel.drain(..) {
+            self.reactor.cancel_polls(id, remaining);
         }
     }
 
-    /// Accepts those who wait, wherever that is: the doorbell says whose visitor has come and not at which listener.
+    /// Accepts from all listeners, because a notification identifies only the shard.
     fn accept(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.core.accept) {
-            for place in 0..self.listeners.len() {
-                self.accept_from(place)?;
+        if std::mem::take(&mut self.driver.accept_pending) {
+            for index in 0..self.listeners.len() {
+                self.accept_from(index)?;
             }
         }
         Ok(())
     }
 
-    /// Closes the listeners, but first accepts those who wait there: the kernel would reset them, and clients take that for final.
+    /// Drains the accept queues and closes the listeners. The kernel would reset queued connections, which clients
+    /// treat as a permanent failure.
     fn close_listeners(&mut self) -> io::Result<()> {
-        if let Some(most) = self.core.engine.settings.max_last_connections {
-            self.core.engine.settings.max_connections = most;
-            self.core.accept = true;
-            for _ in 0..BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
+        if let Some(limit) = self.driver.engine.settings.max_shutdown_connections {
+            self.driver.engine.settings.max_connections = limit;
+            self.driver.accept_pending = true;
+            for _ in 0..LISTEN_BACKLOG as usize / MAX_CONSECUTIVE_ACCEPTS {
                 self.accept()?;
             }
         }
@@ -380,187 +386,187 @@ impl<A: App> Shard<A> {
         Ok(())
     }
 
-    /// Accepts those who wait at one listener, a bounded number. Where descriptors or places have run out, they go on
-    /// waiting in the kernel's queue and the next look comes later.
-    fn accept_from(&mut self, place: usize) -> io::Result<()> {
-        for _ in 0..ACCEPTS_IN_A_ROW {
-            let Some(listener) = self.listeners.get(place) else { return Ok(()) };
-            // The kernel chooses the listener without asking who has room, so the places are those of all shards.
-            let at_shards: isize = self.core.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
-            let open = (self.handed)().saturating_add_signed(at_shards);
-            let Some(room) = self.core.engine.settings.max_connections.checked_sub(open + 1) else {
-                self.rest_from_accepting(&"max_connections are open");
+    /// Accepts a bounded number of connections from one listener. At the descriptor or connection limit, leaves the
+    /// rest in the accept queue and backs off.
+    fn accept_from(&mut self, index: usize) -> io::Result<()> {
+        for _ in 0..MAX_CONSECUTIVE_ACCEPTS {
+            let Some(listener) = self.listeners.get(index) else { return Ok(()) };
+            // The limit is global, because the kernel picks a listener regardless of shard load.
+            let at_shards: isize = self.driver.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
+            let open = (self.http_connections)().saturating_add_signed(at_shards);
+            let Some(remaining) = self.driver.engine.settings.max_connections.checked_sub(open + 1) else {
+                self.back_off_accepting(&"max_connections are open");
                 return Ok(());
             };
-            self.core.engine.lingering.shorten(room / self.core.peers.len());
+            self.driver.engine.lingering.shrink_to(remaining / self.driver.peers.len());
             match accept_one(listener) {
                 Ok(socket) => {
-                    self.crowds[place].came();
-                    self.admit(socket);
+                    self.accept_polling[index].on_accept();
+                    self.assign_connection(socket);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let Some(pause) = self.crowds[place].pause() else {
-                        return self.doorbell.arm(listener, self.core.index);
+                    let Some(pause) = self.accept_polling[index].next_poll_delay() else {
+                        return self.accept_notifier.rearm(listener, self.driver.index);
                     };
                     self.accept_after(pause);
                     return Ok(());
                 }
-                // The peer gave up meanwhile.
+                // The peer aborted before the accept, or a signal interrupted it.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR)) => {}
                 Err(error) => {
-                    self.core.engine.counts.accept_errors_total += 1;
-                    self.rest_from_accepting(&error);
+                    self.driver.engine.counters.accept_errors_total += 1;
+                    self.back_off_accepting(&error);
                     return Ok(());
                 }
             }
         }
-        self.core.accept = true;
+        self.driver.accept_pending = true;
         Ok(())
     }
 
-    /// Has all listeners looked at after `pause`, or sooner if another of them needs that.
+    /// Schedules an accept attempt on all listeners after `pause`, unless one is due earlier.
     fn accept_after(&mut self, pause: Duration) {
         let at = Instant::now() + pause;
         self.accept_at = Some(self.accept_at.map_or(at, |other| other.min(at)));
     }
 
-    fn rest_from_accepting(&mut self, why: &dyn std::fmt::Display) {
-        self.accept_after(ACCEPT_REST);
+    fn back_off_accepting(&mut self, reason: &dyn std::fmt::Display) {
+        self.accept_after(ACCEPT_BACKOFF);
         let now = Instant::now();
-        if self.told_full.is_none_or(|told| now >= told + TELL_FULL_EVERY) {
-            self.told_full = Some(now);
-            let (shard, connections) = (self.core.index, self.core.engine.connections());
-            tracing::warn!(shard, connections, %why, "a shard takes no further connections; they wait, also those of HTTP");
+        if self.last_accept_warning.is_none_or(|warned_at| now >= warned_at + ACCEPT_WARNING_INTERVAL) {
+            self.last_accept_warning = Some(now);
+            let (shard, connections) = (self.driver.index, self.driver.engine.connections());
+            tracing::warn!(shard, connections, %reason, "a shard takes no further connections; they wait, also those of HTTP");
         }
     }
 
-    fn admit(&mut self, fd: OwnedFd) {
-        let shard = placement(&self.core.peers, self.core.index);
-        if shard != self.core.index {
-            return self.core.give(shard, fd);
+    fn assign_connection(&mut self, fd: OwnedFd) {
+        let shard = choose_shard(&self.driver.peers, self.driver.index);
+        if shard != self.driver.index {
+            return self.driver.transfer_connection(shard, fd);
         }
-        self.core.peers[self.core.index].connections.fetch_add(1, Relaxed);
-        self.start((fd, None));
+        self.driver.peers[self.driver.index].connections.fetch_add(1, Relaxed);
+        self.register((fd, None));
     }
 
-    /// Registers a socket and watches it.
-    fn start(&mut self, (socket, upgraded): Adopted) {
+    /// Adds a socket to the engine and starts polling it.
+    fn register(&mut self, (socket, upgraded): NewConnection) {
         let fd = socket.as_raw_fd();
-        // One that comes back upgraded was counted when it came first.
-        self.core.engine.counts.accepted_total += u64::from(upgraded.is_none());
-        let id = self.core.engine.insert(socket);
-        self.reactor.watch(fd, id);
+        // A connection returned by the HTTP server was counted when it was first accepted.
+        self.driver.engine.counters.accepted_total += u64::from(upgraded.is_none());
+        let id = self.driver.engine.insert(socket);
+        self.reactor.poll_readable(fd, id);
         if let Some((head, mut bytes, encryption)) = upgraded {
-            self.core.engine.encrypt(id, encryption);
-            self.core.open(id, &head, Vec::new());
-            self.core.on_plain(id, &mut bytes);
-            self.core.dispatch();
-            // Records that came before the kernel had the keys are not reported.
-            if let Some(conn) = self.core.engine.conn_mut(id).filter(|conn| conn.kernel.is_some()) {
+            self.driver.engine.set_tls_mode(id, encryption);
+            self.driver.open(id, &head, Vec::new());
+            self.driver.on_plaintext(id, &mut bytes);
+            self.driver.dispatch();
+            // Records that arrived before the kTLS keys were installed trigger no poll event.
+            if let Some(conn) = self.driver.engine.conn_mut(id).filter(|conn| conn.ktls.is_some()) {
                 conn.readable = true;
-                self.read(id, Instant::now() + READING);
+                self.read(id, Instant::now() + READ_BUDGET);
             }
-            if self.core.engine.conn(id).is_some_and(|conn| conn.stopped) {
-                self.line_up(id);
+            if self.driver.engine.conn(id).is_some_and(|conn| conn.decode_pending) {
+                self.enqueue_read(id);
             }
         }
     }
 
-    /// Reads a connection until there is nothing left, or it is the others' turn: at `until`, if it has had one read.
+    /// Reads a connection until it is drained or has used its share. `until` applies only after the first read.
     fn read(&mut self, id: ConnId, until: Instant) {
-        let now_s = self.core.engine.now_s();
+        let now_s = self.driver.engine.now_s();
         let mut reads = 0;
-        while let Some(conn) = self.core.engine.conn_mut(id) {
-            conn.intake.take_up(now_s);
-            if conn.kernel.is_some_and(|keys| keys.changed) {
+        while let Some(conn) = self.driver.engine.conn_mut(id) {
+            conn.read_state.end_deferral(now_s);
+            if conn.ktls.is_some_and(|keys| keys.changed) {
                 conn.readable = false;
                 if conn.hung_up {
-                    self.core.engine.abort(id);
-                    self.core.dispatch();
+                    self.driver.engine.abort(id);
+                    self.driver.dispatch();
                 }
                 return;
             }
-            if conn.paused || conn.choked {
+            if conn.paused || conn.output_full {
                 return;
             }
             let yields = std::mem::take(&mut conn.yields);
-            if !(conn.resumed || conn.stopped || conn.readable) {
+            if !(conn.resumed || conn.decode_pending || conn.readable) {
                 if std::mem::take(&mut conn.needs_ack) {
-                    conn.ask_for_rest();
+                    conn.send_quickack();
                 }
                 return;
             }
-            if yields || reads == READS_IN_A_ROW || reads > 0 && Instant::now() >= until {
-                conn.intake.put_off(now_s, conn.limit_bytes);
-                return self.line_up(id);
+            if yields || reads == MAX_CONSECUTIVE_READS || reads > 0 && Instant::now() >= until {
+                conn.read_state.defer(now_s, conn.limit_bytes);
+                return self.enqueue_read(id);
             }
             reads += 1;
             if std::mem::take(&mut conn.resumed) {
-                self.core.app.resumed(&mut self.core.engine, id);
-                self.core.engine.count_incoming(id);
+                self.driver.app.resumed(&mut self.driver.engine, id);
+                self.driver.engine.update_read_accounting(id);
                 continue;
             }
-            if conn.stopped {
-                self.core.on_bytes(id, &mut []);
+            if conn.decode_pending {
+                self.driver.on_bytes(id, &mut []);
                 continue;
             }
-            let Some(most) = self.core.engine.may_read(id, READ_BYTES) else { return };
-            let Some(conn) = self.core.engine.conn_mut(id) else { return };
-            let mut scratch = std::mem::take(&mut self.core.scratch);
-            let recorded = conn.kernel.is_some();
-            let received = match recorded {
-                true => kernel::receive(conn.fd(), &mut scratch[..most]),
-                false => receive(conn.fd(), &mut scratch[..most]).map(Received::Data),
+            let Some(limit) = self.driver.engine.read_allowance(id, READ_BYTES) else { return };
+            let Some(conn) = self.driver.engine.conn_mut(id) else { return };
+            let mut scratch = std::mem::take(&mut self.driver.read_buffer);
+            let is_ktls = conn.ktls.is_some();
+            let received = match is_ktls {
+                true => kernel::receive_record(conn.fd(), &mut scratch[..limit]),
+                false => receive(conn.fd(), &mut scratch[..limit]).map(ReceivedTlsRecord::Data),
             };
             match received {
-                Ok(Received::Data(count)) if count > 0 => {
-                    // A short read has taken everything; only the end can follow without being reported. But a record
-                    // that is no data makes a read short as well.
-                    conn.readable = recorded || count == most || conn.hung_up;
+                Ok(ReceivedTlsRecord::Data(count)) if count > 0 => {
+                    // A short read means the socket is drained, except for a pending EOF. With kTLS, a non-data record
+                    // also causes a short read.
+                    conn.readable = is_ktls || count == limit || conn.hung_up;
                     conn.needs_ack = true;
                     self.returning.heard();
-                    self.core.on_bytes(id, &mut scratch[..count]);
+                    self.driver.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Half of the connection is over: its close is answered all the same.
-                Ok(Received::Data(_) | Received::Alert) if conn.is_answering_close() => {
+                // The peer half-closed; still finish the close handshake.
+                Ok(ReceivedTlsRecord::Data(_) | ReceivedTlsRecord::Alert) if conn.is_answering_close() => {
                     (conn.readable, conn.hung_up) = (false, false)
                 }
-                Ok(Received::Handshake) => {
-                    self.core.engine.changed_keys(id);
-                    self.core.dispatch();
+                Ok(ReceivedTlsRecord::Handshake) => {
+                    self.driver.engine.on_peer_key_update(id);
+                    self.driver.dispatch();
                 }
                 Ok(_) | Err(_) => {
-                    self.core.engine.remove(id, Ended::Peer);
-                    self.core.dispatch();
+                    self.driver.engine.remove(id, DisconnectCause::Peer);
+                    self.driver.dispatch();
                 }
             }
-            self.core.scratch = scratch;
+            self.driver.read_buffer = scratch;
         }
     }
 
-    /// Writes to a socket that was full.
+    /// Writes to a blocked socket that has become writable.
     fn write(&mut self, id: ConnId) {
-        let Some(conn) = self.core.engine.conn_mut(id) else { return };
+        let Some(conn) = self.driver.engine.conn_mut(id) else { return };
         if !conn.blocked {
             return;
         }
         let fd = conn.fd();
-        match self.core.engine.with_next_bytes(id, |bytes| transmit(fd, bytes)) {
-            Some(Ok(taken)) => self.core.engine.unblock(id, taken),
+        match self.driver.engine.with_next_bytes(id, |bytes| transmit(fd, bytes)) {
+            Some(Ok(written)) => self.driver.engine.unblock(id, written),
             Some(Err(error)) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
-                self.core.engine.wake(id);
+                self.driver.engine.wake(id);
             }
-            Some(Err(_)) => self.core.engine.own_sent(id, 0, Sent::Failed(libc::EPIPE)),
-            None => self.core.engine.unblock(id, 0),
+            Some(Err(_)) => self.driver.engine.on_private_sent(id, 0, SendOutcome::Failed(libc::EPIPE)),
+            None => self.driver.engine.unblock(id, 0),
         }
-        self.core.dispatch();
+        self.driver.dispatch();
     }
 }
 
 fn accept_one(listener: &TcpListener) -> io::Result<OwnedFd> {
-    // SAFETY: no address is asked for; the result is checked before it is owned.
+    // SAFETY: null address pointers are allowed, and the result is checked before it is wrapped.
     unsafe {
         let fd = libc::accept4(
             listener.as_raw_fd(),

@@ -1,115 +1,119 @@
-//! Deadlines of connections, looked at by the second: request heads, pings and pongs, closing handshakes.
+//! Connection timeouts with one-second resolution: request heads, keepalive pings and close handshakes.
 
 use streamcast_proto::frame::opcode;
 
-use crate::conn::{Conn, ConnId, Ended, Phase};
-use crate::engine::{Engine, Settings};
+use crate::conn::{ConnId, Connection, ConnectionPhase, DisconnectCause};
+use crate::engine::{ShardEngine, ShardSettings};
 
-/// The reason sent to a peer that answers no ping (wire.md section 9.1).
+/// Close reason after a pong timeout (docs/reference/protocol.md, "Close codes").
 const PING_TIMEOUT_REASON: &str = "keepalive ping timeout";
 
-/// What our pings carry, and pongs that answer them. Others come unasked (RFC 6455 section 5.5.3).
+/// Payload of keepalive pings. Pongs with another payload are unsolicited (RFC 6455 section 5.5.3).
 const PING_PAYLOAD: &[u8] = b"here";
 
-/// A peer that sends so much in the time for a pong may have queued that behind more, on a thin line.
+/// A peer that sends this much within the pong timeout gets an extension: on a slow link, its pong may be queued behind
+/// the upload.
 const UPLOAD_BYTES: u32 = 64 << 10;
 
-/// Closing timeouts without progress after which a peer that has bytes to take is let go.
-const STALLED_LOOKS: u8 = 4;
+/// Consecutive close timeouts without progress after which a connection with undelivered output is dropped.
+const MAX_STALLED_CHECKS: u8 = 4;
 
-impl<S> Engine<S> {
-    /// The clock's second.
+impl<S> ShardEngine<S> {
+    /// Current timer wheel time in seconds.
     pub(crate) fn now_s(&self) -> u32 {
         self.wheel.now_s()
     }
 
-    /// Moves the clock on and acts on what is due.
+    /// Advances the timer wheel and handles expired deadlines.
     pub(crate) fn tick(&mut self, now_s: u32) {
         self.lingering.tick(now_s);
-        self.mirror.tick();
+        self.sendfile_buffer.tick();
         for id in self.wheel.advance(now_s) {
-            self.due(id, now_s);
+            self.on_deadline(id, now_s);
         }
     }
 
-    fn due(&mut self, id: ConnId, now_s: u32) {
-        let Settings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
+    fn on_deadline(&mut self, id: ConnId, now_s: u32) {
+        let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
         let Some(conn) = self.conn_mut(id) else { return };
         if now_s < conn.deadline_s {
-            // A pong that comes before makes the next ping due earlier.
+            // Check again within one ping interval, because an early pong moves the deadline forward.
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
-        // On a shard that has too much to do, it is not for the peer to say how much of it is read.
-        let awaits_turn = (conn.stopped || conn.readable) && !conn.choked;
-        let uploading = std::mem::take(&mut conn.heard_bytes) >= UPLOAD_BYTES || awaits_turn;
-        let late =
-            conn.phase == Phase::Open && conn.awaiting_pong && !conn.is_unheard() && (ping_is_late(conn) || uploading);
+        // An overloaded shard may not have read the peer's input yet, which must not count against the peer.
+        let has_unread_input = (conn.decode_pending || conn.readable) && !conn.output_full;
+        let uploading = std::mem::take(&mut conn.recent_read_bytes) >= UPLOAD_BYTES || has_unread_input;
+        let late = conn.phase == ConnectionPhase::Open
+            && conn.awaiting_pong
+            && !conn.is_read_suspended()
+            && (is_ping_in_transit(conn) || uploading);
         match conn.phase {
-            // It has said everything, and nobody has decided about it yet.
-            Phase::Head if conn.paused => self.undecided.push(id),
-            Phase::Head if awaits_turn && !conn.head_excused => {
-                (conn.head_excused, conn.deadline_s) = (true, now_s + head_timeout_s);
+            // The request head is complete, but the admission decision is still pending.
+            ConnectionPhase::Head if conn.paused => self.admission_timeouts.push(id),
+            ConnectionPhase::Head if has_unread_input && !conn.head_timeout_extended => {
+                (conn.head_timeout_extended, conn.deadline_s) = (true, now_s + head_timeout_s);
                 self.wheel.set(id, now_s + head_timeout_s);
             }
-            Phase::Head => self.remove(id, Ended::TimedOut),
-            Phase::Closing if conn.untaken_bytes() > 0 && conn.looks < STALLED_LOOKS => {
-                // A dropped subscriber may still drain what was accepted for it, also what the kernel has by now: a socket that
-                // is closed before is reset by the next thing that the peer says. One that takes nothing is let go.
-                // Pongs add to what is left, which is no progress.
-                let left_bytes = conn.untaken_bytes().min(conn.looked_bytes);
-                conn.looks = if left_bytes == conn.looked_bytes { conn.looks + 1 } else { 0 };
-                conn.looked_bytes = left_bytes;
+            ConnectionPhase::Head => self.remove(id, DisconnectCause::TimedOut),
+            ConnectionPhase::Closing if conn.undelivered_bytes() > 0 && conn.stalled_checks < MAX_STALLED_CHECKS => {
+                // Let a dropped subscriber drain its final frames, including those in the socket buffer: after a close,
+                // its next packet would trigger a reset. Give up only without progress. Pongs add output, so compare
+                // with the minimum seen.
+                let undelivered = conn.undelivered_bytes().min(conn.min_undelivered_bytes);
+                conn.stalled_checks =
+                    if undelivered == conn.min_undelivered_bytes { conn.stalled_checks + 1 } else { 0 };
+                conn.min_undelivered_bytes = undelivered;
                 conn.deadline_s = now_s + close_timeout_s;
                 self.wheel.set(id, now_s + close_timeout_s);
             }
-            Phase::Closing => self.abort(id),
-            Phase::Open if conn.awaiting_pong && conn.is_unheard() => {
-                // Nobody reads what it says, so its pong may be there. It has its time again once it is read,
-                // which may be just before the next look.
-                conn.ping_late = true;
+            ConnectionPhase::Closing => self.abort(id),
+            ConnectionPhase::Open if conn.awaiting_pong && conn.is_read_suspended() => {
+                // Reading is suspended, so the pong may be in the socket. Grant a full timeout after reading resumes,
+                // which could be just before the next check.
+                conn.ping_in_transit = true;
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);
             }
-            Phase::Open if late => {
+            ConnectionPhase::Open if late => {
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);
             }
-            Phase::Open if conn.awaiting_pong => {
-                // The frames before the close will hardly be taken: what matters is that the peer is let go.
+            ConnectionPhase::Open if conn.awaiting_pong => {
+                // The peer is unlikely to read queued frames, so discard them and close promptly.
                 conn.discard_queued(false);
                 conn.missed_pong = true;
                 self.close(id, 1011, PING_TIMEOUT_REASON);
             }
-            Phase::Open => {
-                // It goes before the ping.
+            ConnectionPhase::Open => {
+                // A partially sent frame must be completed before the ping.
                 self.finish_partial_frame(id);
                 let Some(conn) = self.conn_mut(id) else { return };
                 conn.awaiting_pong = true;
-                conn.ping_late = false;
-                conn.taken = conn.taken_bytes().unwrap_or(0);
-                conn.ping_end = conn.taken + (conn.untaken_bytes() + PING_PAYLOAD.len()) as u64;
+                conn.ping_in_transit = false;
+                conn.last_acked_bytes = conn.acked_bytes().unwrap_or(0);
+                conn.ping_end = conn.last_acked_bytes + (conn.undelivered_bytes() + PING_PAYLOAD.len()) as u64;
                 conn.deadline_s = now_s + timeout_s;
-                // The next ping may be due before the time for this one's pong is over.
+                // The next ping may be due before this pong timeout expires.
                 self.wheel.set(id, now_s + timeout_s.min(ping_s));
-                self.push_control(id, opcode::PING, PING_PAYLOAD);
+                self.push_control(id, opcode::OPCODE_PING, PING_PAYLOAD);
             }
         }
     }
 
-    /// A pong has come. One that answers a ping proves the peer alive; one that nobody asked for does not.
-    pub(crate) fn pong(&mut self, id: ConnId, payload: &[u8]) {
+    /// Handles a pong. Only a response to an outstanding ping counts as proof of liveness.
+    pub(crate) fn on_pong(&mut self, id: ConnId, payload: &[u8]) {
         if payload == PING_PAYLOAD && self.conn(id).is_some_and(|conn| conn.awaiting_pong) {
             self.start_keepalive(id);
         }
     }
 
-    /// The connection is upgraded, or its peer has answered: the next ping is a period away.
+    /// Schedules the next ping one interval from now, after an upgrade or a pong.
     pub(crate) fn start_keepalive(&mut self, id: ConnId) {
-        // The wheel's next look, at whatever deadline it was for, goes on as the look at this one.
+        // No new wheel entry is needed: the existing one reschedules itself for this deadline.
         let next_s = self.wheel.now_s() + self.settings.ping_s;
         if let Some(conn) = self.conn_mut(id)
-            && conn.phase == Phase::Open
+            && conn.phase == ConnectionPhase::Open
         {
             conn.awaiting_pong = false;
             conn.deadline_s = next_s;
@@ -117,16 +121,18 @@ impl<S> Engine<S> {
     }
 }
 
-/// Whether a peer that takes what is sent to it does not have its ping yet, or may have got it just now: it is behind
-/// megabytes where somebody reads slowly. While the socket is full, so is the peer's, and the ping may lie in that.
-fn ping_is_late<S>(conn: &mut Conn<S>) -> bool {
-    let Some(taken) = conn.taken_bytes() else { return false };
-    if taken >= conn.ping_end && !conn.blocked {
-        return std::mem::take(&mut conn.ping_late);
+/// Whether the peer is making progress but has not received the ping, or has only just received it.
+///
+/// For a slow reader the ping can be behind megabytes of rows. While our socket is full, the ping may also be unread in
+/// the peer's receive buffer.
+fn is_ping_in_transit<S>(conn: &mut Connection<S>) -> bool {
+    let Some(acked) = conn.acked_bytes() else { return false };
+    if acked >= conn.ping_end && !conn.blocked {
+        return std::mem::take(&mut conn.ping_in_transit);
     }
-    conn.ping_late = taken > conn.taken;
-    conn.taken = taken;
-    conn.ping_late
+    conn.ping_in_transit = acked > conn.last_acked_bytes;
+    conn.last_acked_bytes = acked;
+    conn.ping_in_transit
 }
 
 #[cfg(test)]
@@ -137,21 +143,22 @@ mod tests {
 
     use super::*;
 
-    /// A peer whose first period begins now. Its side of the socket is open for as long as it is kept.
-    fn peer(settings: Settings) -> (Engine<()>, ConnId, UnixStream) {
-        let mut engine = Engine::new(settings).unwrap();
+    /// Creates an open connection with keepalive started. The returned client socket must be kept alive.
+    fn peer(settings: ShardSettings) -> (ShardEngine<()>, ConnId, UnixStream) {
+        let mut engine = ShardEngine::new(settings).unwrap();
         let (ours, theirs) = UnixStream::pair().unwrap();
         let id = engine.insert(ours.into());
-        engine.conn_mut(id).unwrap().phase = Phase::Open;
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
         engine.start_keepalive(id);
         (engine, id, theirs)
     }
 
     #[test]
-    fn a_peer_that_is_not_read_is_not_blamed_for_its_pong() {
-        let (mut engine, id, _theirs) = peer(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() });
+    fn pong_timeout_is_suspended_while_reading_is_paused() {
+        let (mut engine, id, _theirs) =
+            peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
         let begun = engine.now_s();
-        let open = |engine: &Engine<()>| engine.conn(id).is_some_and(|conn| conn.phase == Phase::Open);
+        let open = |engine: &ShardEngine<()>| engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open);
         engine.pause_reading(id);
         for second in 1..=60 {
             engine.tick(begun + second);
@@ -165,20 +172,21 @@ mod tests {
     }
 
     #[test]
-    fn nor_one_whose_bytes_wait_for_their_turn_unless_it_takes_no_replies() {
+    fn unread_input_extends_pong_timeout_unless_output_is_full() {
         for choked in [false, true] {
-            let (mut engine, id, _theirs) = peer(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() });
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
             let begun = engine.now_s();
             let conn = engine.conn_mut(id).unwrap();
-            (conn.readable, conn.choked) = (true, choked);
+            (conn.readable, conn.output_full) = (true, choked);
             (1..=60).for_each(|second| engine.tick(begun + second));
-            assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == Phase::Open), !choked);
+            assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open), !choked);
         }
     }
 
     #[test]
-    fn a_head_that_waits_for_its_turn_has_its_time_once_more() {
-        let mut engine = Engine::<()>::new(Settings::default()).unwrap();
+    fn unread_input_extends_head_timeout_once() {
+        let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
         let ids = [false, true].map(|readable| {
             let id = engine.insert(UnixStream::pair().unwrap().0.into());
             engine.conn_mut(id).unwrap().readable = readable;
@@ -191,16 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_read_again_just_before_a_look_has_its_whole_time() {
-        let mut engine = Engine::<()>::new(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() }).unwrap();
+    fn resumed_connection_gets_full_pong_timeout() {
+        let mut engine =
+            ShardEngine::<()>::new(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() })
+                .unwrap();
         let (ours, _theirs) = crate::loopback_tests::pair();
         let id = engine.insert(ours.into());
-        engine.conn_mut(id).unwrap().phase = Phase::Open;
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
         engine.start_keepalive(id);
         engine.pause_reading(id);
         let begun = engine.now_s();
         (1..=29).for_each(|second| engine.tick(begun + second));
-        // Its host has the ping.
+        // Pretend that the peer has acknowledged the ping.
         engine.conn_mut(id).unwrap().ping_end = 0;
         engine.resume_reading(id);
         (30..=34).for_each(|second| engine.tick(begun + second));
@@ -210,50 +220,52 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_to_a_ping_keeps_a_peer() {
+    fn only_matching_pong_keeps_connection_alive() {
         for (payload, from_s, stays) in
             [(PING_PAYLOAD, 20, true), (PING_PAYLOAD, 26, false), (b"beat", 0, false), (b"", 0, false)]
         {
-            let (mut engine, id, _theirs) = peer(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() });
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
             let begun = engine.now_s();
             for second in 1..=60 {
                 engine.tick(begun + second);
                 if second >= from_s {
-                    engine.pong(id, payload);
+                    engine.on_pong(id, payload);
                 }
             }
             let phase = engine.conn(id).map(|conn| conn.phase);
-            assert_eq!(phase == Some(Phase::Open), stays, "{payload:?} from second {from_s}");
+            assert_eq!(phase == Some(ConnectionPhase::Open), stays, "{payload:?} from second {from_s}");
         }
     }
 
-    /// Reads a part of what there is, and lets the kernel tell the other side.
+    /// Reads some data and gives the kernel time to update the TCP window.
     fn read_some(peer: &mut TcpStream) {
         let count = peer.read(&mut vec![0; 128 << 10]).unwrap();
         assert!(count > 0);
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 
-    /// A peer that has megabytes to read.
-    fn slow_peer(engine: &mut Engine<()>) -> (ConnId, TcpStream) {
+    /// Creates a connection whose socket buffers are full.
+    fn slow_peer(engine: &mut ShardEngine<()>) -> (ConnId, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        // Left to itself, Linux 6.1 lets the buffer grow with the first reads until it has everything.
+        // Fix the buffer size; Linux 6.1 would auto-tune it until all data fits.
         socket2::SockRef::from(&theirs).set_recv_buffer_size(64 << 10).unwrap();
         let mut ours = listener.accept().unwrap().0;
         ours.set_nonblocking(true).unwrap();
         theirs.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
         while ours.write(&[b'x'; 65_536]).is_ok() {}
         let id = engine.insert(ours.into());
-        engine.conn_mut(id).unwrap().phase = Phase::Open;
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
         engine.start_keepalive(id);
         (id, theirs)
     }
 
     #[test]
-    fn whoever_reads_slowly_is_not_blamed_for_a_ping_that_is_on_its_way() {
+    fn slow_reader_does_not_time_out_while_ping_is_in_transit() {
         for reads in [true, false] {
-            let mut engine = Engine::new(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() }).unwrap();
+            let mut engine =
+                ShardEngine::new(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() }).unwrap();
             let (id, mut theirs) = slow_peer(&mut engine);
             let begun = engine.now_s();
             for second in 1..=35 {
@@ -263,25 +275,25 @@ mod tests {
                 engine.tick(begun + second);
             }
             let phase = engine.conn(id).map(|conn| conn.phase);
-            assert_eq!(phase == Some(Phase::Open), reads, "{phase:?}");
+            assert_eq!(phase == Some(ConnectionPhase::Open), reads, "{phase:?}");
         }
     }
 
     #[test]
-    fn nor_for_one_that_lies_in_its_own_full_socket() {
-        let mut engine = Engine::new(Settings::default()).unwrap();
+    fn ping_counts_as_in_transit_while_socket_is_full() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let (id, mut theirs) = slow_peer(&mut engine);
         let conn = engine.conn_mut(id).unwrap();
         (0..4).for_each(|_| read_some(&mut theirs));
-        assert!(!ping_is_late(conn), "its host has the ping, and it keeps up");
+        assert!(!is_ping_in_transit(conn), "its host has the ping, and it keeps up");
         conn.blocked = true;
-        assert!(ping_is_late(conn));
-        assert!((0..100).any(|_| !ping_is_late(conn)), "it has stopped reading");
+        assert!(is_ping_in_transit(conn));
+        assert!((0..100).any(|_| !is_ping_in_transit(conn)), "it has stopped reading");
     }
 
     #[test]
-    fn a_close_waits_for_what_the_kernel_still_has() {
-        let mut engine = Engine::new(Settings { close_timeout_s: 10, ..Settings::default() }).unwrap();
+    fn close_waits_for_socket_buffer_to_drain() {
+        let mut engine = ShardEngine::new(ShardSettings { close_timeout_s: 10, ..ShardSettings::default() }).unwrap();
         let (id, mut theirs) = slow_peer(&mut engine);
         let begun = engine.now_s();
         engine.close(id, 4429, "slow");
@@ -293,9 +305,10 @@ mod tests {
     }
 
     #[test]
-    fn pings_come_in_time_however_long_a_pong_may_take() {
+    fn ping_interval_is_independent_of_pong_timeout() {
         for (answered_after_s, wanted) in [(0, vec![10, 20, 30, 40]), (15, vec![10, 35, 60, 85])] {
-            let (mut engine, id, _theirs) = peer(Settings { ping_s: 10, pong_timeout_s: 60, ..Settings::default() });
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 10, pong_timeout_s: 60, ..ShardSettings::default() });
             let begun = engine.now_s();
             let mut pings = Vec::new();
             let mut pinged = None;
@@ -306,7 +319,7 @@ mod tests {
                     pinged = Some(second);
                 }
                 if pinged.is_some_and(|pinged| second >= pinged + answered_after_s) {
-                    engine.pong(id, PING_PAYLOAD);
+                    engine.on_pong(id, PING_PAYLOAD);
                     pinged = None;
                 }
             }
@@ -315,11 +328,11 @@ mod tests {
     }
 
     #[test]
-    fn pongs_before_a_ping_do_not_put_it_off() {
-        let (mut engine, id, _theirs) = peer(Settings { ping_s: 20, ..Settings::default() });
+    fn unsolicited_pongs_do_not_delay_ping() {
+        let (mut engine, id, _theirs) = peer(ShardSettings { ping_s: 20, ..ShardSettings::default() });
         let begun = engine.now_s();
         for second in 1..=20 {
-            engine.pong(id, PING_PAYLOAD);
+            engine.on_pong(id, PING_PAYLOAD);
             engine.tick(begun + second);
         }
         assert!(engine.conn(id).unwrap().awaiting_pong);

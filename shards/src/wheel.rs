@@ -1,38 +1,39 @@
-//! A timer wheel of one-second slots: setting, moving and firing a deadline cost the same however many
-//! connections there are. A deadline is kept with its owner; the wheel only says when to look.
+//! A timer wheel with one-second slots and O(1) insertion.
+//!
+//! The wheel stores only keys. Owners keep the actual deadline and re-insert a key that fires early.
 
-/// Seconds the wheel spans; a later deadline is looked at earlier and set again.
+/// Span of the wheel in seconds. A later deadline fires early and must be set again.
 const SLOTS: usize = 64;
 
-/// Keys by the second in which to look at them.
+/// Hashed timer wheel of keys, with one-second resolution.
 #[derive(Debug)]
-pub struct Wheel<K> {
+pub struct TimerWheel<K> {
     slots: Vec<Vec<K>>,
-    /// Seconds since the wheel began.
+    /// Seconds since the wheel was created.
     now_s: u32,
 }
 
-impl<K> Default for Wheel<K> {
+impl<K> Default for TimerWheel<K> {
     fn default() -> Self {
         Self { slots: (0..SLOTS).map(|_| Vec::new()).collect(), now_s: 0 }
     }
 }
 
-impl<K> Wheel<K> {
-    /// The wheel's second.
+impl<K> TimerWheel<K> {
+    /// Returns the wheel's current time in seconds.
     #[must_use]
-    pub fn now_s(&self) -> u32 {
+    pub(crate) fn now_s(&self) -> u32 {
         self.now_s
     }
 
-    /// Asks to look at `key` at second `at_s`, at the earliest in the next one.
-    pub fn set(&mut self, key: K, at_s: u32) {
+    /// Schedules `key` for second `at_s`, but no earlier than the next second.
+    pub(crate) fn set(&mut self, key: K, at_s: u32) {
         let ahead = at_s.saturating_sub(self.now_s).clamp(1, SLOTS as u32 - 1);
         self.slots[(self.now_s + ahead) as usize % SLOTS].push(key);
     }
 
-    /// Moves on to second `now_s` and returns the keys to look at.
-    pub fn advance(&mut self, now_s: u32) -> Vec<K> {
+    /// Advances to second `now_s` and returns the keys that fired.
+    pub(crate) fn advance(&mut self, now_s: u32) -> Vec<K> {
         let mut due = Vec::new();
         let steps = now_s.saturating_sub(self.now_s);
         for _ in 0..steps.min(SLOTS as u32) {
@@ -49,8 +50,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_fire_in_their_second_or_when_the_wheel_has_turned() {
-        let mut wheel = Wheel::default();
+    fn keys_fire_on_time_or_at_wheel_horizon() {
+        let mut wheel = TimerWheel::default();
         wheel.set("past", 0);
         wheel.set("three", 3);
         wheel.set("far", 500);
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_long_pause_fires_everything_once() {
-        let mut wheel = Wheel::default();
+        let mut wheel = TimerWheel::default();
         for key in 0..200 {
             wheel.set(key, key);
         }

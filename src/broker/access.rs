@@ -1,56 +1,58 @@
-//! Who is let in: the gate of a configuration, and reading its files again.
+//! Authentication and TLS setup from the configuration, and the SIGHUP reload of policy, keys and certificates.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
-use streamcast_auth::{Gate, PolicySources};
-use streamcast_session::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
-use streamcast_shards::Encryption;
-use streamcast_sys::telemetry::{Telemetry, Vitals};
+use streamcast_auth::{Authenticator, PolicySources};
+use streamcast_session::tls::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
+use streamcast_shards::TlsMode;
+use streamcast_sys::telemetry::{BrokerTelemetry, PanicMonitor};
 
 use super::error::BrokerError;
-use crate::config::{Config, ConfigFile, KernelUse};
+use crate::config::{BrokerConfig, ConfigFile, KernelTlsMode};
 
-/// The gate that a configuration asks for. A registry without a policy is this very host's to manage. It checks
-/// credentials on threads that call `settle` first.
-pub(super) fn gate(
-    config: &Config,
-    settle: impl Fn() + Send + Clone + 'static,
-    vitals: &Vitals,
-) -> Result<Gate, BrokerError> {
+/// Builds the authenticator for `config`. With a registry but no policy, only loopback clients may use the control API.
+/// Credential-checking threads call `init_thread` when they start.
+pub(super) fn open_authenticator(
+    config: &BrokerConfig,
+    init_thread: impl Fn() + Send + Clone + 'static,
+    vitals: &PanicMonitor,
+) -> Result<Authenticator, BrokerError> {
     let sources = PolicySources { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
-    if config.registry.is_some() && !sources.any() {
-        return Ok(Gate::public_with_local_control());
+    if config.registry.is_some() && !sources.is_configured() {
+        return Ok(Authenticator::public_with_local_control());
     }
-    Ok(Gate::open(&sources, settle, vitals)?)
+    Ok(Authenticator::open(&sources, init_thread, vitals)?)
 }
 
-/// Whether these addresses may be served: beyond this host only with a policy, or when somebody has said that none is
-/// wanted.
-pub(super) fn check_addresses(config: &Config, addresses: impl Iterator<Item = SocketAddr>) -> Result<(), BrokerError> {
+/// Rejects non-loopback listen addresses unless a policy is configured or `--insecure` is set.
+pub(super) fn check_addresses(
+    config: &BrokerConfig,
+    addresses: impl Iterator<Item = SocketAddr>,
+) -> Result<(), BrokerError> {
     let Some(address) = addresses.into_iter().find(|address| !address.ip().to_canonical().is_loopback()) else {
         return Ok(());
     };
-    if !config.auth.any() && !config.insecure {
+    if !config.auth.is_enabled() && !config.insecure {
         return Err(BrokerError::NotLoopback { address });
     }
-    if config.auth.any() && config.tls.cert.is_none() {
+    if config.auth.is_enabled() && config.tls.cert.is_none() {
         tracing::warn!(%address, "passwords and keys cross the network in clear: give --tls-cert, or put a TLS proxy in front");
     }
     Ok(())
 }
 
-/// The kernel as the one that makes records, if a configuration wants TLS and that, and the kernel can.
-pub(super) fn kernel(config: &Config) -> Option<KernelTls> {
-    if config.tls.cert.is_none() || config.tls.kernel == KernelUse::Off {
+/// Probes for kernel TLS (kTLS). Returns `None` if TLS or kTLS is disabled, or if the kernel lacks support.
+pub(super) fn kernel(config: &BrokerConfig) -> Option<KernelTls> {
+    if config.tls.cert.is_none() || config.tls.kernel == KernelTlsMode::Off {
         return None;
     }
     match KernelTls::probe() {
-        Ok(kernel) => {
-            tracing::info!(known = %kernel, "the kernel makes the records of readers");
-            Some(kernel)
+        Ok(ktls) => {
+            tracing::info!(known = %ktls, "the kernel makes the records of readers");
+            Some(ktls)
         }
         Err(error) => {
             tracing::info!(%error, "shards make the records of TLS");
@@ -59,58 +61,61 @@ pub(super) fn kernel(config: &Config) -> Option<KernelTls> {
     }
 }
 
-/// The certificates of a configuration, if it wants TLS; `for_kernel` if that is to make records.
-pub(super) fn certificates(config: &Config, for_kernel: bool) -> Result<Option<Certificates>, BrokerError> {
+/// Loads the TLS certificates, or returns `None` if TLS is disabled. `for_ktls` enables key export to kernel TLS.
+pub(super) fn certificates(config: &BrokerConfig, for_ktls: bool) -> Result<Option<ReloadableTlsConfig>, BrokerError> {
     let (Some(cert), Some(key)) = (&config.tls.cert, &config.tls.key) else { return Ok(None) };
     let files = TlsFiles { cert: cert.clone(), key: key.clone(), client_ca: config.tls.client_ca.clone() };
-    Ok(Some(Certificates::load(&files, for_kernel)?))
+    Ok(Some(ReloadableTlsConfig::load(&files, for_ktls)?))
 }
 
-/// How a connection that has become a WebSocket goes on. The kernel gets the keys of those that read: they are many and get the
-/// same bytes. Those that publish send a record for each frame, and may change their keys after some millions.
+/// Chooses the TLS record layer of an upgraded WebSocket connection.
+///
+/// Subscribers use kernel TLS, because many of them receive the same bytes. Publishers stay in user space: they send
+/// one record per frame and may update their keys after a few million records.
 ///
 /// # Errors
-/// When the kernel has taken one half of the keys, and not the other.
+/// Fails if the kernel accepted the keys of only one direction, which leaves the socket unusable.
 pub(super) fn encryption(
     kernel: Option<&KernelTls>,
     socket: &TcpStream,
-    handshaken: Option<Handshaken>,
-    reads: bool,
-) -> std::io::Result<Encryption> {
-    match (handshaken, kernel.filter(|_| reads)) {
-        (None, _) => Ok(Encryption::Clear),
-        (Some(handshaken), Some(kernel)) => kernel.take_over(socket, handshaken),
-        (Some(handshaken), None) => Ok(Record::encryption(handshaken)),
+    tls_session: Option<EstablishedTlsSession>,
+    is_subscriber: bool,
+) -> std::io::Result<TlsMode> {
+    match (tls_session, kernel.filter(|_| is_subscriber)) {
+        (None, _) => Ok(TlsMode::Plaintext),
+        (Some(tls_session), Some(kernel)) => kernel.offload(socket, tls_session),
+        (Some(tls_session), None) => Ok(RustlsRecordLayer::tls_mode(tls_session)),
     }
 }
 
-/// Whether there is anything to read again.
-pub(super) fn can_reload(gate: &Gate, certificates: &Option<Certificates>) -> bool {
-    gate.has_policy() || certificates.is_some()
+/// Whether SIGHUP has a policy or certificates to reload.
+pub(super) fn can_reload(open_authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
+    open_authenticator.has_policy() || certificates.is_some()
 }
 
-/// Reloads on a thread that calls `settle` first, and which a directory that hangs may keep; on this one if there is no other.
-pub(super) fn begin_reload(
-    gate: &Gate,
-    certificates: &Option<Certificates>,
-    telemetry: &Arc<Telemetry>,
+/// Reloads on a new thread, so that a hung file system cannot block the caller. Reloads inline if no thread can be
+/// spawned.
+pub(super) fn spawn_reload(
+    open_authenticator: &Authenticator,
+    certificates: &Option<ReloadableTlsConfig>,
+    telemetry: &Arc<BrokerTelemetry>,
     file: Option<ConfigFile>,
-    settle: impl FnOnce() + Send + 'static,
+    init_thread: impl FnOnce() + Send + 'static,
 ) -> Option<JoinHandle<()>> {
-    let given = (gate.clone(), certificates.clone(), Arc::clone(telemetry));
-    let begun = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
-        settle();
-        reload(&given.0, &given.1, &given.2);
-        // Last, for its directory may hang.
+    let handles = (open_authenticator.clone(), certificates.clone(), Arc::clone(telemetry));
+    let spawned = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
+        init_thread();
+        reload(&handles.0, &handles.1, &handles.2);
+        // The configuration file is checked last, because reading it may hang.
         if let Some(file) = &file {
-            warn_of_change(file);
+            warn_if_config_changed(file);
         }
     });
-    begun.inspect_err(|_| reload(gate, certificates, telemetry)).ok()
+    spawned.inspect_err(|_| reload(open_authenticator, certificates, telemetry)).ok()
 }
 
-/// Whoever has edited the configuration may think that a reload has put that in force.
-fn warn_of_change(file: &ConfigFile) {
+/// Warns if the configuration file was edited: SIGHUP does not apply it, which an operator might assume.
+fn warn_if_config_changed(file: &ConfigFile) {
     if file.has_changed() {
         tracing::warn!(
             file = %file.path().display(),
@@ -119,19 +124,19 @@ fn warn_of_change(file: &ConfigFile) {
     }
 }
 
-/// Reads policy and certificates again; what cannot be read leaves the old in force.
-fn reload(gate: &Gate, certificates: &Option<Certificates>, telemetry: &Telemetry) {
-    // It may hang.
+/// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
+fn reload(open_authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
+    // Set the flag first, so that a reload that hangs is visible too.
     telemetry.is_reload_unfinished.store(true, Relaxed);
-    let policy = gate.reload();
+    let policy = open_authenticator.reload();
     match &policy {
-        Ok(()) if gate.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
+        Ok(()) if open_authenticator.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
         Ok(()) => {}
         Err(error) => {
             tracing::error!(target: "audit", %error, "a file of the policy cannot be read; the one from before stays, and the other counts as it is now")
         }
     }
-    let certificates = certificates.as_ref().map(Certificates::reload);
+    let certificates = certificates.as_ref().map(ReloadableTlsConfig::reload);
     telemetry.is_reload_unfinished.store(policy.is_err() || matches!(certificates, Some(Err(_))), Relaxed);
     match certificates {
         None => {}

@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use streamcast_sys::quota::{CpuQuota, cpu_quota};
+use streamcast_sys::quota::{CgroupCpuQuota, cgroup_cpu_quota};
 
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
 /// As the configuration chooses, but never where processor time has a quota: what a thread spends on keeping a core awake
 /// would be missing for the work. `root` is `/`, or a made-up tree.
-pub(super) fn keeps_awake(config: &Config, root: &Path) -> bool {
+pub(super) fn keeps_awake(config: &BrokerConfig, root: &Path) -> bool {
     if !config.keep_awake {
         return false;
     }
-    let Some(CpuQuota { cores, file }) = cpu_quota(root) else { return true };
+    let Some(CgroupCpuQuota { cores, file }) = cgroup_cpu_quota(root) else { return true };
     tracing::info!(cores, file = %file.display(), "processor time has a quota: the writer's core is not kept awake");
     false
 }
@@ -29,7 +29,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().expect("a parent")).expect("directories");
             std::fs::write(path, text).expect("a file");
         };
-        let chosen = |keep_awake| Config { keep_awake, ..Config::default() };
+        let chosen = |keep_awake| BrokerConfig { keep_awake, ..BrokerConfig::default() };
         write("proc/self/cgroup", "0::/broker\n");
         write("proc/self/mountinfo", "29 1 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n");
         write("sys/fs/cgroup/broker/cpu.max", "max 100000\n");

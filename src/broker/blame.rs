@@ -1,68 +1,69 @@
-//! Which setting a start has failed for.
+//! Maps a startup error to the configuration key that caused it.
 
 use std::path::Path;
 
 use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
-use streamcast_lake::LakeError;
-use streamcast_lake::documents::local_path;
+use streamcast_lake::MetadataError;
+use streamcast_lake::documents::file_uri_to_path;
 use streamcast_shards::listen::ListenError;
-use streamcast_sys::cores::{CoreError, CoreUse};
-use streamcast_sys::pem::TlsError;
+use streamcast_sys::cores::{CorePlanError, CoreRole};
+use streamcast_sys::pem::TlsConfigError;
 
 use super::error::BrokerError;
-use crate::config::{Config, Refusal, Setting};
+use crate::config::{BrokerConfig, ConfigKey, SettingError};
 
 impl BrokerError {
-    /// This as an error about one setting of the configuration that was started, if it is one.
+    /// Attributes this error to a key of `config`, so that the CLI can point at its line. Returns `None` if no single
+    /// key is responsible.
     #[must_use]
-    pub fn refusal(&self, config: &Config) -> Option<Refusal> {
+    pub fn setting_error(&self, config: &BrokerConfig) -> Option<SettingError> {
         let setting = match self {
-            Self::Refused(refusal) => refusal.setting.clone(),
-            Self::Cores(CoreError::NoneAvailable { wanted_for, .. }) => match wanted_for {
-                CoreUse::Shards => Setting::Cores,
-                CoreUse::Writer => Setting::WriterCore,
-                CoreUse::Background => Setting::BackgroundCores,
+            Self::Setting(refusal) => refusal.key.clone(),
+            Self::Cores(CorePlanError::NoneAvailable { role: wanted_for, .. }) => match wanted_for {
+                CoreRole::Shards => ConfigKey::Cores,
+                CoreRole::Writer => ConfigKey::WriterCore,
+                CoreRole::Background => ConfigKey::BackgroundCores,
             },
-            Self::TooManyShards { .. } => Setting::Cores,
-            Self::Listen(ListenError::Refused { .. }) => Setting::Listen,
-            Self::ControlAddress(ListenError::Refused { .. }) | Self::OneAddress { .. } => Setting::ControlListen,
-            Self::Auth(AuthError::File { path, .. })
-            | Self::Tls(TlsError::File { path, .. } | TlsError::Pair { key: path, .. })
+            Self::TooManyShards { .. } => ConfigKey::Cores,
+            Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
+            Self::ControlAddress(ListenError::Io { .. }) | Self::AddressConflict { .. } => ConfigKey::ControlListen,
+            Self::Auth(AuthError::Io { path, .. })
+            | Self::Tls(TlsConfigError::File { path, .. } | TlsConfigError::Pair { key: path, .. })
             | Self::Journal(JournalError::Io { path, .. })
-            | Self::Lake(LakeError::Io { path, .. }) => that_names(path, config)?,
-            Self::Lake(LakeError::Root { .. }) => Setting::Root,
-            Self::Lake(LakeError::Prefix { prefix, .. }) => {
-                // `published` cannot have what ends a URI, so the stream's name has it, or the data root.
+            | Self::Lake(MetadataError::Io { path, .. }) => key_with_path(path, config)?,
+            Self::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
+            Self::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
+                // `published` cannot contain `#` or `?`, so the character comes from the stream name or the data root.
                 let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
                 let is_stream = config.streams.iter().any(|stream| stream.name == part);
-                if is_stream { Setting::stream(part, "name") } else { Setting::Root }
+                if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
             }
             Self::Lake(
-                LakeError::Elsewhere { stream, .. }
-                | LakeError::Taken { stream, .. }
-                | LakeError::Stray { stream, .. }
-                | LakeError::Claimed { stream, .. },
-            ) => Setting::stream(stream, "published"),
-            Self::Lake(LakeError::Occupied { stream, .. }) => Setting::stream(stream, "name"),
-            Self::Journal(JournalError::Differs { name, what, .. }) => Setting::stream(name, what),
-            Self::Schema { name, .. } | Self::Table { name, .. } => Setting::stream(name, "schema"),
-            Self::HasLog { name } => Setting::stream(name, "durable"),
-            Self::Reserved { name } => Setting::stream(name, "name"),
+                MetadataError::PrefixChanged { stream, .. }
+                | MetadataError::TableExists { stream, .. }
+                | MetadataError::StrayCopy { stream, .. }
+                | MetadataError::DirectoryClaimed { stream, .. },
+            ) => ConfigKey::stream(stream, "published"),
+            Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
+            Self::Journal(JournalError::DeclarationMismatch { name, field: what, .. }) => ConfigKey::stream(name, what),
+            Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),
+            Self::HasLog { name } => ConfigKey::stream(name, "durable"),
+            Self::ReservedName { name } => ConfigKey::stream(name, "name"),
             _ => return None,
         };
-        Some(Refusal { setting, message: self.to_string() })
+        Some(SettingError { key: setting, message: self.to_string() })
     }
 }
 
-/// The setting whose value is `path`.
-fn that_names(path: &Path, config: &Config) -> Option<Setting> {
+/// Finds the configuration key whose value is `path`.
+fn key_with_path(path: &Path, config: &BrokerConfig) -> Option<ConfigKey> {
     let is_path = |other: &Path| other == path;
     let file = || config.files().find(|(_, file)| is_path(file)).map(|(setting, _)| setting);
     let tables = || {
-        let publishes = |published: Option<&str>| published.and_then(local_path).is_some_and(|it| is_path(&it));
+        let publishes = |published: Option<&str>| published.and_then(file_uri_to_path).is_some_and(|it| is_path(&it));
         let stream = config.streams.iter().find(|stream| publishes(stream.published.as_deref()))?;
-        Some(Setting::stream(&stream.name, "published"))
+        Some(ConfigKey::stream(&stream.name, "published"))
     };
-    is_path(&config.root).then_some(Setting::Root).or_else(file).or_else(tables)
+    is_path(&config.root).then_some(ConfigKey::Root).or_else(file).or_else(tables)
 }

@@ -1,52 +1,53 @@
-//! What a start would refuse, as far as it shows without the data root's journal.
+//! Configuration checks that do not open the journal, as used by `--check`.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use streamcast_lake::documents;
 use streamcast_proto::schema::Schema;
-use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_proto::stream::place::is_s3_uri;
 use streamcast_shards::listen::{self, ListenError};
-use streamcast_sys::telemetry::Vitals;
+use streamcast_sys::telemetry::PanicMonitor;
 
 use super::error::BrokerError;
 use super::{access, build, directories, tables};
-use crate::config::{Config, Refusal, Setting, StreamConfig};
+use crate::config::{BrokerConfig, ConfigKey, SettingError, StreamConfig};
 
-/// Looks at what a configuration names: policy and keys, certificates, addresses, the data root's path, and the columns of
-/// the streams. Nothing is changed.
+/// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
+/// anything.
 ///
 /// # Errors
-/// The first thing that would keep a broker from starting.
-pub fn check(config: &Config) -> Result<(), BrokerError> {
-    directories::check(config)?;
-    report_ignored(config);
-    access::gate(config, || (), &Vitals::default())?;
+/// Returns the first problem that would prevent the broker from starting.
+pub fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
+    directories::check_directories(config)?;
+    warn_of_ignored_keywords(config);
+    access::open_authenticator(config, || (), &PanicMonitor::default())?;
     access::certificates(config, false)?;
-    let root = resolved(&config.root);
-    // Its documents name it, whatever streams there will be.
-    documents::default_prefix(&root, "stream", "stream")?;
+    let root = resolve_root(&config.root);
+    // Stream metadata stores the data root as a URI, so its path must be valid even without streams.
+    documents::default_table_prefix(&root, "stream", "stream")?;
     for declared in &config.streams {
         build::check_name(declared)?;
         let is_new = !root.join(&declared.name).exists();
-        build::compile(declared, is_new)?;
+        build::compile_schema(declared, is_new)?;
         if declared.durable {
-            documents::default_prefix(&root, &declared.name, &declared.name)?;
+            documents::default_table_prefix(&root, &declared.name, &declared.name)?;
             if is_new {
-                documents::check_new(&root, &declared.name, declared.published.as_deref())?;
+                documents::check_new_stream_location(&root, &declared.name, declared.published.as_deref())?;
             }
         }
     }
     Ok(())
 }
 
-/// Warns of words in schemas that have no effect. In TOML every key below a table of a schema is such a word, `published` too.
-pub(super) fn report_ignored(config: &Config) {
+/// Warns of schema keywords that have no effect. In TOML, a stream key such as `published` becomes one if it is written
+/// below the schema's table header.
+pub(super) fn warn_of_ignored_keywords(config: &BrokerConfig) {
     for declared in &config.streams {
         let Some(mut document) = declared.schema.clone() else { continue };
         if let Some(root) = document.as_object_mut() {
-            // Nobody expects anything of `$schema` or `$id`.
-            root.retain(|word, _| !word.starts_with('$'));
+            // `$schema` and `$id` are harmless annotations.
+            root.retain(|keyword, _| !keyword.starts_with('$'));
         }
         if let Err(error) = Schema::compile_strict(&document, declared.durable) {
             tracing::warn!(
@@ -58,76 +59,82 @@ pub(super) fn report_ignored(config: &Config) {
     }
 }
 
-/// What would keep a broker from starting or publishing here and now, but perhaps not one that a service manager starts: that may pass
-/// it sockets, and run it later, as another user and in another environment.
-pub fn doubts(config: &Config) -> impl Iterator<Item = Refusal> {
-    let one_address = config.control_listen.filter(|address| excludes(*address, config.listen)).map(|address| {
-        let error = BrokerError::OneAddress { address, listen: config.listen };
-        Refusal {
-            setting: Setting::ControlListen,
-            message: format!("{error}, unless a service manager passes the sockets"),
-        }
-    });
-    let addresses = one_address.into_iter().chain(absent_addresses(config));
-    addresses.chain(directories::unwritable(config)).chain(places(config)).chain(profiles(config))
+/// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
+/// manager may pass sockets and run the broker later, as another user or with other variables.
+pub fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let one_address =
+        config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
+            let error = BrokerError::AddressConflict { address, listen: config.listen };
+            SettingError {
+                key: ConfigKey::ControlListen,
+                message: format!("{error}, unless a service manager passes the sockets"),
+            }
+        });
+    let addresses = one_address.into_iter().chain(unavailable_addresses(config));
+    addresses
+        .chain(directories::unwritable_directories(config))
+        .chain(unusable_table_locations(config))
+        .chain(unusable_profiles(config))
 }
 
-/// Addresses that no interface has. Their ports are not asked for: the broker that is to be replaced may have them.
-fn absent_addresses(config: &Config) -> impl Iterator<Item = Refusal> {
-    let addresses = [(Setting::Listen, Some(config.listen)), (Setting::ControlListen, config.control_listen)];
+/// Listen addresses that no local interface has. Ports are not checked: a broker that is about to be replaced may still
+/// hold them.
+fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let addresses = [(ConfigKey::Listen, Some(config.listen)), (ConfigKey::ControlListen, config.control_listen)];
     addresses.into_iter().filter_map(|(setting, address)| {
         let mut address = address?;
         address.set_port(0);
-        let Err(ListenError::Refused { source, .. }) = listen::bind(address, 1) else { return None };
+        let Err(ListenError::Io { source, .. }) = listen::bind_listeners(address, 1) else { return None };
         let message = format!("cannot listen on {} here and now: {source}; name an address of this host", address.ip());
-        Some(Refusal { setting, message })
+        Some(SettingError { key: setting, message })
     })
 }
 
-/// Where streams could not publish: a bucket that there is no way to, or a directory that is in use. Only the journal knows whether
-/// that is by this very stream.
-fn places(config: &Config) -> impl Iterator<Item = Refusal> {
-    let root = resolved(&config.root);
+/// `published` locations that are unusable: an object store with an invalid configuration, or a directory already in
+/// use. Only the journal knows whether the same stream is the user.
+fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let root = resolve_root(&config.root);
     config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
         let published = published.as_deref()?;
-        let message = if is_in_bucket(published) {
-            tables::s3(config).check().err()?.to_string()
+        let message = if is_s3_uri(published) {
+            tables::s3_config(config).check().err()?.to_string()
         } else if root.join(name).exists() {
             return None;
         } else {
-            let error = documents::check_unused(&root, name, published).err()?;
+            let error = documents::check_directory_unused(&root, name, published).err()?;
             format!("unless the journal has this stream already, a start is refused: {error}")
         };
-        Some(Refusal { setting: Setting::stream(name, "published"), message })
+        Some(SettingError { key: ConfigKey::stream(name, "published"), message })
     })
 }
 
-/// Storage profiles under which no stream could be made. A start goes on, for those that it has may be elsewhere.
-fn profiles(config: &Config) -> impl Iterator<Item = Refusal> {
+/// Storage profiles under which no stream could be created. They do not prevent a start, because existing streams may
+/// use other profiles.
+fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
-        let message = match documents::local_path(profile.published.as_deref()?) {
+        let message = match documents::file_uri_to_path(profile.published.as_deref()?) {
             Some(path) => format!(
                 "{}: this user cannot keep tables there: {}",
                 path.display(),
-                directories::may_write(&path).err()?
+                directories::check_writable(&path).err()?
             ),
-            None => tables::s3(config).check().err()?.to_string(),
+            None => tables::s3_config(config).check().err()?.to_string(),
         };
-        Some(Refusal { setting: Setting::Profile(profile.name.clone()), message })
+        Some(SettingError { key: ConfigKey::Profile(profile.name.clone()), message })
     })
 }
 
-/// Whether a socket on one address leaves the other to nobody else.
-pub(super) fn excludes(one: SocketAddr, other: SocketAddr) -> bool {
-    // `[::]` takes what comes by IPv4 as well.
+/// Whether binding one address prevents binding the other.
+pub(super) fn addresses_conflict(one: SocketAddr, other: SocketAddr) -> bool {
+    // `[::]` also accepts IPv4 connections.
     let covers = |all: SocketAddr, ip: SocketAddr| all.ip().is_unspecified() && (all.is_ipv6() || ip.is_ipv4());
     one.port() != 0
         && one.port() == other.port()
         && (one.ip() == other.ip() || covers(one, other) || covers(other, one))
 }
 
-/// The data root as its documents will name it; the links of one that is still to be made are not known.
-fn resolved(root: &Path) -> std::path::PathBuf {
+/// The data root's path as stream metadata will store it: canonical if the directory exists, otherwise absolute.
+fn resolve_root(root: &Path) -> std::path::PathBuf {
     root.canonicalize().or_else(|_| std::path::absolute(root)).unwrap_or_else(|_| root.to_owned())
 }
 
@@ -136,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_sockets_need_two_addresses() {
+    fn overlapping_addresses_conflict() {
         for (one, other, excluded) in [
             ("127.0.0.1:80", "127.0.0.1:80", true),
             ("127.0.0.1:80", "127.0.0.1:81", false),
@@ -149,7 +156,11 @@ mod tests {
             ("[::]:80", "[::1]:80", true),
         ] {
             let (one, other) = (one.parse().unwrap(), other.parse().unwrap());
-            assert_eq!((excludes(one, other), excludes(other, one)), (excluded, excluded), "{one} {other}");
+            assert_eq!(
+                (addresses_conflict(one, other), addresses_conflict(other, one)),
+                (excluded, excluded),
+                "{one} {other}"
+            );
         }
     }
 }

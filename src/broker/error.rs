@@ -1,240 +1,240 @@
-//! Why a broker does not start or did not stop in order.
+//! The broker's error type.
 
-use streamcast_api::http::HttpError;
+use streamcast_api::http::HttpServerError;
 use streamcast_api::registry::RegistryError;
 use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
-use streamcast_lake::LakeError;
-use streamcast_lake::life::LifeError;
-use streamcast_lake::mover::MoverError;
+use streamcast_lake::MetadataError;
+use streamcast_lake::life::LifecycleError;
+use streamcast_lake::mover::MaintenanceError;
 use streamcast_proto::schema::SchemaError;
 use streamcast_shards::listen::ListenError;
-use streamcast_shards::probe::ProbeError;
-use streamcast_sys::cores::CoreError;
-use streamcast_sys::pem::TlsError;
-use streamcast_table::columns::ColumnsError;
+use streamcast_shards::probe::IoUringProbeError;
+use streamcast_sys::cores::CorePlanError;
+use streamcast_sys::pem::TlsConfigError;
+use streamcast_table::columns::ParquetCodecError;
 
-use crate::config::Refusal;
+use crate::config::SettingError;
 
-/// What can go wrong; every message names the thing and the way out.
+/// An error while starting, running or stopping a broker.
 #[derive(Debug, thiserror::Error)]
 pub enum BrokerError {
-    /// The kernel does not give io_uring.
+    /// io_uring is unavailable or lacks a required feature.
     #[error(transparent)]
-    Probe(#[from] ProbeError),
-    /// The clock of the host.
+    Probe(#[from] IoUringProbeError),
+    /// The system clock is outside the range of HTTP dates.
     #[error(
         "the system clock is before 1970 or after 9999, and no answer over HTTP could have a date; set it, then start again"
     )]
     Clock,
-    /// A setting that this host cannot follow.
+    /// A configuration value cannot be applied on this host.
     #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// The cores that were asked for.
+    Setting(#[from] SettingError),
+    /// The requested CPU cores are invalid or unavailable.
     #[error(transparent)]
-    Cores(#[from] CoreError),
-    /// The address.
+    Cores(#[from] CorePlanError),
+    /// The listen address cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// A service manager passed a socket that everybody can reach.
+    /// A listen address is not loopback, and neither a policy nor `--insecure` is given.
     #[error(
         "the inherited socket listens on {address}, which is not loopback, and nobody is asked for a password; \
              give a --policy, bind it to 127.0.0.1 or [::1], or say --insecure"
     )]
     NotLoopback {
-        /// Where it listens.
+        /// The offending address.
         address: std::net::SocketAddr,
     },
-    /// Who is let in.
+    /// The policy or key file cannot be loaded.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// Certificates.
+    /// The TLS certificate or key cannot be loaded.
     #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The data root or the journal.
+    Tls(#[from] TlsConfigError),
+    /// The data root or the journal cannot be opened or written.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// The documents beside the journal.
+    /// Stream metadata cannot be read or written, or conflicts with the configuration.
     #[error(transparent)]
-    Lake(#[from] LakeError),
-    /// The registry of streams that are declared at run time.
+    Lake(#[from] MetadataError),
+    /// The control API's stream registry failed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// What happened to a stream while no broker ran.
+    /// A lifecycle operation, such as a migration or its recovery, failed.
     #[error(transparent)]
-    Life(#[from] LifeError),
-    /// The files and tables behind the journal.
+    Lifecycle(#[from] LifecycleError),
+    /// Maintenance of Parquet files or Iceberg tables failed.
     #[error(transparent)]
-    Mover(#[from] MoverError),
-    /// What an earlier stream of the name has published is still being deleted.
+    Maintenance(#[from] MaintenanceError),
+    /// A deleted stream of the same name still has tables at the new stream's location.
     #[error(
         "the tables of the stream {name:?} that was deleted are still where this one's are to be; try again when they \
          are gone. A broker deletes them while it runs and their disk is there: if its configuration has the name, start it once without"
     )]
-    Deleting {
-        /// Its name.
+    DeletionPending {
+        /// Name of the stream.
         name: String,
     },
-    /// The address of the control API.
+    /// The control API's address cannot be bound.
     #[error("the control API: {0}")]
     ControlAddress(ListenError),
-    /// Both addresses of a configuration are one.
+    /// `control_listen` overlaps `listen`.
     #[error("`control_listen` is {address}, which {listen} (`listen`) has already; give it another port")]
-    OneAddress {
-        /// The control API's.
+    AddressConflict {
+        /// Value of `control_listen`.
         address: std::net::SocketAddr,
-        /// Everybody's.
+        /// The conflicting main listen address.
         listen: std::net::SocketAddr,
     },
-    /// The HTTP side.
+    /// The HTTP server failed to start or stop.
     #[error(transparent)]
-    Http(#[from] HttpError),
-    /// A stream's schema.
+    Http(#[from] HttpServerError),
+    /// A stream's schema is invalid.
     #[error("stream {name:?}: {source}")]
     Schema {
-        /// The stream.
+        /// Name of the stream.
         name: String,
-        /// What is wrong with it.
+        /// The schema compiler's error.
         source: SchemaError,
     },
-    /// A durable stream's columns have no form as a table.
+    /// A durable stream's schema or sort order cannot be mapped to a Parquet table.
     #[error("stream {name:?}: {source}")]
     Table {
-        /// The stream.
+        /// Name of the stream.
         name: String,
-        /// What is in the way.
-        source: ColumnsError,
+        /// The layout error.
+        source: ParquetCodecError,
     },
-    /// A stream with a log was declared to have none.
+    /// A stream that has a log is configured as live-only.
     #[error(
         "stream {name:?} has a log in the data root, and `durable = false` would serve it without: drop that key, or give the \
          other stream another name"
     )]
     HasLog {
-        /// The stream.
+        /// Name of the stream.
         name: String,
     },
-    /// What the journal records of a stream cannot be read.
+    /// The schema stored in the journal is not valid JSON.
     #[error("stream {name:?}: the journal's record of its schema cannot be read: {detail}")]
-    Recorded {
-        /// The stream.
+    InvalidStoredSchema {
+        /// Name of the stream.
         name: String,
-        /// Why.
+        /// The JSON parser's message.
         detail: String,
     },
-    /// Two streams have one name.
+    /// Two configured streams have the same name.
     #[error("stream {name:?} is declared twice; rename one of them")]
-    Twice {
-        /// The name.
+    DuplicateStream {
+        /// The duplicated name.
         name: String,
     },
-    /// A stream has a name the broker keeps for itself.
+    /// A stream uses a name that is reserved for the broker.
     #[error("stream {name:?}: the name is the broker's own; choose another")]
-    Reserved {
-        /// The name.
+    ReservedName {
+        /// The reserved name.
         name: String,
     },
-    /// A stream of that name is in service.
+    /// A stream of that name is already being served.
     #[error("stream {name:?} is served already; stop it first")]
-    Served {
-        /// The name.
+    AlreadyServed {
+        /// Name of the stream.
         name: String,
     },
-    /// No stream of that name is in service.
+    /// No stream of that name is being served.
     #[error("stream {name:?} is not served; start it first")]
     NotServed {
-        /// The name.
+        /// Name of the stream.
         name: String,
     },
-    /// The writer has stopped, or is too busy to answer.
+    /// The journal writer has stopped or did not respond in time.
     #[error("the writer does not answer; see the log for why, and start the broker again")]
-    WriterGone,
-    /// The reader threads do not answer.
+    WriterStopped,
+    /// The replay reader threads did not respond in time.
     #[error("the threads that read the log do not answer; see the log for why, and start the broker again")]
-    ReadersGone,
-    /// The log could not be read.
+    ReadersUnresponsive,
+    /// A row could not be read from the log.
     #[error("the log cannot be read: {detail}")]
-    Unreadable {
-        /// Why.
+    LogUnreadable {
+        /// The reader's error message.
         detail: String,
     },
-    /// More shards than a connection's token can name.
-    #[error("{shards} shards are more than the {most} that one process can run; name fewer cores")]
+    /// More shards were requested than a connection token can address.
+    #[error("{shards} shards are more than the {max} that one process can run; name fewer cores")]
     TooManyShards {
-        /// How many.
+        /// Number of shards requested.
         shards: usize,
-        /// How many there may be.
-        most: usize,
+        /// Maximum number of shards.
+        max: usize,
     },
-    /// Shards lock memory, and this process may not lock enough.
+    /// `RLIMIT_MEMLOCK` is too low for the shards' io_uring instances.
     #[error(
         "this process may lock {limit_bytes} bytes of memory and needs {needed_bytes}; raise the limit \
          (`LimitMEMLOCK=64M` in the systemd unit, or `ulimit -l 65536`)"
     )]
     LockedMemory {
-        /// What it may.
+        /// The current limit, in bytes.
         limit_bytes: u64,
-        /// What its shards need.
+        /// The limit that the shards need, in bytes.
         needed_bytes: u64,
     },
-    /// The data root was taken away.
+    /// The data root was deleted, moved or replaced while the broker ran.
     #[error(
         "{} is gone or not the one that was opened: the data root was deleted, moved or replaced under the broker, which \
          writes nothing more; start it again on the one that is to be served", journal.display()
     )]
-    Gone {
-        /// The journal's file.
+    DataRootGone {
+        /// Path of the journal.
         journal: std::path::PathBuf,
     },
-    /// A database beside the journal was taken away, or a write-ahead log.
+    /// The catalog, the registry or a WAL file was deleted, truncated or replaced while the broker ran.
     #[error(
         "{} was deleted, emptied or replaced while it was in use, so the broker has stopped; if the next start is refused, \
          that tells the way out. Delete no file of a data root: a -wal file holds the newest part of its database", file.display()
     )]
     FileGone {
-        /// The file.
+        /// Path of the affected file.
         file: std::path::PathBuf,
     },
-    /// The journal's file could not be synced.
+    /// An `fsync` of the journal's database file failed.
     #[error(
         "the journal could not be synced, so what was read of it may be old; nothing acknowledged is lost: start the broker \
          again, which moves the write-ahead log once more, and look at the disk"
     )]
-    Unsynced,
-    /// A thread did not start.
+    SyncFailed,
+    /// A thread could not be spawned.
     #[error("a thread cannot start: {0}; raise the limit on processes (`ulimit -u`, TasksMax=, docker --pids-limit)")]
-    Thread(std::io::Error),
-    /// There is no room for all threads.
+    ThreadSpawn(std::io::Error),
+    /// The process limit is too low for all of the broker's threads.
     #[error(
         "the broker needs room for {needed} more threads, and cannot start as many: {source}; raise the limit on processes (`ulimit -u`, \
          TasksMax=, docker --pids-limit)"
     )]
-    Threads {
-        /// How many, beside those that the process has.
+    ThreadLimit {
+        /// Number of threads needed in addition to those already running.
         needed: usize,
-        /// What the system said.
+        /// The error from spawning a thread.
         source: std::io::Error,
     },
-    /// A thread or a task that a broker cannot do without ended by a panic.
-    #[error("{part} has ended by a defect; see standard error for where, and start the broker again")]
-    Dead {
-        /// Which.
-        part: &'static str,
+    /// An essential thread or task panicked.
+    #[error("{component} has ended by a defect; see standard error for where, and start the broker again")]
+    ComponentPanicked {
+        /// Name of the thread or task.
+        component: &'static str,
     },
-    /// A shard ended by itself.
+    /// A shard thread exited unexpectedly.
     #[error("shard {shard} ended: {detail}")]
-    Shard {
-        /// Which.
+    ShardFailed {
+        /// Index of the shard.
         shard: usize,
-        /// Its last words.
+        /// The shard's error message.
         detail: String,
     },
 }
 
 impl BrokerError {
-    /// Whether the disk has no room for the documents of a stream, or for its log in the catalog.
-    pub(super) fn is_out_of_room(&self) -> bool {
-        matches!(self, Self::Lake(error) if error.is_out_of_room())
-            || matches!(self, Self::Mover(error) if error.is_out_of_room())
+    /// Whether writing stream metadata or a catalog entry failed because the disk is full.
+    pub(super) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Lake(error) if error.is_disk_full())
+            || matches!(self, Self::Maintenance(error) if error.is_disk_full())
     }
 }

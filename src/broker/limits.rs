@@ -1,4 +1,4 @@
-//! What the system lets the process have: descriptors, locked memory and threads.
+//! Process resource limits: file descriptors, locked memory and threads.
 
 use std::sync::RwLock;
 use std::thread;
@@ -7,97 +7,104 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use streamcast_sys::cores::CorePlan;
 
 use super::error::BrokerError;
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
-/// The limit of locked memory without which the executor of a shard does not start, however little is locked.
-const LEAST_LOCKED_BYTES: u64 = 512 << 10;
+/// Lowest `RLIMIT_MEMLOCK` with which a glommio executor starts, however little it locks.
+const MIN_LOCKED_BYTES: u64 = 512 << 10;
 
-/// What a shard locks: a buffer of 64 KiB that three rings know, and the rings themselves, which newer kernels count as well.
+/// Memory locked per shard: a 64 KiB buffer registered with three rings, plus the rings, which newer kernels also
+/// count.
 const SHARD_LOCKED_BYTES: u64 = 340 << 10;
 
-/// What a shard has open: five rings, a listener, three things to wake it, the file that it sends from, and a connection too many.
+/// File descriptors per shard: five rings, a listener, three wake-up descriptors, the sendfile buffer, and one
+/// connection over the limit.
 const SHARD_DESCRIPTORS: u64 = 11;
 
-/// The executor of a shard, and the thread that glommio keeps beside it.
+/// Threads per shard: the executor and glommio's blocking thread.
 const SHARD_THREADS: usize = 2;
 
-/// Threads for replays where nobody says how many and there are as many cores for them.
-const MOST_READERS: usize = 2;
+/// Default number of replay reader threads, given enough background cores.
+const DEFAULT_MAX_READERS: usize = 2;
 
-/// The threads beside those of shards and readers: two thirds are always there, the others come for work that blocks.
+/// Threads other than shards and readers. About two thirds are permanent; the rest are spawned for blocking work.
 const OTHER_THREADS: usize = 22;
 
-/// Enough for a thread that only waits.
-const WAITING_STACK_BYTES: usize = 64 << 10;
+/// Stack size of the idle threads that probe the thread limit.
+const PROBE_STACK_BYTES: usize = 64 << 10;
 
-/// The limit of locked memory that a process with this many shards needs.
+/// The `RLIMIT_MEMLOCK`, in bytes, that a broker with `shards` shards needs.
 #[must_use]
 pub fn locked_bytes_needed(shards: usize) -> u64 {
-    (shards as u64 * SHARD_LOCKED_BYTES).max(LEAST_LOCKED_BYTES)
+    (shards as u64 * SHARD_LOCKED_BYTES).max(MIN_LOCKED_BYTES)
 }
 
-/// Takes what the hard limits give: every connection is a descriptor, and every shard has its rings.
+/// Raises the soft limits on file descriptors and locked memory to the hard limits.
 ///
 /// # Errors
-/// When no shard can start with the memory that may be locked. With more than that, the kernel decides.
-pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
-    raise_one(Resource::Nofile);
-    match raise_one(Resource::Memlock) {
-        Some(limit_bytes) if limit_bytes < LEAST_LOCKED_BYTES => {
+/// Fails if the locked-memory limit is too low for any shard to start. Above that minimum, the kernel decides.
+pub(super) fn raise_rlimits(shards: usize) -> Result<(), BrokerError> {
+    raise_rlimit(Resource::Nofile);
+    match raise_rlimit(Resource::Memlock) {
+        Some(limit_bytes) if limit_bytes < MIN_LOCKED_BYTES => {
             Err(BrokerError::LockedMemory { limit_bytes, needed_bytes: locked_bytes_needed(shards) })
         }
         _ => Ok(()),
     }
 }
 
-/// How many threads read for replays.
-pub(super) fn readers(config: &Config, plan: &CorePlan) -> usize {
-    config.reader_threads.map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize)
+/// Number of replay reader threads.
+pub(super) fn reader_threads(config: &BrokerConfig, plan: &CorePlan) -> usize {
+    config
+        .reader_threads
+        .map_or_else(|| plan.background.len().clamp(1, DEFAULT_MAX_READERS), |threads| threads as usize)
 }
 
-/// Makes sure that the threads of a broker can be there at once, by starting as many: what is left of a limit depends on the user's
-/// other processes and on every control group above. glommio and tokio panic where they get no thread, some of them only at a request.
+/// Checks that all of the broker's threads can exist at once, by spawning that many.
+///
+/// The remaining quota cannot be computed: it depends on the user's other processes and on every ancestor cgroup.
+/// glommio and tokio panic if a spawn fails, in some cases only when a request arrives.
 ///
 /// # Errors
-/// When they cannot.
-pub fn try_threads(config: &Config, plan: &CorePlan) -> Result<(), BrokerError> {
-    let needed = plan.shards.len() * SHARD_THREADS + readers(config, plan) + OTHER_THREADS;
+/// [`BrokerError::ThreadLimit`] if a thread cannot be spawned.
+pub fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Result<(), BrokerError> {
+    let needed = plan.shards.len() * SHARD_THREADS + reader_threads(config, plan) + OTHER_THREADS;
     let gate = RwLock::new(());
     thread::scope(|scope| {
         let closed = gate.write();
-        let start =
-            |_| thread::Builder::new().stack_size(WAITING_STACK_BYTES).spawn_scoped(scope, || drop(gate.read()));
+        let start = |_| thread::Builder::new().stack_size(PROBE_STACK_BYTES).spawn_scoped(scope, || drop(gate.read()));
         let started: Vec<_> = (0..needed).map(start).collect();
         drop(closed);
-        // A scope does not wait until the system has its threads back.
+        // Join explicitly: a thread scope does not wait until the OS has released the threads.
         started.into_iter().try_for_each(|thread| thread.map(|thread| drop(thread.join())))
     })
-    .map_err(|source| BrokerError::Threads { needed, source })
+    .map_err(|source| BrokerError::ThreadLimit { needed, source })
 }
 
-/// How many connections may be open: `max_connections`, or as many as leave descriptors for the journal, for files and for buckets.
-pub(super) fn connections(config: &Config, shards: usize) -> usize {
+/// The effective connection limit: `max_connections`, lowered to leave file descriptors for the journal, Parquet files
+/// and object stores.
+pub(super) fn max_connections(config: &BrokerConfig, shards: usize) -> usize {
     possible_connections(shards).min(config.max_connections as usize)
 }
 
-/// How many connections leave these descriptors.
+/// The most connections that the file descriptor limit allows.
 pub(super) fn possible_connections(shards: usize) -> usize {
-    raise_one(Resource::Nofile).map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
+    raise_rlimit(Resource::Nofile).map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {
     let left = descriptors.saturating_sub((shards as u64 - 1) * SHARD_DESCRIPTORS);
-    // However few there are: with a single connection nobody could publish to anybody.
+    // Allow an eighth of the descriptors even under a tiny limit, so that a publisher and a subscriber can both
+    // connect.
     left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
 }
 
-/// The limit on the size of the address space, if there is one.
-pub(super) fn address_bytes() -> Option<u64> {
+/// `RLIMIT_AS` in bytes, or `None` if unlimited.
+pub(super) fn address_space_limit() -> Option<u64> {
     getrlimit(Resource::As).current
 }
 
-/// Raises a limit as far as it goes; nothing if there is none then.
-fn raise_one(resource: Resource) -> Option<u64> {
+/// Raises a soft limit to the hard limit and returns the result; `None` means unlimited.
+fn raise_rlimit(resource: Resource) -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(resource);
     let has_more = current != maximum && setrlimit(resource, Rlimit { current: maximum, maximum }).is_ok();
     if has_more { maximum } else { current }
@@ -108,14 +115,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_do_not_get_the_last_descriptors() {
-        assert_eq!([50, 100, 1_024, 20_000].map(|most| connections_within(most, 1)), [6, 36, 896, 18_976]);
+    fn descriptors_are_reserved_for_files() {
+        assert_eq!([50, 100, 1_024, 20_000].map(|limit| connections_within(limit, 1)), [6, 36, 896, 18_976]);
         assert_eq!([2, 15, 255].map(|shards| connections_within(1_024, shards)), [887, 762, 1]);
         assert_eq!(connections_within(128, 7), 7);
     }
 
     #[test]
-    fn few_shards_need_what_one_does() {
+    fn locked_memory_has_a_minimum() {
         assert_eq!([1, 2, 8].map(|shards| locked_bytes_needed(shards) >> 10), [512, 680, 2_720]);
     }
 }

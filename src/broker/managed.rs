@@ -1,4 +1,4 @@
-//! What the registry decides, done to the streams of a running broker.
+//! Implements the registry's [`StreamRuntime`]: applies control API decisions to the streams of a running broker.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,55 +6,55 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_api::registry::{
-    Admission, Definition, Fault, HistoryGuard, Profile, REGISTRY_FILE, Registry, RegistrySettings, RuntimeError,
-    Serve, Started, StreamRuntime,
+    ControlApiError, DeclaredStreamSpec, HistoryGuard, REGISTRY_FILE, RegistrySettings, StartedStream, StorageProfile,
+    StreamAdmission, StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
 };
-use streamcast_journal::{JOURNAL_FILE, RowReader, StreamRecord};
-use streamcast_lake::documents::{Document, Documents, check_published};
+use streamcast_journal::{JOURNAL_FILE, JournalRowReader, StreamRecord};
+use streamcast_lake::documents::{MetadataStore, StreamMetadata, check_published_prefix};
 use streamcast_lake::life;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 use streamcast_proto::schema::{Schema, json};
-use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_proto::stream::place::is_s3_uri;
 use streamcast_sys::telemetry::StreamCounters;
-use streamcast_table::columns::Layout;
+use streamcast_table::columns::TableLayout;
 
-use super::batches::CLAIM_PATIENCE;
+use super::batches::NAME_LOCK_TIMEOUT;
 use super::error::BrokerError;
-use super::streams::Streams;
+use super::streams::StreamManager;
 use super::succession;
-use super::tables::Place;
-use crate::config::{self, Config, Limits, StreamConfig};
+use super::tables::StreamLakeSetup;
+use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
 
-/// How long the peers of a stream that stops may take to leave.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+/// Time that clients get to disconnect from a stream that is being stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens the registry of a data root, if the configuration has one.
-pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError> {
+/// Opens the data root's stream registry, or a disabled one if the configuration has no `[registry]`.
+pub(super) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<StreamRegistry, BrokerError> {
     let mut settings = RegistrySettings::new(config.transport_max_bytes);
     settings.static_names = config.streams.iter().map(|stream| stream.name.clone()).collect::<BTreeSet<_>>();
-    let Some(chosen) = &config.registry else {
+    let Some(registry_config) = &config.registry else {
         if root.join(REGISTRY_FILE).exists() {
             tracing::warn!(
                 "the configuration has no [registry], so {REGISTRY_FILE} is passed over: streams that it has as stopped take rows, and all have the usual limits"
             );
         }
-        return Ok(Registry::none(settings));
+        return Ok(StreamRegistry::disabled(settings));
     };
-    settings.broker_id = chosen.broker_id.clone();
-    settings.control_max_bytes = chosen.control_max_bytes as usize;
-    settings.max_pending = chosen.max_pending as usize;
-    for profile in &chosen.profiles {
-        let place = Profile { revision: profile.revision.clone(), published: profile.published.clone() };
-        settings.rules.profiles.insert(profile.name.clone(), place);
+    settings.broker_id = registry_config.broker_id.clone();
+    settings.control_max_bytes = registry_config.control_max_bytes as usize;
+    settings.max_pending = registry_config.max_pending as usize;
+    for profile in &registry_config.profiles {
+        let storage = StorageProfile { revision: profile.revision.clone(), published: profile.published.clone() };
+        settings.rules.profiles.insert(profile.name.clone(), storage);
     }
-    for guard in &chosen.history_guards {
+    for guard in &registry_config.history_guards {
         settings.history_guards.insert(guard.name.clone(), history_guard(guard));
     }
-    Ok(Registry::open(root, settings)?)
+    Ok(StreamRegistry::open(root, settings)?)
 }
 
-/// Warns of guards that check nothing: only the streams that are `declared` are compared with theirs.
-pub(super) fn report_idle_guards(config: &Config, declared: &[String]) {
+/// Warns of history guards without effect: only streams `declared` through the control API are checked against a guard.
+pub(super) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) {
     let guards = config.registry.iter().flat_map(|registry| &registry.history_guards);
     for guard in guards.filter(|guard| !declared.contains(&guard.name)) {
         tracing::warn!(
@@ -65,39 +65,39 @@ pub(super) fn report_idle_guards(config: &Config, declared: &[String]) {
 }
 
 fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {
-    // What serde writes is JSON; a row that could not be read would match nothing.
-    let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(Json::Null);
+    // serde_json output always parses; the `Null` fallback would match no row.
+    let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(JsonValue::Null);
     HistoryGuard { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
 }
 
-/// Brings the streams of the registry into service, and starts its worker, which calls `settle` first and holds what that
-/// returns.
-pub(super) fn recover<Held>(
-    registry: &Registry,
-    streams: &Arc<Streams>,
-    settle: impl FnOnce() -> Held + Send + 'static,
+/// Starts the registry's streams and its worker thread. The worker calls `init_thread` first and keeps the returned
+/// guard alive.
+pub(super) fn recover_registry<ThreadGuard>(
+    registry: &StreamRegistry,
+    streams: &Arc<StreamManager>,
+    init_thread: impl FnOnce() -> ThreadGuard + Send + 'static,
 ) -> Result<(), BrokerError> {
     if registry.is_managed() {
-        streams.managed_by(registry);
-        registry.recover(Arc::new(Managed { streams: Arc::clone(streams) }), settle)?;
+        streams.set_registry(registry);
+        registry.recover(Arc::new(RegistryRuntime { streams: Arc::clone(streams) }), init_thread)?;
     }
     Ok(())
 }
 
-struct Managed {
-    streams: Arc<Streams>,
+struct RegistryRuntime {
+    streams: Arc<StreamManager>,
 }
 
-impl Managed {
-    /// The record of a stream, which must be the one it is bound to.
-    fn record(&self, stream: &Serve) -> Result<Option<StreamRecord>, RuntimeError> {
-        let record = self.streams.record(&stream.name).map_err(RuntimeError::new)?;
+impl RegistryRuntime {
+    /// Reads a stream's journal record and checks that it has the stream id to which the declaration is bound.
+    fn record(&self, stream: &DeclaredStreamSpec) -> Result<Option<StreamRecord>, TransitionError> {
+        let record = self.streams.record(&stream.name).map_err(TransitionError::new)?;
         match (&record, &stream.stream_id) {
-            (Some(record), Some(bound)) if record.stream_id != *bound => Err(RuntimeError(format!(
+            (Some(record), Some(bound)) if record.stream_id != *bound => Err(TransitionError(format!(
                 "the stream {:?} is bound to {bound} and the journal has {}; restore the journal that belongs to it",
                 stream.name, record.stream_id
             ))),
-            (None, Some(bound)) => Err(RuntimeError(format!(
+            (None, Some(bound)) => Err(TransitionError(format!(
                 "the stream {:?} is bound to {bound} and the journal does not have it; restore the journal",
                 stream.name
             ))),
@@ -105,14 +105,20 @@ impl Managed {
         }
     }
 
-    /// The document of a stream in the data root. One that cannot be read is told when it is served.
-    fn document(&self, name: &str) -> Option<Document> {
-        Documents::read_home(self.streams.root(), name).ok()?.map(|current| current.document)
+    /// Reads a stream's metadata from the data root. Read errors are ignored here and reported when the stream starts.
+    fn metadata(&self, name: &str) -> Option<StreamMetadata> {
+        MetadataStore::read_local(self.streams.root(), name).ok()?.map(|current| current.metadata)
     }
 
-    /// Checks that the history of a guarded stream is the known one and is kept so.
-    fn check_history(&self, stream: &Serve, record: &StreamRecord, guard: &HistoryGuard) -> Result<(), RuntimeError> {
-        let fail = |why: &str| Err(RuntimeError(format!("the guarded stream {:?} {why}", stream.name)));
+    /// Verifies a history guard: the stream has the expected id and known row, is complete from offset 1, and is
+    /// configured to stay complete.
+    fn check_history(
+        &self,
+        stream: &DeclaredStreamSpec,
+        record: &StreamRecord,
+        guard: &HistoryGuard,
+    ) -> Result<(), TransitionError> {
+        let fail = |problem: &str| Err(TransitionError(format!("the guarded stream {:?} {problem}", stream.name)));
         if record.stream_id != guard.stream_id {
             return fail("is another one than its guard says");
         }
@@ -123,25 +129,25 @@ impl Managed {
         if record.first_offset != 1 || record.floor.is_some_and(|floor| floor > 1) {
             return fail("does not begin at offset 1");
         }
-        let current = Documents::read_home(self.streams.root(), &stream.name).map_err(RuntimeError::new)?;
-        let kept = current.map(|current| current.document).filter(|document| {
-            document.stream_id == guard.stream_id
-                && document.sealed_logs.is_empty()
-                && document.live_log.start_offset == 1
-                && document.pending.is_none()
+        let current = MetadataStore::read_local(self.streams.root(), &stream.name).map_err(TransitionError::new)?;
+        let intact = current.map(|current| current.metadata).filter(|metadata| {
+            metadata.stream_id == guard.stream_id
+                && metadata.sealed_logs.is_empty()
+                && metadata.live_log.start_offset == 1
+                && metadata.pending.is_none()
         });
-        let Some(document) = kept else { return fail("was migrated, trimmed, or has no documents") };
-        if document.retention.is_some() {
+        let Some(metadata) = intact else { return fail("was migrated, trimmed, or has no documents") };
+        if metadata.retention.is_some() {
             return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
         }
-        let reader = RowReader::open(&self.streams.root().join(JOURNAL_FILE));
-        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(RuntimeError::new)?.is_some() {
+        let reader = JournalRowReader::open(&self.streams.root().join(JOURNAL_FILE));
+        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(TransitionError::new)?.is_some() {
             return fail("has offsets without rows, from an erasure, `restore` or `accept-loss`; take its guard out");
         }
-        let row = match succession::row(&self.streams, record, &document.live_log, guard.known_offset) {
-            // The log ends before it, as that of an older backup does.
+        let row = match succession::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
+            // The log ends before the known row, as it does after restoring an old backup.
             Err(_) if guard.known_offset >= record.end_offset => None,
-            read => read.map_err(RuntimeError::new)?,
+            read => read.map_err(TransitionError::new)?,
         };
         match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
             Some(row) if same_row(&row, &guard.known_row) => Ok(()),
@@ -150,7 +156,7 @@ impl Managed {
     }
 }
 
-impl StreamRuntime for Managed {
+impl StreamRuntime for RegistryRuntime {
     fn hold(&self, names: &[String]) {
         self.streams.hold(names);
     }
@@ -159,50 +165,57 @@ impl StreamRuntime for Managed {
         self.streams.release(name);
     }
 
-    fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, Fault> {
-        Ok(Box::new(self.streams.claim_within(name, CLAIM_PATIENCE).ok_or(Fault::BrokerUnavailable)?))
+    fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
+        Ok(Box::new(self.streams.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(ControlApiError::BrokerUnavailable)?))
     }
 
-    fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
-        let wanted = Schema::compile(&definition.schema_value(), true).map_err(|_| Fault::InvalidDeclaration)?;
-        let document = self.document(name);
-        // The columns of the stream that has the name, if one has. One that is declared already is not served.
-        let has = match self.streams.find(name) {
-            Some(served) => Some(served.schema.as_ref().map(|has| has.canonical().to_owned())),
+    fn check_adoptable(
+        &self,
+        name: &str,
+        definition: &StreamDefinition,
+        profile: &StorageProfile,
+    ) -> Result<(), ControlApiError> {
+        let wanted =
+            Schema::compile(&definition.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
+        let metadata = self.metadata(name);
+        // The canonical schema of an existing stream with this name. A declared but stopped stream is found only in the
+        // journal.
+        let existing = match self.streams.find(name) {
+            Some(served) => Some(served.schema.as_ref().map(|existing| existing.canonical().to_owned())),
             None => {
                 let unknown = |error| {
                     tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
-                    Fault::BrokerUnavailable
+                    ControlApiError::BrokerUnavailable
                 };
-                self.streams.record(name).map_err(unknown)?.map(|record| columns(record, document.as_ref()))
+                self.streams.record(name).map_err(unknown)?.map(|record| columns(record, metadata.as_ref()))
             }
         };
-        let is_other = has.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
-        if is_other && Layout::of_new_log(&wanted).is_err() {
-            return Err(Fault::InvalidDeclaration);
+        let differs = existing.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
+        if differs && TableLayout::for_new_log(&wanted).is_err() {
+            return Err(ControlApiError::InvalidDeclaration);
         }
-        if has.is_none() {
+        if existing.is_none() {
             return Ok(());
         }
-        if is_other {
-            return Err(Fault::MigrationRequired);
+        if differs {
+            return Err(ControlApiError::MigrationRequired);
         }
-        let Some(document) = document else { return Ok(()) };
-        let order = document.live_log.sort_by.as_ref();
-        // One that is not given is the recorded one.
-        if !definition.sort_by.is_empty() && order.is_some_and(|has| *has != definition.sort_by) {
-            return Err(Fault::MigrationRequired);
+        let Some(metadata) = metadata else { return Ok(()) };
+        let order = metadata.live_log.sort_by.as_ref();
+        // An empty `sort_by` means "keep the stored order".
+        if !definition.sort_by.is_empty() && order.is_some_and(|existing| *existing != definition.sort_by) {
+            return Err(ControlApiError::MigrationRequired);
         }
-        check_place(&document, profile)
+        check_table_location(&metadata, profile)
     }
 
-    fn is_in_place(&self, name: &str, profile: &Profile) -> Result<(), Fault> {
-        self.document(name).map_or(Ok(()), |document| check_place(&document, profile))
+    fn check_location(&self, name: &str, profile: &StorageProfile) -> Result<(), ControlApiError> {
+        self.metadata(name).map_or(Ok(()), |metadata| check_table_location(&metadata, profile))
     }
 
-    fn may_become(&self, name: &str, present: &Definition, target: &Definition) -> bool {
+    fn can_migrate(&self, name: &str, present: &StreamDefinition, target: &StreamDefinition) -> bool {
         let Ok(schema) = Schema::compile(&target.schema_value(), true) else { return false };
-        let outcome = life::may_migrate(self.streams.root(), name, &schema, changed_order(present, target));
+        let outcome = life::check_migration(self.streams.root(), name, &schema, changed_order(present, target));
         if let Err(error) = &outcome {
             tracing::warn!(stream = name, %error, "a migration is refused");
         }
@@ -210,20 +223,22 @@ impl StreamRuntime for Managed {
     }
 
     fn is_retired(&self, name: &str) -> bool {
-        self.document(name).is_some_and(|document| document.retirement.is_some())
+        self.metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
     }
 
     fn has_bucket(&self, name: &str) -> bool {
-        self.document(name).and_then(|document| document.live_log.published).is_some_and(|place| is_in_bucket(&place))
+        self.metadata(name)
+            .and_then(|metadata| metadata.live_log.published)
+            .is_some_and(|location| is_s3_uri(&location))
     }
 
-    fn start(&self, stream: &Serve) -> Result<Started, RuntimeError> {
-        // What is found below stays so until the stream is served.
-        let _claim = self.streams.claim(&stream.name);
-        let record = self.record(stream)?.map(|record| succession::caught_up(&self.streams, record));
-        let record = record.transpose().map_err(RuntimeError::new)?;
+    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
+        // The name lock keeps the checks below valid until the stream is served.
+        let _name_lock = self.streams.lock_name(&stream.name);
+        let record = self.record(stream)?.map(|record| succession::current_record(&self.streams, record));
+        let record = record.transpose().map_err(TransitionError::new)?;
         if record.is_none() && !stream.create {
-            return Err(RuntimeError(format!(
+            return Err(TransitionError(format!(
                 "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
                  `restore` or `create` the stream, without a history guard, then ask for it to be served again; \
                  or `undeclare` it",
@@ -231,63 +246,65 @@ impl StreamRuntime for Managed {
             )));
         }
         if let Some(guard) = &stream.guard {
-            let record = record.as_ref().ok_or_else(|| RuntimeError("a guarded stream is never created".to_owned()))?;
+            let record =
+                record.as_ref().ok_or_else(|| TransitionError("a guarded stream is never created".to_owned()))?;
             self.check_history(stream, record, guard)?;
         }
         if let Some(record) = &record {
-            self.streams.choose_exactly_once(record, stream.definition.exactly_once).map_err(RuntimeError::new)?;
+            self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(TransitionError::new)?;
         }
-        let served = self.streams.start_claimed(&declared(stream), None).map_err(RuntimeError::new)?;
-        let stream_id = served.stream_id.clone().ok_or_else(|| RuntimeError("the stream has no log".to_owned()))?;
-        Ok(Started { stream_id, generation: self.streams.started() })
+        let served = self.streams.start_locked(&declared(stream), None).map_err(TransitionError::new)?;
+        let stream_id = served.stream_id.clone().ok_or_else(|| TransitionError("the stream has no log".to_owned()))?;
+        Ok(StartedStream { stream_id, generation: self.streams.started() })
     }
 
-    fn stop(&self, name: &str) -> Result<(), RuntimeError> {
+    fn stop(&self, name: &str) -> Result<(), TransitionError> {
         if self.streams.find(name).is_none() {
             return Ok(());
         }
-        self.streams.stop(name, STOP_PATIENCE).map_err(RuntimeError::new)
+        self.streams.stop(name, STOP_TIMEOUT).map_err(TransitionError::new)
     }
 
-    fn finish_stop(&self, stream: &Serve) -> Result<(), RuntimeError> {
-        let (Some(record), Some(document)) = (self.record(stream)?, self.document(&stream.name)) else { return Ok(()) };
-        if life::is_behind(&record, &document) {
-            // A migration has published all of that log.
+    fn finish_stop(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+        let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
+        if life::is_journal_behind(&record, &metadata) {
+            // A migration has already published the whole log.
             return Ok(());
         }
-        let schema = Schema::compile(&document.live_log.schema, true).map_err(RuntimeError::new)?;
+        let schema = Schema::compile(&metadata.live_log.schema, true).map_err(TransitionError::new)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-        let place = Place { config: self.streams.config(), declared: &declared(stream), root: self.streams.root() };
+        let setup =
+            StreamLakeSetup { config: self.streams.config(), declared: &declared(stream), root: self.streams.root() };
         let lake = self.streams.lake();
-        place.settle(lake, &record, &schema, &counters).map_err(RuntimeError::new)?;
-        lake.leave(record.id, STOP_PATIENCE).map_err(RuntimeError::new)
+        setup.attach(lake, &record, &schema, &counters).map_err(TransitionError::new)?;
+        lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(TransitionError::new)
     }
 
-    fn verify(&self, stream: &Serve) -> Result<(), RuntimeError> {
+    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         self.record(stream).map(drop)
     }
 
-    fn retire(&self, stream: &Serve) -> Result<(), RuntimeError> {
+    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         self.record(stream)?;
         if stream.guard.is_some() && !self.is_retired(&stream.name) {
-            return Err(guarded_since(stream, "retired"));
+            return Err(guarded_error(stream, "retired"));
         }
-        succession::retire(&self.streams, &stream.name).map_err(RuntimeError::new)
+        succession::retire(&self.streams, &stream.name).map_err(TransitionError::new)
     }
 
-    fn migrate(&self, stream: &Serve, target: &Definition) -> Result<(), RuntimeError> {
+    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
         self.record(stream)?;
-        // One that has begun its new log is completed.
-        if stream.guard.is_some() && self.document(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
-            return Err(guarded_since(stream, "migrated"));
+        // A migration that has already created its new log is completed despite the guard.
+        if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
+            return Err(guarded_error(stream, "migrated"));
         }
-        let schema = Schema::compile(&target.schema_value(), true).map_err(RuntimeError::new)?;
+        let schema = Schema::compile(&target.schema_value(), true).map_err(TransitionError::new)?;
         let sort_by = changed_order(&stream.definition, target);
-        succession::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(RuntimeError::new)
+        succession::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(TransitionError::new)
     }
 
-    fn admission(&self, name: &str) -> Option<Admission> {
-        self.streams.find(name).map(|stream| Admission { read: true, write: stream.retired.is_none() })
+    fn admission(&self, name: &str) -> Option<StreamAdmission> {
+        self.streams.find(name).map(|stream| StreamAdmission { read: true, write: stream.retired.is_none() })
     }
 
     fn maintenance_ready(&self) -> bool {
@@ -295,23 +312,23 @@ impl StreamRuntime for Managed {
     }
 }
 
-/// The refusal of what was accepted for a stream before it had its guard.
-fn guarded_since(stream: &Serve, done: &str) -> RuntimeError {
-    RuntimeError(format!(
+/// The error for an operation that was accepted before the stream got its history guard.
+fn guarded_error(stream: &DeclaredStreamSpec, done: &str) -> TransitionError {
+    TransitionError(format!(
         "the whole history of {:?} is guarded by now, so it is not {done}; a start without the guard does it",
         stream.name
     ))
 }
 
-/// The order that a migration brings; `None` where it stays as it is recorded, which a declaration need not say.
-fn changed_order<'t>(present: &Definition, target: &'t Definition) -> Option<&'t [String]> {
+/// The new sort order of a migration, or `None` to keep the stored one.
+fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -> Option<&'t [String]> {
     (target.sort_by != present.sort_by).then_some(&target.sort_by)
 }
 
-/// A managed stream as the broker declares streams.
-fn declared(stream: &Serve) -> StreamConfig {
+/// Converts a registry declaration to the broker's stream configuration.
+fn declared(stream: &DeclaredStreamSpec) -> StreamConfig {
     let definition = &stream.definition;
-    // The bounds in bytes are reached long before.
+    // Clamping is harmless: byte limits are reached long before `u32::MAX` items.
     let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
     StreamConfig {
         exactly_once: Some(definition.exactly_once),
@@ -320,7 +337,7 @@ fn declared(stream: &Serve) -> StreamConfig {
         max_replay: definition.max_replay,
         published: stream.profile.published.clone(),
         replay_published: definition.replay_published,
-        limits: Limits {
+        limits: StreamLimitsConfig {
             max_backlog_frames: count(definition.limits.max_backlog),
             max_inbound_rows: count(definition.limits.max_inbound),
             max_in_flight_frames: count(definition.limits.max_in_flight),
@@ -330,36 +347,38 @@ fn declared(stream: &Serve) -> StreamConfig {
     }
 }
 
-/// The columns that a recorded stream is going to be served with, in their canonical form: the journal may have yet to follow.
-fn columns(record: StreamRecord, document: Option<&Document>) -> Option<String> {
-    match document.filter(|document| life::is_behind(&record, document)) {
+/// The canonical schema with which a stream will be served. The metadata takes precedence if the journal has not caught
+/// up with a migration.
+fn columns(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
+    match metadata.filter(|metadata| life::is_journal_behind(&record, metadata)) {
         Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
         None => Some(record.schema_canonical),
     }
 }
 
-/// Checks that a profile has the tables where a stream's are, if it has a place for them.
-fn check_place(document: &Document, profile: &Profile) -> Result<(), Fault> {
-    if document.live_log.published.is_none() {
+/// Checks that a storage profile matches the stream's existing table location, if it has one.
+fn check_table_location(metadata: &StreamMetadata, profile: &StorageProfile) -> Result<(), ControlApiError> {
+    if metadata.live_log.published.is_none() {
         return Ok(());
     }
-    check_published(document, profile.published.as_deref()).map_err(|_| Fault::ImmutableStorage)
+    check_published_prefix(metadata, profile.published.as_deref()).map_err(|_| ControlApiError::ImmutableStorage)
 }
 
-/// Whether two rows have the same values in the same columns, in any order. A column that is left out is null, for which a
-/// configuration has no word.
-fn same_row(a: &Json, b: &Json) -> bool {
+/// Compares two rows regardless of column order. A missing column equals null, which TOML cannot express.
+fn same_row(a: &JsonValue, b: &JsonValue) -> bool {
     match (a, b) {
-        (Json::Object(a), Json::Object(b)) => {
-            let mut values = a.iter().filter(|(_, value)| *value != Json::Null);
-            let known = b.iter().filter(|(_, value)| *value != Json::Null).count();
+        (JsonValue::Object(a), JsonValue::Object(b)) => {
+            let mut values = a.iter().filter(|(_, value)| *value != JsonValue::Null);
+            let known = b.iter().filter(|(_, value)| *value != JsonValue::Null).count();
             values.clone().count() == known
                 && values.all(|(name, value)| b.iter().any(|(other, known)| other == name && same_row(value, known)))
         }
-        (Json::Array(a), Json::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_row(a, b)),
-        // 2 is stored as 2.0 in a column of numbers.
-        (Json::Int(whole), Json::Float(real)) | (Json::Float(real), Json::Int(whole)) => {
-            real.fract() == 0.0 && *real as i128 == i128::from(*whole)
+        (JsonValue::Array(a), JsonValue::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_row(a, b))
+        }
+        // A `number` column stores 2 as 2.0.
+        (JsonValue::Int(integer), JsonValue::Float(float)) | (JsonValue::Float(float), JsonValue::Int(integer)) => {
+            float.fract() == 0.0 && *float as i128 == i128::from(*integer)
         }
         _ => a == b,
     }
@@ -370,10 +389,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_known_row_may_leave_out_what_is_null() {
+    fn known_row_may_omit_null_columns() {
         let row = |text: &str| json::parse(text.as_bytes()).expect("a row");
         let stored = row(r#"{"id":2,"price":1.5,"name":null}"#);
-        for (known, is_it) in [
+        for (known, matches) in [
             (r#"{"price":1.5,"id":2}"#, true),
             (r#"{"id":2,"price":1.5,"name":null}"#, true),
             (r#"{"id":2.0,"price":1.5}"#, true),
@@ -382,8 +401,8 @@ mod tests {
             (r#"{"id":2,"price":1.5,"name":"a"}"#, false),
             (r#"{"id":2,"price":2.5}"#, false),
         ] {
-            assert_eq!(same_row(&stored, &row(known)), is_it, "{known}");
-            assert_eq!(same_row(&row(known), &stored), is_it, "{known}");
+            assert_eq!(same_row(&stored, &row(known)), matches, "{known}");
+            assert_eq!(same_row(&row(known), &stored), matches, "{known}");
         }
     }
 }

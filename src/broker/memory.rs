@@ -1,47 +1,47 @@
-//! How much memory the broker may have on this host, and where its threads get it from.
+//! Memory limits derived from the cgroup, and glibc malloc arena tuning.
 
 use std::path::Path;
 
 use streamcast_sys::cores::allowed_cores;
-use streamcast_sys::quota::memory_limit;
+use streamcast_sys::quota::cgroup_memory_limit;
 
 use super::limits;
-use crate::config::{Config, Memory};
+use crate::config::{BrokerConfig, MemoryConfig};
 
-/// The addresses that glibc takes for an arena, however little is in it.
+/// Address space that glibc reserves per malloc arena, however little is used.
 const ARENA_BYTES: u64 = 64 << 20;
 
-/// How many arenas glibc makes for each core when left alone.
-const USUAL_ARENAS_PER_CORE: u64 = 8;
+/// glibc's default number of malloc arenas per core.
+const DEFAULT_ARENAS_PER_CORE: u64 = 8;
 
-/// The bounds of a configuration within the limit of the process's control group.
-pub(super) fn bounds(config: &Config, shards: usize) -> Memory {
-    config.memory.within(memory_limit(Path::new("/")).map(|limit| limit.bytes), shards)
+/// The configured memory limits, with unset values scaled to fit the cgroup's limit.
+pub(super) fn effective_limits(config: &BrokerConfig, shards: usize) -> MemoryConfig {
+    config.memory.within(cgroup_memory_limit(Path::new("/")).map(|limit| limit.bytes), shards)
 }
 
-/// Has glibc give every thread an arena of its own, unless the operator has chosen their number or limited the addresses.
-/// To be called before there are many.
+/// Lets glibc give every thread its own malloc arena, unless the operator has set the arena count or limited the
+/// address space. Call this before spawning threads.
 ///
-/// Left alone it makes eight a core and then lets threads share them, lock and all: a shard would wait in `malloc` for a reader
-/// that gets a twentieth of its core.
-pub(super) fn keep_arenas_apart() {
+/// By default threads share arenas beyond eight per core. A shard could then block in `malloc` on a lock held by a
+/// low-priority reader thread.
+pub(super) fn configure_malloc_arenas() {
     let is_tuned = std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("glibc.malloc.arena_max"));
     if !is_tuned && std::env::var_os("MALLOC_ARENA_MAX").is_none() {
-        let most = limits::address_bytes().map_or(libc::c_int::MAX, arenas_within);
-        // SAFETY: the call takes no pointers, and sets the number under the allocator's lock.
-        unsafe { libc::mallopt(libc::M_ARENA_MAX, most) };
+        let max_arenas = limits::address_space_limit().map_or(libc::c_int::MAX, arenas_within);
+        // SAFETY: `mallopt` takes no pointers and sets the value under the allocator's lock.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, max_arenas) };
     }
 }
 
-/// The usual number of arenas, as far as they fit into a quarter of the addresses. glibc would make them until none are left for
-/// the stack of the next thread.
+/// The default arena count, capped to a quarter of the address space. Without a cap, glibc creates arenas until no
+/// addresses are left for a new thread's stack.
 fn arenas_within(address_bytes: u64) -> libc::c_int {
-    let usual = allowed_cores().len() as u64 * USUAL_ARENAS_PER_CORE;
-    (address_bytes / 4 / ARENA_BYTES).min(usual).max(1) as libc::c_int
+    let default = allowed_cores().len() as u64 * DEFAULT_ARENAS_PER_CORE;
+    (address_bytes / 4 / ARENA_BYTES).min(default).max(1) as libc::c_int
 }
 
-/// Tells the log of a limit, and what follows from it.
-pub(super) fn report(memory: &Memory) {
+/// Logs the memory limit and the buffer limits derived from it.
+pub(super) fn log_limits(memory: &MemoryConfig) {
     let Some(max_memory_bytes) = memory.max_memory_bytes() else { return };
     tracing::info!(
         max_memory_bytes,

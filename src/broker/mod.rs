@@ -1,4 +1,4 @@
-//! Composition: what a broker is made of, in what order it starts, and in what order it stops.
+//! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
 mod access;
 mod awake;
@@ -28,12 +28,12 @@ mod streams_tests;
 mod succession;
 mod tables;
 
-pub use check::{check, doubts};
+pub use check::{check_config, config_warnings};
 pub use directories::nearest_directory;
 pub use error::BrokerError;
-pub use limits::{locked_bytes_needed, try_threads};
-pub use remains::clear_name;
-pub use running::{Broker, announce, run};
-pub use signals::{ignores_hangups, survive_file_limit, uninterrupted};
-pub use streams::Streams;
-pub use tables::{accept_loss, mover_settings, open_root, s3};
+pub use limits::{check_thread_limit, locked_bytes_needed};
+pub use remains::vacate_name_offline;
+pub use running::{Broker, announce, serve};
+pub use signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
+pub use streams::StreamManager;
+pub use tables::{accept_loss, maintenance_settings, open_data_root, s3_config};

@@ -1,9 +1,9 @@
-//! Telling a service manager how it stands (sd_notify(3)): one datagram to the socket it names.
+//! Service manager notifications (sd_notify(3)).
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `state` (such as `READY=1`) if the environment names a socket; failures concern nobody.
+/// Sends `state`, such as `READY=1`, to `$NOTIFY_SOCKET` if that is set. Errors are ignored.
 pub(super) fn notify(state: &str) {
     let Ok(name) = std::env::var("NOTIFY_SOCKET") else { return };
     let address = match name.strip_prefix('@') {

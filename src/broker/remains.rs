@@ -1,137 +1,138 @@
-//! What a deleted stream leaves behind: out of the way of the next one of its name first, gone later. The journal says that
-//! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
+//! Garbage collection of deleted streams. A stream's directory is first moved to the trash, which frees its name, and
+//! removed later. The deletion is committed to the journal before any file is touched, so every step can be retried
+//! after a crash or on a full disk.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use streamcast_journal::{Deleted, Journal};
-use streamcast_lake::LakeError;
-use streamcast_lake::catalog::Catalog;
-use streamcast_lake::documents::{Document, Documents, TABLE_PARTS, below, local_path, vacate};
-use streamcast_lake::life::check_own_directory;
-use streamcast_lake::mover::{Lake, MoverError};
-use streamcast_proto::stream::name::TRASH;
-use streamcast_sys::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
+use streamcast_journal::{DeletedStream, Journal};
+use streamcast_lake::MetadataError;
+use streamcast_lake::catalog::FileCatalog;
+use streamcast_lake::documents::{
+    MetadataStore, StreamMetadata, TABLE_SUBDIRS, file_uri_to_path, join_uri, vacate_stream_directory,
+};
+use streamcast_lake::life::check_stream_directory_owner;
+use streamcast_lake::mover::{LakeService, MaintenanceError};
+use streamcast_proto::stream::name::TRASH_DIRECTORY;
+use streamcast_sys::disk::{ignore_not_found, may_exist, remove_durable, sync_directory};
 use streamcast_sys::runtime::block_on;
-use streamcast_table::store::{Store, StoreConfig};
+use streamcast_table::store::{ObjectStoreClient, StoreConfig};
 
 use super::error::BrokerError;
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
-/// What such a directory is called while it is removed.
-const DOOMED: &str = ".doomed";
+/// Name of a trashed stream directory while it is being removed.
+const REMOVING_DIR: &str = ".doomed";
 
-/// The directory that takes a deleted stream's.
-pub(super) fn trash(root: &Path, deleted: &Deleted) -> PathBuf {
-    root.join(TRASH).join(&deleted.stream_id)
+/// The trash directory of a deleted stream: `<root>/.deleted/<stream id>`.
+pub(super) fn trash(root: &Path, deleted: &DeletedStream) -> PathBuf {
+    root.join(TRASH_DIRECTORY).join(&deleted.stream_id)
 }
 
-/// Takes what there is of deleted streams of one name out of the way of the next one, which may be recorded already.
-///
-/// # Errors
-/// When the disk refuses.
-pub(super) fn clear_the_way<'a>(
+/// Frees a name from what its deleted streams left in the catalog and the data root. `is_recorded` says whether the
+/// journal already has a new stream of that name.
+pub(super) fn vacate_name<'a>(
     root: &Path,
-    catalog: &Catalog,
-    deletions: impl IntoIterator<Item = &'a Deleted>,
+    catalog: &FileCatalog,
+    deletions: impl IntoIterator<Item = &'a DeletedStream>,
     is_recorded: bool,
 ) -> Result<(), BrokerError> {
     let deletions: Vec<_> = deletions.into_iter().collect();
     if !is_recorded {
-        deletions.iter().try_for_each(|deleted| forget_files(catalog, deleted))?;
+        deletions.iter().try_for_each(|deleted| remove_from_catalog(catalog, deleted))?;
     }
-    move_away(root, deletions, is_recorded)
+    move_to_trash(root, deletions, is_recorded)
 }
 
-/// Takes the logs of a deleted stream out of the catalog, where none of its name is recorded: the next has other files. Those of a later
-/// stream stay, of which an older journal knows nothing.
-///
-/// # Errors
-/// When the disk refuses.
-pub(super) fn forget_files(catalog: &Catalog, deleted: &Deleted) -> Result<(), BrokerError> {
+/// Removes a deleted stream's logs from the catalog. Logs are matched by stream id, so those of a later stream, unknown
+/// to a restored older journal, are kept.
+pub(super) fn remove_from_catalog(catalog: &FileCatalog, deleted: &DeletedStream) -> Result<(), BrokerError> {
     for log in catalog.logs_of(&deleted.name, &deleted.stream_id) {
-        catalog.remove_log(log.id).map_err(MoverError::from)?;
+        catalog.remove_log(log.id).map_err(MaintenanceError::from)?;
     }
     Ok(())
 }
 
-/// Takes the directory of a deleted stream called `name` out of the way where no broker runs, and none of that name is recorded.
+/// Moves a deleted stream's directory to the trash so that an offline command can reuse `name`. The journal must have
+/// no stream of that name.
 ///
 /// # Errors
-/// When the disk refuses, and while it may have tables below `published`, where those of the next one are to be.
-pub fn clear_name(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
+/// Fails on I/O errors, and while the deleted stream may still have tables under `published`.
+pub fn vacate_name_offline(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
     let (root, deletions) = (journal.root(), unfinished(journal, name)?);
-    move_away(root, &deletions, false)?;
-    check_place(root, &deletions, name, published)
+    move_to_trash(root, &deletions, false)?;
+    check_location_free(root, &deletions, name, published)
 }
 
-/// Refuses the next stream called `name` while one of its `deletions` may have tables below `published`.
-pub(super) fn check_place(
+/// Rejects a new stream called `name` while one of `deletions` may still have tables under `published`.
+pub(super) fn check_location_free(
     root: &Path,
-    deletions: &[Deleted],
+    deletions: &[DeletedStream],
     name: &str,
     published: Option<&str>,
 ) -> Result<(), BrokerError> {
-    if published.is_some_and(|published| deletions.iter().any(|deleted| may_have_place(root, deleted, published))) {
-        return Err(BrokerError::Deleting { name: name.to_owned() });
+    if published.is_some_and(|published| deletions.iter().any(|deleted| may_have_tables_at(root, deleted, published))) {
+        return Err(BrokerError::DeletionPending { name: name.to_owned() });
     }
     Ok(())
 }
 
-/// The deleted streams called `name` of which something may be left.
-pub(super) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<Deleted>, BrokerError> {
+/// The deleted streams called `name` whose files have not been purged yet.
+pub(super) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<DeletedStream>, BrokerError> {
     let deletions = journal.recorded()?.deleted.into_iter();
     Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
 }
 
-/// Whether a deleted stream whose directory is out of the way may still have tables below `published`. Its documents go after them.
-fn may_have_place(root: &Path, deleted: &Deleted, published: &str) -> bool {
-    let (trash, place) = (trash(root, deleted), below(published, &deleted.name));
+/// Whether a trashed stream may still have tables under `published`. Its metadata is deleted after its tables, so it is
+/// a reliable witness.
+fn may_have_tables_at(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
+    let (trash, location) = (trash(root, deleted), join_uri(published, &deleted.name));
     deleted.purged_us.is_none()
-        && match Documents::sound_at_home(&trash, &deleted.name) {
-            Ok(Some(document)) => {
-                document.tables().any(|(prefix, _)| prefix == place) || encloses(&document, published)
+        && match MetadataStore::read_local_if_valid(&trash, &deleted.name) {
+            Ok(Some(metadata)) => {
+                metadata.tables().any(|(prefix, _)| prefix == location) || contains_new_table(&metadata, published)
             }
             Ok(None) => may_exist(&trash.join(&deleted.name)),
             Err(_) => true,
         }
 }
 
-/// Whether its deletion is in the way of the next stream of its name below `published`, although nothing there need tell of that: it
-/// takes the table of that along, or waits for the disk of the same place.
-pub(super) fn is_in_the_way(root: &Path, deleted: &Deleted, published: &str) -> bool {
-    let Ok(Some(document)) = Documents::sound_at_home(&trash(root, deleted), &deleted.name) else { return false };
-    let place = below(published, &deleted.name);
-    let has_place =
-        document.has_directory && document.has_copy(root) && document.tables().any(|(prefix, _)| prefix == place);
-    encloses(&document, published) || has_place && local_path(&place).is_some_and(|directory| !may_exist(&directory))
+/// Whether a pending deletion conflicts with a new stream of the same name under `published`, even if that location
+/// looks empty: the purge would delete the new table, or is waiting for that location to be mounted.
+pub(super) fn blocks_location(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
+    let Ok(Some(metadata)) = MetadataStore::read_local_if_valid(&trash(root, deleted), &deleted.name) else {
+        return false;
+    };
+    let location = join_uri(published, &deleted.name);
+    let same_location =
+        metadata.has_directory && metadata.has_copy(root) && metadata.tables().any(|(prefix, _)| prefix == location);
+    contains_new_table(&metadata, published)
+        || same_location && file_uri_to_path(&location).is_some_and(|directory| !may_exist(&directory))
 }
 
-/// Whether that table would be in a directory of a table of `document`, which is deleted with all that is in it. For a stream called
-/// `data` it is enough that the one place is `PREFIX` and the other `PREFIX/data`.
-fn encloses(document: &Document, published: &str) -> bool {
-    let next = Path::new(published).join(&document.stream).join(&document.stream);
-    let is_in = |table: PathBuf| TABLE_PARTS.iter().any(|part| next.starts_with(table.join(part)));
-    document.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
+/// Whether a new table under `published` would lie inside a directory that is deleted with one of the old tables. This
+/// happens for a stream called `data` with the locations `PREFIX` and `PREFIX/data`.
+fn contains_new_table(metadata: &StreamMetadata, published: &str) -> bool {
+    let next = Path::new(published).join(&metadata.stream).join(&metadata.stream);
+    let is_in = |table: PathBuf| TABLE_SUBDIRS.iter().any(|part| next.starts_with(table.join(part)));
+    metadata.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
 }
 
-/// [`clear_the_way`] for every name, before streams are served.
-///
-/// # Errors
-/// When the disk refuses, and `config` declares a stream that it is in the way of. Others are told when they come.
-pub(super) fn clear_all_ways(
-    config: &Config,
-    lake: &Lake,
+/// Runs [`vacate_name`] for every deleted name at startup. A failure is fatal only for names that `config` declares;
+/// others are logged.
+pub(super) fn vacate_all_names(
+    config: &BrokerConfig,
+    lake: &LakeService,
     journal: &Journal,
-    deletions: &[Deleted],
+    deletions: &[DeletedStream],
 ) -> Result<(), BrokerError> {
-    let mut by_name: BTreeMap<&str, Vec<&Deleted>> = BTreeMap::new();
+    let mut by_name: BTreeMap<&str, Vec<&DeletedStream>> = BTreeMap::new();
     for deleted in deletions {
         by_name.entry(&deleted.name).or_default().push(deleted);
     }
     for (name, same) in by_name {
-        let cleared = clear_the_way(lake.root(), lake.catalog(), same, journal.record(name).is_some());
+        let cleared = vacate_name(lake.root(), lake.catalog(), same, journal.record(name).is_some());
         if config.streams.iter().any(|declared| declared.name == name) {
             cleared?;
         } else if let Err(error) = cleared {
@@ -141,57 +142,61 @@ pub(super) fn clear_all_ways(
     Ok(())
 }
 
-/// Tells of streams that have documents in the data root and of which the journal knows nothing, not even their deletion. Their
-/// directory is all that tells of those that were made within commits that are lost.
-pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
+/// Warns of streams that have metadata in the data root but are unknown to the journal. The directory is the only trace
+/// of a stream whose creation was lost with the WAL.
+pub(super) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) {
     let names =
         journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
     let recorded: HashSet<String> = journal.streams().into_iter().map(|record| record.name).collect();
     for stream in names.filter(|name| !recorded.contains(name)) {
-        if let Ok(Some(found)) = Documents::read_home(journal.root(), &stream)
-            && !deletions.iter().any(|deleted| deleted.stream_id == found.document.stream_id)
+        if let Ok(Some(found)) = MetadataStore::read_local(journal.root(), &stream)
+            && !deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id)
         {
-            let error = LakeError::Unrecorded { stream, path: found.source.into() };
+            let error = MetadataError::NotInJournal { stream, path: found.source.into() };
             tracing::warn!(%error, "a stream is not served; if journal.db-wal was lost, so are its rows that were in no file");
         }
     }
 }
 
-/// Takes what the deleted streams of one name have in its directory out of the way, unless that is the next one's by now. Where streams
-/// are served, the caller has the claim of the name.
+/// Moves the directory of a deleted stream to the trash, unless it already belongs to a newer stream. In a running
+/// broker the caller holds the name lock.
 ///
 /// # Errors
-/// When the disk refuses, and while the directory has tables of another data root.
-pub(super) fn move_away<'a>(
+/// Fails on I/O errors, and if the directory holds tables owned by another data root.
+pub(super) fn move_to_trash<'a>(
     root: &Path,
-    deletions: impl IntoIterator<Item = &'a Deleted>,
+    deletions: impl IntoIterator<Item = &'a DeletedStream>,
     is_recorded: bool,
 ) -> Result<(), BrokerError> {
     let mut unfinished = deletions.into_iter().filter(|deleted| deleted.purged_us.is_none()).peekable();
-    let Some(&Deleted { name, .. }) = unfinished.peek() else { return Ok(()) };
-    let owner = match Documents::sound_at_home(root, name) {
-        Ok(Some(document)) => unfinished.find(|deleted| deleted.stream_id == document.stream_id),
-        // Each was out of the way before the next was made.
+    let Some(&DeletedStream { name, .. }) = unfinished.peek() else { return Ok(()) };
+    let owner = match MetadataStore::read_local_if_valid(root, name) {
+        Ok(Some(metadata)) => unfinished.find(|deleted| deleted.stream_id == metadata.stream_id),
+        // Without metadata, assume the latest deletion: each earlier directory was moved before the next stream was
+        // created.
         _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
     };
     let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
         return Ok(());
     };
-    let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
+    let failed = |source| MetadataError::Io { action: "move away", path: root.join(name), source };
     if may_exist(&root.join(name)) && !root.join(name).is_file() {
-        // Another data root may have restored the stream since its deletion began. Not every caller has a lake, and no bucket is asked.
-        block_on(check_own_directory(&Store::new(StoreConfig::default()), root, name)).map_err(failed)??;
+        // Another data root may have restored the stream since the deletion began. The check reads only local files, so
+        // a default store suffices.
+        block_on(check_stream_directory_owner(&ObjectStoreClient::new(StoreConfig::default()), root, name))
+            .map_err(failed)??;
     }
-    Ok(vacate(root, name, &trash).map_err(failed)?)
+    Ok(vacate_stream_directory(root, name, &trash).map_err(failed)?)
 }
 
-/// Deletes what [`move_away`] has moved of the stream `name`, so that no crash brings it back.
-pub(super) fn remove(trash: &Path, name: &str) -> io::Result<()> {
-    // Its documents go at once: half of them would be damaged ones for the next attempt, and for all after it.
-    let doomed = trash.join(DOOMED);
-    unless_gone(fs::remove_dir_all(&doomed))?;
-    unless_gone(fs::rename(trash.join(name), &doomed).and_then(|()| sync_directory(trash)))?;
-    remove_for_good(trash, fs::remove_dir_all)
+/// Durably deletes the directory that [`move_to_trash`] moved.
+pub(super) fn remove_trash(trash: &Path, name: &str) -> io::Result<()> {
+    // Rename first so that the metadata disappears atomically. Partly deleted metadata would look corrupt to every
+    // retry.
+    let removing = trash.join(REMOVING_DIR);
+    ignore_not_found(fs::remove_dir_all(&removing))?;
+    ignore_not_found(fs::rename(trash.join(name), &removing).and_then(|()| sync_directory(trash)))?;
+    remove_durable(trash, fs::remove_dir_all)
 }
 
 #[cfg(test)]
@@ -201,32 +206,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_without_documents_is_of_the_last_stream_that_had_the_name() {
+    fn directory_without_metadata_belongs_to_latest_deletion() {
         let root = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(root.path().join("t/t/data")).expect("made");
-        let deleted = |stream: u32| Deleted {
+        let deleted = |stream: u32| DeletedStream {
             stream_id: stream.to_string(),
             stream,
             name: "t".to_owned(),
             deleted_us: 1,
             purged_us: None,
         };
-        move_away(root.path(), &[deleted(1), deleted(3), deleted(2)], false).expect("moved");
+        move_to_trash(root.path(), &[deleted(1), deleted(3), deleted(2)], false).expect("moved");
         assert!(trash(root.path(), &deleted(3)).join("t/t/data").is_dir());
     }
 
     #[test]
-    fn no_document_is_deleted_where_the_next_attempt_would_read_the_others() {
+    fn metadata_is_renamed_before_it_is_deleted() {
         let root = tempfile::tempdir().expect("a directory");
         let (trash, versions) = (root.path().join("id"), root.path().join("id/t/t.metadata"));
-        for directory in [&versions, &trash.join(DOOMED).join("of an earlier attempt")] {
+        for directory in [&versions, &trash.join(REMOVING_DIR).join("of an earlier attempt")] {
             fs::create_dir_all(directory).expect("made");
         }
         let hint = fs::File::create(versions.join("version-hint.text")).expect("made");
-        remove(&trash, "t").expect("removed");
+        remove_trash(&trash, "t").expect("removed");
         assert!(!trash.exists());
         let last_seen = fs::read_link(format!("/proc/self/fd/{}", hint.as_raw_fd())).expect("it is open");
         assert!(!last_seen.to_string_lossy().contains("/id/t/"), "{}", last_seen.display());
-        remove(&trash, "t").expect("nothing is left");
+        remove_trash(&trash, "t").expect("nothing is left");
     }
 }

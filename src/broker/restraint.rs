@@ -1,63 +1,62 @@
-//! Changes of streams stand back behind rows: where rows are committed all the time, each change is followed by a rest.
-//! A change takes the writer and the disk several times, and rows that come meanwhile wait. So one is made at a time, unless
-//! it takes so long that it must be waiting itself.
+//! Throttles admin operations (create, stop, delete) under write load. Each one occupies the writer and the disk
+//! several times and delays rows, so operations run one at a time and are followed by a pause while the writer is busy.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_sys::telemetry::BrokerTelemetry;
 
-/// How many times as long as the change the rest is: changes get a quarter of the time, however many want to be made.
-const RESTS: u32 = 3;
+/// Length of the pause as a multiple of the operation's duration; limits admin operations to a quarter of the time.
+const PAUSE_FACTOR: u32 = 3;
 
-/// The longest rest. A change may have waited for peers, and that is nothing to rest from.
-const LONGEST_REST: Duration = Duration::from_millis(200);
+/// Upper bound of the pause. A long operation has mostly waited for clients, which does not load the writer.
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long the next change waits for the end of the one before. What takes longer waits for a bucket or for somebody's work on
-/// files, and others need not.
-const LONGEST_TURN: Duration = Duration::from_millis(200);
+/// Maximum time that one operation blocks the next. A slower one is waiting for an object store or for file
+/// maintenance.
+const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(200);
 
-/// Transactions a second from which on rows count as committed all the time.
+/// Commit rate from which the writer counts as busy.
 const BUSY_COMMITS_PER_S: f64 = 100.0;
 
-/// When the next change may begin.
-pub(super) struct Restraint {
-    telemetry: Arc<Telemetry>,
-    turns: Mutex<Turns>,
-    over: Condvar,
+/// Decides when the next admin operation may begin.
+pub(super) struct AdminThrottle {
+    telemetry: Arc<BrokerTelemetry>,
+    state: Mutex<AdminThrottleState>,
+    finished: Condvar,
 }
 
-struct Turns {
-    rests_until: Instant,
-    /// When the latest change began that is not over.
-    under_way: Option<Instant>,
+struct AdminThrottleState {
+    paused_until: Instant,
+    /// Start time of the most recent operation that is still running.
+    running_since: Option<Instant>,
 }
 
-/// A change that is being made; it ends when this is dropped.
-pub(super) struct Change<'a> {
-    restraint: &'a Restraint,
+/// Permit for one admin operation. Dropping it starts the pause.
+pub(super) struct AdminPermit<'a> {
+    throttle: &'a AdminThrottle,
     began: Instant,
     commits: u64,
 }
 
-impl Restraint {
-    pub(super) fn new(telemetry: Arc<Telemetry>) -> Self {
-        let turns = Mutex::new(Turns { rests_until: Instant::now(), under_way: None });
-        Self { telemetry, turns, over: Condvar::new() }
+impl AdminThrottle {
+    pub(super) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
+        let state = Mutex::new(AdminThrottleState { paused_until: Instant::now(), running_since: None });
+        Self { telemetry, state, finished: Condvar::new() }
     }
 
-    /// Waits until the change before and the rest from it are over. A change that comes alone waits for nothing.
-    pub(super) fn begin(&self) -> Change<'_> {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Waits for the previous operation and its pause. Returns at once if there is neither.
+    pub(super) fn begin(&self) -> AdminPermit<'_> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let now = Instant::now();
-            let free = turns.under_way.map_or(now, |began| began + LONGEST_TURN).max(turns.rests_until);
+            let free = state.running_since.map_or(now, |began| began + MAX_EXCLUSIVE_TIME).max(state.paused_until);
             if free <= now {
-                turns.under_way = Some(now);
-                return Change { restraint: self, began: now, commits: self.commits() };
+                state.running_since = Some(now);
+                return AdminPermit { throttle: self, began: now, commits: self.commits() };
             }
-            turns = self.over.wait_timeout(turns, free - now).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.finished.wait_timeout(state, free - now).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
@@ -66,20 +65,20 @@ impl Restraint {
     }
 }
 
-impl Drop for Change<'_> {
+impl Drop for AdminPermit<'_> {
     fn drop(&mut self) {
-        let commits = self.restraint.commits().saturating_sub(self.commits);
-        let mut turns = self.restraint.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        turns.rests_until = turns.rests_until.max(Instant::now() + rest(self.began.elapsed(), commits));
-        turns.under_way = turns.under_way.filter(|began| *began != self.began);
-        self.restraint.over.notify_all();
+        let commits = self.throttle.commits().saturating_sub(self.commits);
+        let mut state = self.throttle.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.paused_until = state.paused_until.max(Instant::now() + pause_after(self.began.elapsed(), commits));
+        state.running_since = state.running_since.filter(|began| *began != self.began);
+        self.throttle.finished.notify_all();
     }
 }
 
-/// The rest from a change that took so long, during which rows were committed so many times.
-fn rest(took: Duration, commits: u64) -> Duration {
+/// The pause after an operation that lasted `took`, during which the writer committed `commits` transactions.
+fn pause_after(took: Duration, commits: u64) -> Duration {
     let is_busy = commits as f64 >= BUSY_COMMITS_PER_S * took.as_secs_f64() && commits > 1;
-    if is_busy { (took * RESTS).min(LONGEST_REST) } else { Duration::ZERO }
+    if is_busy { (took * PAUSE_FACTOR).min(MAX_PAUSE) } else { Duration::ZERO }
 }
 
 #[cfg(test)]
@@ -87,41 +86,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_where_rows_are_committed_all_the_time_is_there_a_rest() {
-        for (took_ms, commits, rest_ms) in [(10, 0, 0), (10, 1, 0), (10, 2, 30), (10, 9, 30), (50, 4, 0), (50, 5, 150)]
+    fn pause_only_under_write_load() {
+        for (took_ms, commits, pause_ms) in [(10, 0, 0), (10, 1, 0), (10, 2, 30), (10, 9, 30), (50, 4, 0), (50, 5, 150)]
         {
             assert_eq!(
-                rest(Duration::from_millis(took_ms), commits),
-                Duration::from_millis(rest_ms),
+                pause_after(Duration::from_millis(took_ms), commits),
+                Duration::from_millis(pause_ms),
                 "{took_ms} {commits}"
             );
         }
-        assert_eq!(rest(Duration::from_secs(10), 10_000), LONGEST_REST);
+        assert_eq!(pause_after(Duration::from_secs(10), 10_000), MAX_PAUSE);
     }
 
     #[test]
-    fn the_next_change_waits_for_the_end_of_the_rest() {
-        let telemetry = Arc::new(Telemetry::new(1));
-        let restraint = Restraint::new(Arc::clone(&telemetry));
-        let change = restraint.begin();
+    fn next_operation_waits_for_the_pause() {
+        let telemetry = Arc::new(BrokerTelemetry::new(1));
+        let throttle = AdminThrottle::new(Arc::clone(&telemetry));
+        let permit = throttle.begin();
         std::thread::sleep(Duration::from_millis(10));
         telemetry.writer.commits_total.fetch_add(1_000_000, Relaxed);
-        let began = change.began;
-        drop(change);
-        let next = restraint.begin();
+        let began = permit.began;
+        drop(permit);
+        let next = throttle.begin();
         assert!(next.began - began >= Duration::from_millis(40), "the change, and three times as long");
         drop(next);
-        let rests_until = restraint.turns.lock().unwrap().rests_until;
-        assert!(rests_until <= Instant::now(), "nothing was committed during the second one");
+        let paused_until = throttle.state.lock().unwrap().paused_until;
+        assert!(paused_until <= Instant::now(), "nothing was committed during the second one");
     }
 
     #[test]
-    fn a_change_that_hangs_does_not_keep_the_others() {
-        let restraint = Restraint::new(Arc::new(Telemetry::new(1)));
-        let hangs = restraint.begin();
-        let next = restraint.begin();
-        assert!(next.began - hangs.began >= LONGEST_TURN);
+    fn hung_operation_does_not_block_others() {
+        let throttle = AdminThrottle::new(Arc::new(BrokerTelemetry::new(1)));
+        let hangs = throttle.begin();
+        let next = throttle.begin();
+        assert!(next.began - hangs.began >= MAX_EXCLUSIVE_TIME);
         drop(hangs);
-        assert_eq!(restraint.turns.lock().unwrap().under_way, Some(next.began), "that one is waited for");
+        assert_eq!(throttle.state.lock().unwrap().running_since, Some(next.began), "that one is waited for");
     }
 }

@@ -1,32 +1,33 @@
-//! SIGTERM and SIGINT: the first asks for an orderly stop, the second ends the process at once. SIGHUP is passed on.
+//! Signal handling. The first SIGTERM or SIGINT requests a graceful stop and the second exits at once; SIGHUP requests
+//! a reload.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// What a shell shows for a process that a signal ended.
-const KILLED_BY: i32 = 128;
+/// By shell convention, a process killed by signal N exits with 128 + N.
+const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// The name of the signal that asks for files to be read again.
+/// Name of the signal that requests a reload.
 pub(super) const RELOAD: &str = "SIGHUP";
 
-/// Signals that follow the first within this time are the same request: `timeout` and some shells ask a process by itself and
-/// once more with its group.
-const SAME_REQUEST: Duration = Duration::from_millis(250);
+/// Signals within this time of the first count as one: `timeout` and some shells signal both the process and its group.
+const DEBOUNCE: Duration = Duration::from_millis(250);
 
-/// How long a start that is asked to stop may take to its end, after which it would stop in order.
-const START_PATIENCE: Duration = Duration::from_secs(3);
+/// Time that startup gets to finish after a stop signal, so that it can be followed by a graceful stop.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
-/// Takes the three signals from here on; the receiver gets the name of each SIGHUP and of the first of the others. Must be
-/// called before other threads start, because they inherit that the signals are this one's to take. Until `serves` is set
-/// nobody may be there to receive anything, and the process is ended after a while.
-pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver<&'static str>> {
-    let (set, _) = block()?;
+/// Spawns the signal thread. The receiver gets the name of every SIGHUP and of the first SIGTERM or SIGINT.
+///
+/// Call this before spawning other threads, which inherit the signal mask. A stop signal ends the process if
+/// `is_serving` is still unset after [`STARTUP_GRACE`].
+pub(super) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver<&'static str>> {
+    let (set, _) = block_signals()?;
     let (sender, receiver) = mpsc::channel();
-    let serves = Arc::clone(serves);
+    let is_serving = Arc::clone(is_serving);
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        let mut asked: Option<Instant> = None;
+        let mut first_signal_at: Option<Instant> = None;
         loop {
             let mut number = 0;
             // SAFETY: the set is initialised and `number` is valid for the call.
@@ -38,28 +39,29 @@ pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver
                 continue;
             }
             let name = if number == libc::SIGINT { "SIGINT" } else { "SIGTERM" };
-            if let Some(at) = asked {
-                if at.elapsed() < SAME_REQUEST {
+            if let Some(at) = first_signal_at {
+                if at.elapsed() < DEBOUNCE {
                     continue;
                 }
                 tracing::warn!(signal = name, "asked twice: ending at once");
-                std::process::exit(KILLED_BY + number);
+                std::process::exit(SIGNAL_EXIT_BASE + number);
             }
-            asked = Some(Instant::now());
+            first_signal_at = Some(Instant::now());
             let _ = sender.send(name);
-            if !serves.load(SeqCst) {
-                let serves = Arc::clone(&serves);
-                // Without a thread the second signal ends it.
-                let _ =
-                    std::thread::Builder::new().name("impatient".to_owned()).spawn(move || end_start(&serves, name));
+            if !is_serving.load(SeqCst) {
+                let is_serving = Arc::clone(&is_serving);
+                // If the spawn fails, a second signal still ends the process.
+                let _ = std::thread::Builder::new()
+                    .name("impatient".to_owned())
+                    .spawn(move || exit_if_still_starting(&is_serving, name));
             }
         }
     })?;
     Ok(receiver)
 }
 
-/// Keeps the three signals from this thread. Returns them, and those that were kept from it before.
-fn block() -> std::io::Result<(libc::sigset_t, libc::sigset_t)> {
+/// Blocks SIGTERM, SIGINT and SIGHUP in this thread. Returns that set and the previous mask.
+fn block_signals() -> std::io::Result<(libc::sigset_t, libc::sigset_t)> {
     // SAFETY: the sets are plain data, initialised by sigemptyset and pthread_sigmask; no pointer outlives its call.
     unsafe {
         let (mut set, mut before) = (std::mem::zeroed(), std::mem::zeroed());
@@ -74,39 +76,39 @@ fn block() -> std::io::Result<(libc::sigset_t, libc::sigset_t)> {
     }
 }
 
-/// Has SIGTERM, SIGINT and SIGHUP wait until `work` is done, in a process that has no other thread.
+/// Runs `work` with SIGTERM, SIGINT and SIGHUP deferred. Effective only in a single-threaded process.
 ///
 /// # Errors
-/// Those of `work`, and when the signals cannot be kept waiting.
-pub fn uninterrupted<T>(work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
-    let (_, before) = block()?;
+/// Returns the error of `work`, or of changing the signal mask.
+pub fn with_signals_blocked<T>(work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
+    let (_, before) = block_signals()?;
     let outcome = work();
-    // SAFETY: the set is the one that the same call has filled.
+    // SAFETY: `before` was initialised by `pthread_sigmask`.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut()) };
     outcome
 }
 
-/// Has a write beyond `ulimit -f` fail as one to a full disk does. It would end the process without a word.
-pub fn survive_file_limit() {
-    // SAFETY: no handler is installed.
+/// Ignores SIGXFSZ, so that a write beyond `ulimit -f` returns an error instead of silently killing the process.
+pub fn ignore_sigxfsz() {
+    // SAFETY: `SIG_IGN` installs no handler code.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
-/// Whether the process was started to outlive its terminal, as `nohup` does it. Asked before anybody has a handler for SIGHUP.
+/// Whether SIGHUP is ignored, as under `nohup`. Call this before installing a SIGHUP handler.
 #[must_use]
-pub fn ignores_hangups() -> bool {
-    // SAFETY: the structure is plain data, which the call fills; nothing is changed.
+pub fn is_sighup_ignored() -> bool {
+    // SAFETY: `sigaction` is plain data that the call fills in; a null new action changes nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
 }
 
-/// Ends a process that does not come to serve. Nobody has been answered anything yet, and the next start repairs what this
-/// one leaves half, as after any crash.
-fn end_start(serves: &AtomicBool, signal: &str) {
-    std::thread::sleep(START_PATIENCE);
-    if !serves.load(SeqCst) {
+/// Exits if startup has not finished within [`STARTUP_GRACE`]. No client has been acknowledged yet, and the next start
+/// recovers as after a crash.
+fn exit_if_still_starting(is_serving: &AtomicBool, signal: &str) {
+    std::thread::sleep(STARTUP_GRACE);
+    if !is_serving.load(SeqCst) {
         tracing::warn!(signal, "asked to stop before the start was through: ending without it");
         std::process::exit(0);
     }

@@ -1,101 +1,105 @@
-//! Where a broker listens. Its addresses are taken first of all, so that a start which is refused for want of one leaves the
-//! data root as it was; it listens when it is about to serve.
+//! The broker's sockets. Addresses are bound first, so that a conflict leaves the data root untouched; `listen` is
+//! called only when the broker is ready to serve.
 
 use std::net::{SocketAddr, TcpListener};
 
-use streamcast_shards::listen::{self, Bound, ListenError};
+use streamcast_shards::listen::{self, BoundListeners, ListenError};
 
 use super::access;
-use super::check::excludes;
+use super::check::addresses_conflict;
 use super::error::BrokerError;
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
-/// Addresses that are taken.
-pub(super) struct Sockets {
-    /// Where streams are served, each address once. There is one at least.
+/// Sockets that are bound or inherited, before the broker accepts connections.
+pub(super) struct BoundSockets {
+    /// The distinct addresses on which streams are served; never empty.
     pub(super) addresses: Vec<SocketAddr>,
-    served: Served,
-    control: Option<Bound>,
+    origin: ListenerSource,
+    control: Option<BoundListeners>,
 }
 
-enum Served {
-    /// Listeners of a service manager, which stay when the broker ends.
-    Passed(Vec<TcpListener>),
-    Bound(Bound),
+enum ListenerSource {
+    /// Listeners from socket activation, which outlive the broker.
+    Inherited(Vec<TcpListener>),
+    Bound(BoundListeners),
 }
 
-/// Listeners that nobody accepts from yet.
-pub(super) struct Listening {
-    /// Those of each shard: one at least, and more where a service manager has passed more than there are shards.
+/// Listening sockets, ready to be handed to the shards and the HTTP server.
+pub(super) struct ListeningSockets {
+    /// Listeners per shard: at least one, and more if a service manager passed more sockets than there are shards.
     pub(super) shards: Vec<Vec<TcpListener>>,
-    /// That of the control API, if it has an address of its own.
+    /// The control API's listener, if it has a separate address.
     pub(super) control: Option<TcpListener>,
-    /// Whether those of the shards are a service manager's, where callers wait for the next broker.
-    pub(super) are_passed: bool,
+    /// Whether the listeners come from socket activation, where pending connections wait for the next broker process.
+    pub(super) are_inherited: bool,
 }
 
-impl Sockets {
-    /// Takes over what a service manager has passed, or the address that the configuration says.
+impl BoundSockets {
+    /// Adopts the sockets passed by a service manager, or binds the configured address.
     ///
     /// # Errors
-    /// When an address is in use, or may not be served.
-    pub(super) fn open(config: &Config, shards: usize) -> Result<Self, BrokerError> {
+    /// Fails if an address is in use, or is not loopback and there is no policy.
+    pub(super) fn open(config: &BrokerConfig, shards: usize) -> Result<Self, BrokerError> {
         let mut addresses = Vec::new();
-        let served = match listen::inherited(shards) {
+        let origin = match listen::inherited_listeners(shards) {
             Some(inherited) => {
                 let listeners = inherited?;
                 for listener in &listeners {
-                    let refused = |source| ListenError::Refused { address: config.listen, source };
+                    let refused = |source| ListenError::Io { address: config.listen, source };
                     let address = listener.local_addr().map_err(refused)?;
                     if !addresses.contains(&address) {
                         addresses.push(address);
                     }
                 }
-                Served::Passed(listeners)
+                ListenerSource::Inherited(listeners)
             }
             None => {
-                let bound = listen::bind(config.listen, shards)?;
+                let bound = listen::bind_listeners(config.listen, shards)?;
                 addresses.push(bound.address());
-                Served::Bound(bound)
+                ListenerSource::Bound(bound)
             }
         };
         access::check_addresses(config, addresses.iter().copied().chain(config.control_listen))?;
         if let Some(address) = config.control_listen
-            && let Some(listen) = addresses.iter().copied().find(|listen| excludes(address, *listen))
+            && let Some(listen) = addresses.iter().copied().find(|listen| addresses_conflict(address, *listen))
         {
-            return Err(BrokerError::OneAddress { address, listen });
+            return Err(BrokerError::AddressConflict { address, listen });
         }
-        let control = config.control_listen.map(|address| listen::bind(address, 1)).transpose();
-        Ok(Self { addresses, served, control: control.map_err(BrokerError::ControlAddress)? })
+        let control = config.control_listen.map(|address| listen::bind_listeners(address, 1)).transpose();
+        Ok(Self { addresses, origin, control: control.map_err(BrokerError::ControlAddress)? })
     }
 
-    /// Where the control API has an address of its own.
+    /// The control API's address, if it has a separate one.
     pub(super) fn control_address(&self) -> Option<SocketAddr> {
-        self.control.as_ref().map(Bound::address)
+        self.control.as_ref().map(BoundListeners::address)
     }
 
-    /// Listens: who connects from here on waits until he is accepted.
+    /// Starts listening. New connections wait in the accept queue from here on.
     ///
     /// # Errors
-    /// When somebody else was faster.
-    pub(super) fn listen(self, shards: usize) -> Result<Listening, BrokerError> {
-        let are_passed = matches!(self.served, Served::Passed(_));
-        let listeners = match self.served {
-            Served::Passed(listeners) => listeners,
-            Served::Bound(bound) => bound.listen()?,
+    /// Fails if another process began to listen on the address first.
+    pub(super) fn listen(self, shards: usize) -> Result<ListeningSockets, BrokerError> {
+        let are_inherited = matches!(self.origin, ListenerSource::Inherited(_));
+        let listeners = match self.origin {
+            ListenerSource::Inherited(listeners) => listeners,
+            ListenerSource::Bound(bound) => bound.listen()?,
         };
-        let control = self.control.map(Bound::listen).transpose().map_err(BrokerError::ControlAddress)?;
-        Ok(Listening { shards: divided(listeners, shards), control: control.and_then(|mut one| one.pop()), are_passed })
+        let control = self.control.map(BoundListeners::listen).transpose().map_err(BrokerError::ControlAddress)?;
+        Ok(ListeningSockets {
+            shards: distribute(listeners, shards),
+            control: control.and_then(|mut one| one.pop()),
+            are_inherited,
+        })
     }
 }
 
-/// Deals listeners out, one after the other.
-fn divided<T>(listeners: Vec<T>, shards: usize) -> Vec<Vec<T>> {
-    let mut divided: Vec<Vec<T>> = (0..shards).map(|_| Vec::new()).collect();
+/// Distributes listeners over the shards round-robin.
+fn distribute<T>(listeners: Vec<T>, shards: usize) -> Vec<Vec<T>> {
+    let mut distribute: Vec<Vec<T>> = (0..shards).map(|_| Vec::new()).collect();
     for (index, listener) in listeners.into_iter().enumerate() {
-        divided[index % shards].push(listener);
+        distribute[index % shards].push(listener);
     }
-    divided
+    distribute
 }
 
 #[cfg(test)]
@@ -103,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_listener_has_a_shard_and_every_shard_a_listener() {
-        assert_eq!(divided(vec![1, 2, 3], 1), [vec![1, 2, 3]]);
-        assert_eq!(divided(vec![1, 2, 3], 2), [vec![1, 3], vec![2]]);
-        assert_eq!(divided(vec![1, 2, 3], 3), [[1], [2], [3]]);
+    fn listeners_are_distributed_round_robin() {
+        assert_eq!(distribute(vec![1, 2, 3], 1), [vec![1, 2, 3]]);
+        assert_eq!(distribute(vec![1, 2, 3], 2), [vec![1, 3], vec![2]]);
+        assert_eq!(distribute(vec![1, 2, 3], 3), [[1], [2], [3]]);
     }
 }

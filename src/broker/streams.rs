@@ -1,8 +1,8 @@
-//! Streams that come and go while the broker runs.
+//! Starts and stops streams while the broker runs.
 //!
-//! Coming: the writer takes the stream up, its documents are written, and last it is put into the catalog, where
-//! connections find it. Going is the way back: out of the catalog first, then its publishers are closed, then its
-//! subscribers, and the writer lets go of it when they are gone.
+//! To start a stream, the writer attaches it, its metadata is written, and finally it is added to the stream table,
+//! where connections find it. Stopping reverses this: the stream leaves the table, publishers and then subscribers are
+//! closed, and the writer detaches it.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,80 +11,80 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::batches::{Answers, FirstValidator};
-use streamcast_api::registry::Registry;
-use streamcast_journal::reader::{Page, PageRequest, ReaderHandle};
-use streamcast_journal::{Deleted, Errand, Job, JobSender, Office, StreamRecord};
-use streamcast_lake::documents::{check_new, may_have_claimed};
-use streamcast_lake::mover::Lake;
+use streamcast_api::batches::{CommitWaiters, InitialValidator};
+use streamcast_api::registry::StreamRegistry;
+use streamcast_journal::reader::{ReaderPoolHandle, ReplayPage, ReplayPageRequest};
+use streamcast_journal::{AdminCommand, DeletedStream, JobSender, StreamRecord, WriterContext, WriterJob};
+use streamcast_lake::documents::{check_new_stream_location, may_own_directory_claim};
+use streamcast_lake::mover::LakeService;
 use streamcast_proto::wire::row::row_of_frame;
-use streamcast_session::{Catalog, CatalogCell, Remote, ServedStream};
-use streamcast_shards::Command;
-use streamcast_shards::inbox::InboxSender;
-use streamcast_sys::runtime::Parcel;
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_session::{ServedStream, SessionMessage, SharedStreamTable, StreamTable};
+use streamcast_shards::ShardCommand;
+use streamcast_shards::inbox::ShardInboxSender;
+use streamcast_sys::runtime::ErasedResult;
+use streamcast_sys::telemetry::BrokerTelemetry;
 
-use super::batches::Asked;
-use super::build::{self, Parts};
-use super::claims::{Claim, Claims};
+use super::batches::CreateStreamRequest;
+use super::build::{self, ServedStreamParts};
+use super::claims::{StreamNameGuard, StreamNameLocks};
 use super::error::BrokerError;
 use super::remains;
-use super::restraint::{Change, Restraint};
-use super::tables::{self, Place};
-use crate::config::{Config, StreamConfig};
+use super::restraint::{AdminPermit, AdminThrottle};
+use super::tables::{self, StreamLakeSetup};
+use crate::config::{BrokerConfig, StreamConfig};
 
-/// How long the readers may take for one row.
+/// Timeout for reading a single row through the reader pool.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the subscribers of a stream that stops wait for shards to pass its last rows on.
-const LAST_ROWS_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum time that a stopping stream's subscribers stay open for the last rows to reach their shards.
+const LAST_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a stop looks whether everybody is gone.
+/// Interval at which a stopping stream is polled for remaining clients.
 const STOP_POLL: Duration = Duration::from_millis(2);
 
-/// Where the streams of a running broker are started and stopped. Its calls wait for the writer, for the disk and
-/// for peers: they belong on a background thread.
-pub struct Streams {
-    config: Config,
+/// Starts and stops the streams of a running broker. Methods block on the writer, the disk and clients, so call them
+/// from a background thread.
+pub struct StreamManager {
+    config: BrokerConfig,
     root: PathBuf,
-    catalog: Arc<CatalogCell>,
+    catalog: Arc<SharedStreamTable>,
     jobs: JobSender,
-    inboxes: Vec<InboxSender<Command<Remote>>>,
-    telemetry: Arc<Telemetry>,
-    readers: ReaderHandle,
-    lake: Arc<Lake>,
-    /// How many streams came into service.
+    inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+    telemetry: Arc<BrokerTelemetry>,
+    readers: ReaderPoolHandle,
+    lake: Arc<LakeService>,
+    /// Number of streams started in this process.
     started: AtomicU64,
-    /// What is declared at run time, from when it is brought back.
-    registry: OnceLock<Registry>,
-    /// Where requests wait for rows.
-    answers: OnceLock<Answers>,
-    /// The names whose streams are being changed.
-    claims: Claims,
-    restraint: Restraint,
-    unfinished: Mutex<HashMap<String, Asked>>,
+    /// The control API's registry; set when its streams are recovered.
+    registry: OnceLock<StreamRegistry>,
+    /// HTTP requests that wait for new rows or for a commit.
+    waiters: OnceLock<CommitWaiters>,
+    /// Serialises operations per stream name.
+    name_locks: StreamNameLocks,
+    throttle: AdminThrottle,
+    unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
 }
 
-impl std::fmt::Debug for Streams {
+impl std::fmt::Debug for StreamManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Streams").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
-impl Streams {
+impl StreamManager {
     pub(super) fn new(
-        config: Config,
-        catalog: Arc<CatalogCell>,
+        config: BrokerConfig,
+        catalog: Arc<SharedStreamTable>,
         jobs: JobSender,
-        inboxes: Vec<InboxSender<Command<Remote>>>,
-        telemetry: Arc<Telemetry>,
-        readers: ReaderHandle,
-        lake: Arc<Lake>,
+        inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+        telemetry: Arc<BrokerTelemetry>,
+        readers: ReaderPoolHandle,
+        lake: Arc<LakeService>,
     ) -> Self {
         let started = AtomicU64::new(config.streams.len() as u64);
         let root = lake.root().to_owned();
-        let restraint = Restraint::new(Arc::clone(&telemetry));
-        let (registry, answers, claims) = (OnceLock::new(), OnceLock::new(), Claims::default());
+        let throttle = AdminThrottle::new(Arc::clone(&telemetry));
+        let (registry, waiters, name_locks) = (OnceLock::new(), OnceLock::new(), StreamNameLocks::default());
         Self {
             config,
             root,
@@ -96,119 +96,118 @@ impl Streams {
             lake,
             started,
             registry,
-            answers,
-            claims,
-            restraint,
+            waiters,
+            name_locks,
+            throttle,
             unfinished: Mutex::default(),
         }
     }
 
-    /// Streams that were to be created over HTTP and stay recorded though that has failed, by name. The next request to create one
-    /// completes it, unless `serve_again` or the next start does.
-    pub(super) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, Asked>> {
+    /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request,
+    /// `serve_again` or the next broker start completes the creation.
+    pub(super) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From here on streams that this registry declares are its own to create, and nobody's to delete.
-    pub(super) fn managed_by(&self, registry: &Registry) {
-        // Only the first one counts; a broker has one.
-        let _known = self.registry.set(registry.clone());
+    /// Registers the registry. The batch API can no longer create or delete the streams that it declares.
+    pub(super) fn set_registry(&self, registry: &StreamRegistry) {
+        // A broker has one registry, so this is set only once.
+        let _already_set = self.registry.set(registry.clone());
     }
 
-    /// From here on requests that wait here for rows of a stream hear of it when it goes out of service.
-    pub(super) fn heard_by(&self, answers: &Answers) {
-        // Only the first one counts; a broker has one.
-        let _known = self.answers.set(answers.clone());
+    /// Registers the waiting HTTP requests, so that they are woken when their stream stops.
+    pub(super) fn set_waiters(&self, waiters: &CommitWaiters) {
+        // A broker has one set of waiters, so this is set only once.
+        let _already_set = self.waiters.set(waiters.clone());
     }
 
-    /// The broker stops: who waits for rows is answered now, as subscribers are sent home.
+    /// Ends all long-polling and streaming reads at shutdown.
     pub(super) fn end_watches(&self) {
-        self.answers.get().into_iter().for_each(Answers::end_watches);
+        self.waiters.get().into_iter().for_each(CommitWaiters::stop_watches);
     }
 
-    /// The writer has ended: requests whose jobs it did not take are answered.
-    pub(super) fn end_answers(&self) {
-        self.answers.get().into_iter().for_each(Answers::end);
+    /// Fails the HTTP requests whose jobs the stopped writer did not process.
+    pub(super) fn fail_pending_requests(&self) {
+        self.waiters.get().into_iter().for_each(CommitWaiters::close);
     }
 
-    /// Whether a stream of this name is declared through the control API, served or not.
+    /// Whether `name` is declared through the control API, served or not.
     pub(super) fn is_managed(&self, name: &str) -> bool {
         self.registry.get().is_some_and(|registry| registry.declares(name))
     }
 
-    /// How many streams came into service in this process, those of the configuration included.
+    /// Number of streams started in this process, including the configured ones.
     #[must_use]
     pub fn started(&self) -> u64 {
         self.started.load(Relaxed)
     }
 
-    /// From here on connections to these names are closed 1001 and not 4404 as long as they are not served
-    /// (wire.md section 9.3), until they are served or released.
+    /// Marks names as temporarily unavailable: until they are served or released, connections are closed with 1001
+    /// instead of 4404 (docs/reference/protocol.md#close-codes).
     pub fn hold(&self, names: &[String]) {
-        self.catalog.change(|catalog| catalog.holding(names));
+        self.catalog.change(|catalog| catalog.with_reserved(names));
     }
 
-    /// A name that was held and is not served is unknown from here on.
+    /// Undoes [`Self::hold`]: unless it is served, the name is reported as unknown again.
     pub fn release(&self, name: &str) {
-        self.catalog.change(|catalog| catalog.releasing(name));
+        self.catalog.change(|catalog| catalog.without_reserved(name));
     }
 
-    /// What the journal records of a stream, served or not.
+    /// Reads a stream's journal record, whether or not the stream is served.
     ///
     /// # Errors
-    /// When the writer has stopped or the journal refuses.
+    /// Fails if the writer has stopped or the journal cannot be read.
     pub fn record(&self, name: &str) -> Result<Option<StreamRecord>, BrokerError> {
         let name = name.to_owned();
-        Ok(self.errand(move |office| office.record(&name))??)
+        Ok(self.on_writer(move |writer| writer.record(&name))??)
     }
 
-    /// The stored text of the row at an offset, if the log has it.
+    /// Reads the stored JSON of the row at `offset`, or `None` if there is no such row.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn row(&self, stream: u32, offset: i64) -> Result<Option<String>, BrokerError> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.readers.page(PageRequest {
+        let (reply_tx, reply_rx) = mpsc::sync_channel(1);
+        self.readers.page(ReplayPageRequest {
             stream,
             from: offset,
             until: offset.saturating_add(1),
             max_bytes: usize::MAX,
-            allowance: None,
+            budget: None,
             filter: None,
-            asker: None,
+            requester: None,
             reply: Box::new(move |page| {
-                // Nobody waits any more after the time-out.
-                let _ = answer.send(page);
+                // The receiver is gone if the read timed out.
+                let _ = reply_tx.send(page);
             }),
         });
-        match answered.recv_timeout(ROW_TIMEOUT).map_err(|_| BrokerError::ReadersGone)? {
-            Page::Failed(detail) => Err(BrokerError::Unreadable { detail }),
-            Page::Rows { frames, rows, .. } if rows > 0 => {
+        match reply_rx.recv_timeout(ROW_TIMEOUT).map_err(|_| BrokerError::ReadersUnresponsive)? {
+            ReplayPage::Failed(detail) => Err(BrokerError::LogUnreadable { detail }),
+            ReplayPage::Rows { frames, rows, .. } if rows > 0 => {
                 Ok(Some(String::from_utf8_lossy(row_of_frame(&frames)).into_owned()))
             }
-            Page::Rows { .. } => Ok(None),
+            ReplayPage::Rows { .. } => Ok(None),
         }
     }
 
-    /// The streams in service now.
+    /// A snapshot of the streams in service.
     #[must_use]
-    pub fn catalog(&self) -> Arc<Catalog> {
+    pub fn catalog(&self) -> Arc<StreamTable> {
         self.catalog.current()
     }
 
-    /// The stream that is served under a name.
+    /// Looks up a served stream by name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
         self.catalog.current().find(name).cloned()
     }
 
-    /// The files and tables behind the streams.
+    /// The lake that maintains the streams' Parquet files and Iceberg tables.
     #[must_use]
-    pub fn lake(&self) -> &Arc<Lake> {
+    pub fn lake(&self) -> &Arc<LakeService> {
         &self.lake
     }
 
-    /// Where jobs for the writer go.
     #[cfg(test)]
     pub(crate) fn jobs(&self) -> &JobSender {
         &self.jobs
@@ -216,69 +215,69 @@ impl Streams {
 
     /// The configuration that the broker was started with.
     #[must_use]
-    pub fn config(&self) -> &Config {
+    pub fn config(&self) -> &BrokerConfig {
         &self.config
     }
 
-    /// The data root.
+    /// Path of the data root.
     #[must_use]
     pub fn root(&self) -> &std::path::Path {
         &self.root
     }
 
-    /// Waits until nobody else changes the stream of a name.
-    pub(super) fn claim(&self, name: &str) -> Claim<'_> {
-        self.claims.take(name)
+    /// Locks a stream name, waiting for any other operation on it.
+    pub(super) fn lock_name(&self, name: &str) -> StreamNameGuard<'_> {
+        self.name_locks.lock(name)
     }
 
-    /// The same for no longer than `patience`.
-    pub(super) fn claim_within(&self, name: &str, patience: Duration) -> Option<Claim<'_>> {
-        self.claims.take_within(name, patience)
+    /// Locks a stream name, or returns `None` after `timeout`.
+    pub(super) fn lock_name_within(&self, name: &str, timeout: Duration) -> Option<StreamNameGuard<'_>> {
+        self.name_locks.lock_within(name, timeout)
     }
 
-    /// Waits until a change may have the writer and the disk.
-    pub(super) fn begin_change(&self) -> Change<'_> {
-        self.restraint.begin()
+    /// Waits until the throttle admits another admin operation.
+    pub(super) fn admin_permit(&self) -> AdminPermit<'_> {
+        self.throttle.begin()
     }
 
-    /// Takes a stream into service: creates its log, or opens it if there is one.
+    /// Starts serving a stream, creating its log if it has none.
     ///
     /// # Errors
-    /// When a stream of that name is served already, its declaration is not valid or differs from its log, or the
-    /// disk refuses. It is not served then, and if it was new, there is none.
+    /// Fails if the name is already served, if the configuration is invalid or differs from the log, or on an I/O
+    /// error. A new stream is then rolled back unless it has already written metadata or claimed a table location.
     pub fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
-        let _claim = self.claim(&declared.name);
-        self.start_claimed(declared, None)
+        let _name_lock = self.lock_name(&declared.name);
+        self.start_locked(declared, None)
     }
 
-    /// As [`Streams::start`], for whoever has the [claim](Streams::claim). A durable stream that is created has `validator`
-    /// from the beginning.
-    pub(super) fn start_claimed(
+    /// Like [`Self::start`], for a caller that holds the name lock. A newly created durable stream gets `validator` in
+    /// the same transaction.
+    pub(super) fn start_locked(
         &self,
         declared: &StreamConfig,
-        validator: Option<FirstValidator>,
+        validator: Option<InitialValidator>,
     ) -> Result<Arc<ServedStream>, BrokerError> {
         build::check_name(declared)?;
-        let _change = self.begin_change();
+        let _permit = self.admin_permit();
         if self.find(&declared.name).is_some() {
-            return Err(BrokerError::Served { name: declared.name.clone() });
+            return Err(BrokerError::AlreadyServed { name: declared.name.clone() });
         }
         let (deletions, is_new) =
-            if declared.durable { self.clear_the_way(&declared.name)? } else { (Vec::new(), false) };
-        remains::check_place(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
+            if declared.durable { self.vacate_name(&declared.name)? } else { (Vec::new(), false) };
+        remains::check_location_free(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
         if is_new {
-            check_new(&self.root, &declared.name, declared.published.as_deref())?;
+            check_new_stream_location(&self.root, &declared.name, declared.published.as_deref())?;
         }
-        let schema = build::compile(declared, is_new)?;
+        let schema = build::compile_schema(declared, is_new)?;
         let (record, counters) = match build::spec(declared, schema.as_ref()) {
-            None => (None, build::counters_of(declared, None)),
+            None => (None, build::new_counters(declared, None)),
             Some(spec) => {
                 let declaration = declared.clone();
-                let (source, recorded) = validator.map(|first| (first.source, first.recorded)).unzip();
-                let (record, counters) = self.errand(move |office| {
+                let (source, recorded) = validator.map(|first| (first.source, first.on_recorded)).unzip();
+                let (record, counters) = self.on_writer(move |writer| {
                     let mut counters = None;
-                    let record = office.attach(&spec, source.as_deref(), |record| {
-                        let made = build::counters_of(&declaration, Some(record));
+                    let record = writer.attach(&spec, source.as_deref(), |record| {
+                        let made = build::new_counters(&declaration, Some(record));
                         Arc::clone(counters.insert(made))
                     });
                     record.map(|record| (record, counters))
@@ -286,24 +285,28 @@ impl Streams {
                 if let Some(recorded) = recorded {
                     recorded(record.id);
                 }
-                let counters = counters.unwrap_or_else(|| build::counters_of(declared, Some(&record)));
+                let counters = counters.unwrap_or_else(|| build::new_counters(declared, Some(&record)));
                 (Some(record), counters)
             }
         };
-        let settled = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
-            let place = Place { config: &self.config, declared, root: &self.root };
-            place.settle(&self.lake, record, schema, &counters)
+        let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
+            let location = StreamLakeSetup { config: &self.config, declared, root: &self.root };
+            location.attach(&self.lake, record, schema, &counters)
         });
-        let documents = match settled.transpose() {
-            Ok(documents) => documents,
+        let metadata = match opened.transpose() {
+            Ok(metadata) => metadata,
             Err(error) => {
                 if let Some(record) = record {
-                    // Without documents and a claim nothing is left of a new stream, and its name stays free.
-                    let has_claim = declared.published.as_deref().is_some_and(|place| may_have_claimed(&record, place));
-                    let forgets = is_new && !has_claim && !tables::has_documents(&self.root, &record);
-                    let forgotten = self.errand(move |office| {
-                        office.detach(record.id);
-                        if forgets { office.forget(record.id) } else { Ok(()) }
+                    // Roll back a new stream that has neither metadata nor a claimed table location, so that its name
+                    // stays free.
+                    let has_claim = declared
+                        .published
+                        .as_deref()
+                        .is_some_and(|location| may_own_directory_claim(&record, location));
+                    let forgets = is_new && !has_claim && !tables::has_metadata(&self.root, &record);
+                    let forgotten = self.on_writer(move |writer| {
+                        writer.detach(record.id);
+                        if forgets { writer.undo_create(record.id) } else { Ok(()) }
                     })?;
                     if let Err(error) = forgotten {
                         tracing::warn!(%error, stream = declared.name, "a stream that cannot be served stays recorded");
@@ -312,14 +315,14 @@ impl Streams {
                 return Err(error);
             }
         };
-        let parts = Parts { schema, record, documents, counters: Arc::clone(&counters) };
+        let parts = ServedStreamParts { schema, record, metadata, counters: Arc::clone(&counters) };
         let settings = build::settings(&self.config, declared);
         let catalog = self.catalog.change(|catalog| {
-            let place = catalog.next_place();
-            let mut served = build::served(declared, settings, place, self.inboxes.len(), parts);
-            let before = served.journal_id.and_then(|id| catalog.of_journal(id));
+            let location = catalog.next_index();
+            let mut served = build::served(declared, settings, location, self.inboxes.len(), parts);
+            let before = served.journal_id.and_then(|id| catalog.find_by_journal_id(id));
             if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
-                // Blocks of its earlier places may still wait for a late shard.
+                // Share the erasure watermark: a slow shard may still hold blocks from before the restart.
                 served.erased = Arc::clone(&before.erased);
             }
             catalog.with([Arc::new(served)])
@@ -330,95 +333,100 @@ impl Streams {
         catalog.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
     }
 
-    /// Records whether the rows of a stream that is about to be served may be numbered.
-    pub(super) fn choose_exactly_once(&self, record: &StreamRecord, numbered: bool) -> Result<(), BrokerError> {
+    /// Stores the `exactly_once` setting of a stream that is about to be served.
+    pub(super) fn set_exactly_once(&self, record: &StreamRecord, exactly_once: bool) -> Result<(), BrokerError> {
         let id = record.id;
-        if record.exactly_once != numbered {
-            self.errand(move |office| office.choose_exactly_once(id, numbered))??;
+        if record.exactly_once != exactly_once {
+            self.on_writer(move |writer| writer.set_exactly_once(id, exactly_once))??;
         }
         Ok(())
     }
 
-    /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns them, and whether the name
+    /// Moves the leftovers of deleted streams called `name` to the trash. Returns those deletions, and whether the name
     /// is free.
-    pub(super) fn clear_the_way(&self, name: &str) -> Result<(Vec<Deleted>, bool), BrokerError> {
-        let (deletions, is_recorded) = self.holders_of(name)?;
-        remains::clear_the_way(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
+    pub(super) fn vacate_name(&self, name: &str) -> Result<(Vec<DeletedStream>, bool), BrokerError> {
+        let (deletions, is_recorded) = self.name_history(name)?;
+        remains::vacate_name(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
         Ok((deletions, !is_recorded))
     }
 
-    /// The deleted streams called `name`, and whether one of that name is recorded.
-    pub(super) fn holders_of(&self, name: &str) -> Result<(Vec<Deleted>, bool), BrokerError> {
+    /// Returns the deleted streams called `name`, and whether the journal has a current stream of that name.
+    pub(super) fn name_history(&self, name: &str) -> Result<(Vec<DeletedStream>, bool), BrokerError> {
         let known = name.to_owned();
-        let (deletions, recorded) = self.errand(move |office| (office.deletions_of(&known), office.record(&known)))?;
+        let (deletions, recorded) =
+            self.on_writer(move |writer| (writer.deletions_of(&known), writer.record(&known)))?;
         Ok((deletions?, recorded?.is_some()))
     }
 
-    /// Takes a stream out of service: who comes from now on is told that it is unknown, who is connected gets a
-    /// 1001, publishers after the answers they are owed, and requests that wait for rows are answered. Returns when
-    /// peers are gone, or after `patience`, and then frames that are still under way are refused.
+    /// Stops serving a stream. New connections get "unknown stream"; existing ones are closed with 1001, publishers
+    /// after their pending replies. Returns once the clients are gone or `timeout` has passed; frames still in flight
+    /// are then rejected.
     ///
     /// # Errors
-    /// When no stream of that name is served, the writer has stopped, or rows could not be published; in the last
-    /// case the stream is out of service nevertheless.
-    pub fn stop(&self, name: &str, patience: Duration) -> Result<(), BrokerError> {
-        let _claim = self.claim(name);
+    /// Fails if the stream is not served, the writer has stopped, or rows could not be published. In the last case the
+    /// stream is stopped anyway.
+    pub fn stop(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
+        let _name_lock = self.lock_name(name);
         let Some(stream) = self.find(name) else { return Err(BrokerError::NotServed { name: name.to_owned() }) };
-        self.send_home(&stream);
-        if let (Some(answers), Some(journal_id)) = (self.answers.get(), stream.journal_id) {
-            stream.is_over.store(true, SeqCst);
-            answers.wake(journal_id);
+        self.disconnect_clients(&stream);
+        if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {
+            stream.is_stopped.store(true, SeqCst);
+            waiters.wake(journal_id);
         }
-        if !all_left(&stream, patience) {
+        if !wait_for_disconnect(&stream, timeout) {
             tracing::warn!(stream = name, "some peers did not close in time; the stream stops without them");
         }
-        let _change = self.begin_change();
+        let _permit = self.admin_permit();
         if let Some(id) = stream.journal_id {
-            // Everything that was queued before is committed when the errand is run.
-            self.errand(|_| ())?;
-            // What cannot be published now waits in the journal; the stream stops nevertheless.
-            let flushed = self.lake.leave(id, patience);
-            self.let_go(&stream);
-            self.errand(move |office| office.detach(id))?;
+            // An empty command acts as a barrier: all earlier jobs are committed before it runs.
+            self.on_writer(|_| ())?;
+            // Rows that cannot be published now stay in the journal; the stream stops regardless.
+            let flushed = self.lake.flush_and_unregister(id, timeout);
+            self.release_resources(&stream);
+            self.on_writer(move |writer| writer.detach(id))?;
             flushed?;
         } else {
-            self.let_go(&stream);
+            self.release_resources(&stream);
         }
         tracing::info!(stream = name, "a stream went out of service");
         Ok(())
     }
 
-    /// Takes a stream out of the catalog and has its connections closed.
-    pub(super) fn send_home(&self, stream: &ServedStream) {
+    /// Removes a stream from the stream table and closes its connections.
+    pub(super) fn disconnect_clients(&self, stream: &ServedStream) {
         self.catalog.change(|catalog| catalog.without(&stream.name));
-        // Inserts over HTTP may have found it already, and be waiting for their bodies.
-        stream.counters.is_leaving.store(true, SeqCst);
-        if !self.stop_publishers(Some(stream), LAST_ROWS_PATIENCE) && stream.durable() {
-            // If it is the disk that is late, the stream cannot stop before it anyway. A writer that is gone acknowledges nothing.
-            let _ = self.errand(|_| ());
+        // HTTP inserts may have looked the stream up already and still be reading their bodies.
+        stream.counters.is_stopping.store(true, SeqCst);
+        if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
+            // Wait for the writer: with a slow disk the stream cannot stop sooner anyway. A stopped writer acknowledges
+            // nothing, so the error is ignored.
+            let _ = self.on_writer(|_| ());
         }
         for inbox in &self.inboxes {
-            inbox.send(Command::App(Remote::StopSubscribers { stream: Some(stream.index) }), 0);
+            inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: Some(stream.index) }), 0);
         }
     }
 
-    /// Ends the publishers of a stream, or of all, and waits until their last rows are on the way to every shard, for `patience` at
-    /// most. Subscribers that are closed after this have had the whole stream: after a migration, or without a log, they could not
-    /// come back for the rest. False if the time was not enough.
-    pub(super) fn stop_publishers(&self, stream: Option<&ServedStream>, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    /// Closes the publishers of one stream, or of all, and waits until their last rows are queued for every shard.
+    /// Returns `false` on timeout.
+    ///
+    /// Subscribers closed after this have received the whole stream. That matters for live-only streams and migrations,
+    /// where they cannot replay the rest.
+    pub(super) fn stop_publishers(&self, stream: Option<&ServedStream>, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         if stream.is_none_or(ServedStream::durable) {
-            // A writer that is gone has nothing to pass on, here and below.
-            let _ = self.jobs.send(Job::Hurry(stream.and_then(|stream| stream.journal_id)));
+            // Send errors are ignored here and below: a stopped writer has no rows to deliver.
+            let _ = self.jobs.send(WriterJob::Drain(stream.and_then(|stream| stream.journal_id)));
         }
         let stream = stream.map(|stream| stream.index);
-        // Rows are with the writer or their home shard after one round, and these have passed them on after another.
+        // Two barriers: after the first, rows have reached the writer or their home shard; after the second, they have
+        // been forwarded to all shards.
         let round = || {
             let (done, all_done) = mpsc::channel();
             for inbox in &self.inboxes {
-                inbox.send(Command::App(Remote::StopPublishers { stream, done: done.clone() }), 0);
+                inbox.send(ShardCommand::App(SessionMessage::StopPublishers { stream, done: done.clone() }), 0);
             }
-            let _ = self.jobs.send(Job::Errand(Errand::new(move |_| drop(done))));
+            let _ = self.jobs.send(WriterJob::Admin(AdminCommand::new(move |_| drop(done))));
             all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 != Err(mpsc::RecvTimeoutError::Timeout)
         };
@@ -426,51 +434,51 @@ impl Streams {
         round()
     }
 
-    /// Gives up what moves and counts the rows of a stream that takes no more. Waits for the step that is under way.
-    pub(super) fn let_go(&self, stream: &ServedStream) {
+    /// Removes a stopped stream from maintenance and telemetry. Waits for a maintenance step in progress.
+    pub(super) fn release_resources(&self, stream: &ServedStream) {
         if let Some(id) = stream.journal_id {
-            self.lake.remove(id);
-            self.catalog.change(|catalog| catalog.emptied(stream));
+            self.lake.unregister(id);
+            self.catalog.change(|catalog| catalog.with_tombstone(stream));
         }
-        self.unlist(stream);
+        self.remove_from_telemetry(stream);
     }
 
-    /// Takes a stream out of statistics and metrics, if it is there still.
-    pub(super) fn unlist(&self, stream: &ServedStream) {
+    /// Removes a stream from statistics and metrics. Idempotent.
+    pub(super) fn remove_from_telemetry(&self, stream: &ServedStream) {
         self.telemetry.remove_stream(&stream.counters);
     }
 
-    /// Has the writer do something between two transactions, and waits for what comes of it, however long the disk takes: it is
-    /// done in any case, and only the caller can carry on from there.
+    /// Runs `work` on the writer thread between two transactions and waits for the result. There is no timeout, because
+    /// the work would still run and the caller must handle its outcome.
     ///
     /// # Errors
-    /// When the writer has stopped.
-    pub fn errand<T: Send + 'static>(
+    /// [`BrokerError::WriterStopped`] if the writer has stopped.
+    pub fn on_writer<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
+        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
-        self.errand_within(Duration::MAX, work)
+        self.on_writer_within(Duration::MAX, work)
     }
 
-    /// As [`Streams::errand`], for whoever cannot wait, and has nothing to do about what comes of it.
-    pub(super) fn errand_within<T: Send + 'static>(
+    /// Like [`Self::on_writer`], but stops waiting after `timeout`. The work may still run afterwards.
+    pub(super) fn on_writer_within<T: Send + 'static>(
         &self,
-        patience: Duration,
-        work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
+        timeout: Duration,
+        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        let errand = Errand::new(move |office| {
-            // Nobody waits any more after the time-out.
-            let _ = answer.send(Parcel::new(work(office)));
+        let (reply_tx, reply_rx) = mpsc::sync_channel(1);
+        let command = AdminCommand::new(move |writer| {
+            // The receiver is gone if the caller timed out.
+            let _ = reply_tx.send(ErasedResult::new(work(writer)));
         });
-        self.jobs.send(Job::Errand(errand)).map_err(|_| BrokerError::WriterGone)?;
-        answered.recv_timeout(patience).map(Parcel::open).map_err(|_| BrokerError::WriterGone)
+        self.jobs.send(WriterJob::Admin(command)).map_err(|_| BrokerError::WriterStopped)?;
+        reply_rx.recv_timeout(timeout).map(ErasedResult::downcast).map_err(|_| BrokerError::WriterStopped)
     }
 }
 
-/// Waits until the peers of a stream that were sent home have left; false if some are still there after `patience`.
-pub(super) fn all_left(stream: &ServedStream, patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+/// Waits until a stream has no publishers or subscribers. Returns `false` if some remain after `timeout`.
+pub(super) fn wait_for_disconnect(stream: &ServedStream, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     let counters = &stream.counters;
     while counters.subscribers.load(Relaxed) > 0 || counters.publishers.load(Relaxed) > 0 {
         if Instant::now() >= deadline {

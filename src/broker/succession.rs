@@ -1,47 +1,48 @@
-//! The life of streams that a running broker does not serve at the moment: the writer changes the journal on its behalf.
+//! Lifecycle operations (retire, migrate) on stopped streams of a running broker. Journal changes go through the writer
+//! thread.
 
 use std::sync::Arc;
 
-use streamcast_journal::{Adopted, JournalError, Office, StreamRecord};
-use streamcast_lake::documents::{Current, Documents, LiveLog};
+use streamcast_journal::{AdoptedStream, JournalError, StreamRecord, WriterContext};
+use streamcast_lake::documents::{LiveLog, MetadataStore, MetadataVersion};
 use streamcast_lake::life;
-use streamcast_lake::life::{Estate, LakeMoving, Ledger, LifeError};
+use streamcast_lake::life::{JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError};
 use streamcast_proto::schema::Schema;
 
 use super::error::BrokerError;
-use super::streams::Streams;
-use super::tables::mover_settings;
+use super::streams::StreamManager;
+use super::tables::maintenance_settings;
 
-/// The journal of a running broker.
-struct WritersLedger<'a>(&'a Streams);
+/// Gives lifecycle operations access to the journal of a running broker, through its writer thread.
+struct OnlineJournalAdmin<'a>(&'a StreamManager);
 
-impl WritersLedger<'_> {
-    /// Has the writer do something between two transactions.
-    fn ask<T: Send + 'static>(
+impl OnlineJournalAdmin<'_> {
+    /// Runs `work` on the writer thread between two transactions.
+    fn on_writer<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Office<'_>) -> Result<T, JournalError> + Send + 'static,
+        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, JournalError> {
-        self.0.errand(work).map_err(|error| JournalError::Unavailable { why: error.to_string() })?
+        self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.to_string() })?
     }
 
     fn name(&self, stream: u32) -> Result<String, JournalError> {
-        let found = self.ask(move |office| office.name_of(stream))?;
-        found.ok_or(JournalError::Unknown { stream })
+        let found = self.on_writer(move |writer| writer.name_of(stream))?;
+        found.ok_or(JournalError::UnknownStream { stream })
     }
 }
 
-impl Ledger for WritersLedger<'_> {
+impl JournalAdmin for OnlineJournalAdmin<'_> {
     fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
         let stream = stream.to_owned();
-        self.ask(move |office| office.record(&stream))
+        self.on_writer(move |writer| writer.record(&stream))
     }
 
     fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
         let name = self.name(stream)?;
         loop {
             let name = name.clone();
-            // A little at a time, so that commits of other streams do not wait.
-            if !self.ask(move |office| office.evict(&name, below))? {
+            // Evict in small steps, so that other streams' commits are not delayed.
+            if !self.on_writer(move |writer| writer.evict(&name, below))? {
                 return Ok(());
             }
         }
@@ -57,85 +58,103 @@ impl Ledger for WritersLedger<'_> {
     ) -> Result<(), JournalError> {
         let (name, log, schema) = (self.name(stream)?, log.to_owned(), schema_canonical.to_owned());
         let sort_by = sort_by.to_vec();
-        self.ask(move |office| office.begin_log(&name, &log, &schema, &sort_by, floor))
+        self.on_writer(move |writer| writer.begin_log(&name, &log, &schema, &sort_by, floor))
     }
 
     fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        while self.ask(move |office| office.forget_marks(stream))? {}
+        while self.on_writer(move |writer| writer.clear_marks(stream))? {}
         Ok(())
     }
 
-    fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError> {
-        Err(JournalError::Unavailable { why: format!("stream {:?} is taken up while no broker runs", adopted.name) })
+    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
+        Err(JournalError::Unavailable { reason: format!("stream {:?} is taken up while no broker runs", adopted.name) })
     }
 }
 
-/// The record of a stream that is to be served, in the log that its document names: the journal may have had no room to begin that.
-pub(super) fn caught_up(streams: &Streams, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
-    match Documents::read_home(streams.root(), &record.name)? {
-        Some(current) if life::is_behind(&record, &current.document) => Ok(catch_up(streams, &record, current)?.0),
+/// Returns the record of a stream about to be served, first completing a log rollover that its metadata shows but the
+/// journal missed, for example on a full disk.
+pub(super) fn current_record(streams: &StreamManager, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
+    match MetadataStore::read_local(streams.root(), &record.name)? {
+        Some(current) if life::is_journal_behind(&record, &current.metadata) => {
+            Ok(catch_up(streams, &record, current)?.0)
+        }
         _ => Ok(record),
     }
 }
 
-/// Does what a change that was cut off has left undone behind its document. Gives record and document as they are then.
+/// Completes an interrupted lifecycle operation according to the stream metadata. Returns the updated record and
+/// metadata.
 fn catch_up(
-    streams: &Streams,
+    streams: &StreamManager,
     record: &StreamRecord,
-    current: Current,
-) -> Result<(StreamRecord, Current), BrokerError> {
-    let current = life::catch_up(streams.root(), &mut WritersLedger(streams), record, current)?;
-    let record = streams.record(&record.name)?.ok_or_else(|| LifeError::NoStream { stream: record.name.clone() })?;
-    life::leave_finished(streams.root(), streams.lake().catalog(), &record)?;
+    current: MetadataVersion,
+) -> Result<(StreamRecord, MetadataVersion), BrokerError> {
+    let current = life::reconcile_stream(streams.root(), &mut OnlineJournalAdmin(streams), record, current)?;
+    let record =
+        streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;
+    life::evict_finished_logs(streams.root(), streams.lake().catalog(), &record)?;
     Ok((record, current))
 }
 
-/// Ends a stream that is not served for good.
-pub(super) fn retire(streams: &Arc<Streams>, name: &str) -> Result<(), BrokerError> {
-    with(streams, name, async |estate| life::retire(estate, name).await.map(|_| true))
+/// Retires a stopped stream.
+pub(super) fn retire(streams: &Arc<StreamManager>, name: &str) -> Result<(), BrokerError> {
+    run_lifecycle_operation(streams, name, async |context| life::retire_stream(context, name).await.map(|_| true))
 }
 
-/// Begins a new log for a stream that is not served.
+/// Migrates a stopped stream to a new log with `schema`.
 pub(super) fn migrate(
-    streams: &Arc<Streams>,
+    streams: &Arc<StreamManager>,
     name: &str,
     schema: &Schema,
     sort_by: Option<&[String]>,
 ) -> Result<(), BrokerError> {
-    with(streams, name, async |estate| Ok(life::migrate(estate, name, schema, sort_by).await?.changed))
+    run_lifecycle_operation(streams, name, async |context| {
+        Ok(life::migrate_stream(context, name, schema, sort_by).await?.changed)
+    })
 }
 
-/// The stored text of a row of a stream that is not served, wherever the row is.
+/// Reads the stored JSON of one row of a stopped stream, from the journal or from its Parquet files.
 pub(super) fn row(
-    streams: &Arc<Streams>,
+    streams: &Arc<StreamManager>,
     record: &StreamRecord,
     live: &LiveLog,
     offset: i64,
 ) -> Result<Option<String>, BrokerError> {
     let lake = streams.lake();
-    life::add(lake, record, live, &mover_settings(&streams.config().lake), true)?;
+    life::register_unserved_stream(lake, record, live, &maintenance_settings(&streams.config().lake), true)?;
     let row = streams.row(record.id, offset);
-    lake.remove(record.id);
+    lake.unregister(record.id);
     row
 }
 
-/// Does `work` on a stream, which says whether the stream's present log is over by that: its rows are in its table alone then.
-fn with(
-    streams: &Arc<Streams>,
+/// Runs `work` on a stopped stream. If `work` returns `true`, the current log has ended and its rows are evicted
+/// locally, leaving them only in the Iceberg table.
+fn run_lifecycle_operation(
+    streams: &Arc<StreamManager>,
     name: &str,
-    work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<bool, LifeError>,
+    work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<bool, LifecycleError>,
 ) -> Result<(), BrokerError> {
     let lake = Arc::clone(streams.lake());
-    let missing = || LifeError::NoStream { stream: name.to_owned() };
+    let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
-    let current = Documents::read_home(streams.root(), name)?.ok_or_else(missing)?;
+    let current = MetadataStore::read_local(streams.root(), name)?.ok_or_else(missing)?;
     let (record, current) = catch_up(streams, &record, current)?;
-    life::add(&lake, &record, &current.document.live_log, &mover_settings(&streams.config().lake), false)?;
-    let moving = LakeMoving(Arc::clone(&lake));
-    let mut estate = Estate { grounds: lake.grounds(), ledger: &mut WritersLedger(streams), moving: &moving };
-    let outcome = lake.check_copy(name).map_err(LifeError::from).and_then(|()| lake.block_on(work(&mut estate)));
+    life::register_unserved_stream(
+        &lake,
+        &record,
+        &current.metadata.live_log,
+        &maintenance_settings(&streams.config().lake),
+        false,
+    )?;
+    let flusher = LakeFlusher(Arc::clone(&lake));
+    let mut context =
+        LifecycleContext { storage: lake.storage(), journal: &mut OnlineJournalAdmin(streams), flusher: &flusher };
+    let outcome = lake
+        .check_before_metadata_write(name)
+        .map_err(LifecycleError::from)
+        .and_then(|()| lake.block_on(work(&mut context)));
     let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
-    lake.remove(record.id);
+    lake.unregister(record.id);
     outcome?;
     evicted.transpose()?;
     Ok(())

@@ -1,148 +1,152 @@
-//! A stream's documents and its place in the lake, from the configuration.
+//! Connects configured streams to the lake: stream metadata, startup migrations and maintenance settings.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use streamcast_api::registry;
-use streamcast_api::registry::{REGISTRY_FILE, Record, RegistryError};
+use streamcast_api::registry::{REGISTRY_FILE, RegistryError, RegistryRecord};
 use streamcast_journal::{JOURNAL_FILE, StreamRecord};
 use streamcast_lake::documents;
-use streamcast_lake::documents::{Declared, Documents, Objects};
-use streamcast_lake::life::{Chosen, GivenUp, LifeError, Migrated, Outstanding, Root};
-use streamcast_lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
+use streamcast_lake::documents::{MetadataBackend, MetadataInitOptions, MetadataStore};
+use streamcast_lake::life::{
+    DataLossReport, LifecycleError, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration,
+};
+use streamcast_lake::mover::{LakeService, LakeSettings, MaintenanceSettings, StreamRegistration};
 use streamcast_proto::schema::Schema;
 use streamcast_sys::cores::CorePlan;
 use streamcast_sys::telemetry::StreamCounters;
 use streamcast_table::store::{S3Config, StoreConfig};
 
-use super::declared::{Migrations, admit_all};
+use super::declared::{MigrationPhase, validate_streams};
 use super::error::BrokerError;
 use super::{build, managed, remains};
-use crate::config::{self, Config, Refusal, Setting, StreamConfig};
+use crate::config::{self, BrokerConfig, ConfigKey, SettingError, StreamConfig};
 
-/// What the documents of a stream say that its connections have to know.
-pub(super) struct StreamDocuments {
-    /// Where they are: the plain copy and the hint.
+/// The parts of a stream's metadata that client sessions need.
+pub(super) struct StreamMetadataSummary {
+    /// URIs of the metadata file and of its version hint.
     pub(super) uris: (String, String),
-    /// When the stream was retired, in microseconds, and where it ends.
+    /// Retirement time in Unix microseconds and the final end offset, if the stream is retired.
     pub(super) retired: Option<(i64, i64)>,
 }
 
-/// Where a stream comes from.
-pub(super) struct Place<'a> {
-    pub(super) config: &'a Config,
+/// The configuration needed to attach one stream to the lake.
+pub(super) struct StreamLakeSetup<'a> {
+    pub(super) config: &'a BrokerConfig,
     pub(super) declared: &'a StreamConfig,
     pub(super) root: &'a Path,
 }
 
-impl Place<'_> {
-    /// Makes sure of the stream's documents and takes it into the lake.
-    pub(super) fn settle(
+impl StreamLakeSetup<'_> {
+    /// Creates or verifies the stream's metadata and registers the stream for maintenance.
+    pub(super) fn attach(
         &self,
-        lake: &Lake,
+        lake: &LakeService,
         record: &StreamRecord,
         schema: &Schema,
         counters: &Arc<StreamCounters>,
-    ) -> Result<StreamDocuments, BrokerError> {
+    ) -> Result<StreamMetadataSummary, BrokerError> {
         let published = self.declared.published.as_deref();
-        let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn Objects>);
-        let declared = Declared {
+        let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
+        let declared = MetadataInitOptions {
             published,
-            table: lake.table_of(record),
+            table: lake.table_location(record),
             first_ts_us: lake.first_ts_us(record),
-            misses_files: lake.misses_files(record),
+            has_missing_files: lake.has_missing_files(record),
             bucket,
         };
-        let document = documents::ensure(self.root, record, &declared)?;
-        let live = &document.live_log;
-        let retired = document.retirement.is_some();
-        let settings = mover_settings(self.declared.lake.as_ref().unwrap_or(&self.config.lake));
-        lake.add(&LakeStream {
+        let metadata = documents::ensure_metadata(self.root, record, &declared)?;
+        let live = &metadata.live_log;
+        let retired = metadata.retirement.is_some();
+        let settings = maintenance_settings(self.declared.lake.as_ref().unwrap_or(&self.config.lake));
+        lake.register(&StreamRegistration {
             record,
             schema,
             published: live.published.as_deref().unwrap_or_default(),
             start_offset: live.start_offset,
             replay_published: self.declared.replay_published || retired,
-            // Nothing of a retired stream moves any more, but what is erased goes.
-            settings: MoverSettings { maintain: settings.maintain && !retired, ..settings },
+            // A retired stream needs no maintenance, except purging erased rows.
+            settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
             counters: Arc::clone(counters),
         })?;
-        Ok(StreamDocuments {
-            uris: documents::uris(self.root, &document),
-            retired: document.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
+        Ok(StreamMetadataSummary {
+            uris: documents::metadata_uris(self.root, &metadata),
+            retired: metadata.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
         })
     }
 }
 
-/// Whether a stream has documents in the data root, or some in their place that cannot be read. Those of another stream are
-/// none of its own.
-pub(super) fn has_documents(root: &Path, record: &StreamRecord) -> bool {
+/// Whether the data root has metadata for this stream id. Unreadable metadata counts as present.
+pub(super) fn has_metadata(root: &Path, record: &StreamRecord) -> bool {
     if root.join(&record.name).is_file() {
-        // Somebody has put a file of this name into the data root.
+        // An unrelated file has the stream's name.
         return false;
     }
-    Documents::read_home(root, &record.name)
-        .map_or(true, |found| found.is_some_and(|found| found.document.stream_id == record.stream_id))
+    MetadataStore::read_local(root, &record.name)
+        .map_or(true, |found| found.is_some_and(|found| found.metadata.stream_id == record.stream_id))
 }
 
-/// Migrates the streams that are declared with `migrate = true` to what is declared of them.
-pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
+/// Migrates the streams configured with `migrate = true` to their configured schema and sort order.
+pub(super) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError> {
     let wanted: Vec<_> = config.streams.iter().filter(|declared| declared.may_migrate()).collect();
     if wanted.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
-    let mut root = match open_root(&config.root, config) {
-        // Streams that have their columns can be served. One that has not refuses the start, as without `migrate`.
-        Err(LifeError::Journal(error)) if error.is_out_of_room() => {
+    let mut root = match open_data_root(&config.root, config) {
+        // On a full disk, streams that already match can be served. A mismatch then fails the start, as without
+        // `migrate`.
+        Err(LifecycleError::Journal(error)) if error.is_disk_full() => {
             tracing::warn!(%error, "this start migrates no stream");
             return Ok(());
         }
         opened => opened?,
     };
-    let (known, mut due, mut begins_log) = (root.names(), Vec::new(), false);
+    let (known, mut due, mut begins_log) = (root.stream_names(), Vec::new(), false);
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
-        let Some(schema) = build::compile(declared, false)? else { continue };
-        let outstanding = root.outstanding(&declared.name, &schema, declared.order())?;
+        let Some(schema) = build::compile_schema(declared, false)? else { continue };
+        let outstanding = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
         match outstanding {
-            Outstanding::Nothing => continue,
-            Outstanding::Completion => {}
-            Outstanding::NewLog if config.guards(&declared.name) => {
+            PendingMigration::UpToDate => continue,
+            PendingMigration::MaybeInterrupted => {}
+            PendingMigration::NewLog if config.has_history_guard(&declared.name) => {
                 let message = format!(
                     "the whole history of {:?} is guarded, so it is not migrated; declare it as it is, or take its guard out",
                     declared.name
                 );
-                return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
+                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
             }
-            Outstanding::NewLog if unheeded(config, &declared.name)?.is_some() => {
+            PendingMigration::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
                 let message = format!(
                     "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
                      and use `streamcast-uring remote migrate`",
                     declared.name
                 );
-                return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
+                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
             }
-            Outstanding::NewLog => begins_log = true,
+            PendingMigration::NewLog => begins_log = true,
         }
         due.push((declared, schema, outstanding));
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
         let has_registry = config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists();
-        // It may refuse the start as well.
-        let names = if has_registry { managed::open(config, journal.root())?.names() } else { Vec::new() };
-        remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
-        admit_all(config, &[], journal, lake.store(), Migrations::Due)?;
-        // Any stream may tell that this is an older copy, which would end a log before rows that only the later data root has.
-        build::settle_recorded(config, &names, journal, lake)?;
+        // Open the registry now, because it too may fail the start.
+        let names = if has_registry { managed::open_registry(config, journal.root())?.names() } else { Vec::new() };
+        remains::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
+        validate_streams(config, &[], journal, lake.store(), MigrationPhase::Pending)?;
+        // Any stream may reveal that the data root is a stale copy. Migrating it would end a log before rows that only
+        // the newer copy has.
+        build::check_existing_streams(config, &names, journal, lake)?;
     }
     for (declared, schema, outstanding) in due {
-        match root.migrate(&declared.name, &schema, declared.order()) {
-            Ok(Migrated { changed: true, log, start_offset: offset }) => {
+        match root.migrate(&declared.name, &schema, declared.sort_order()) {
+            Ok(MigrationOutcome { changed: true, log, start_offset: offset }) => {
                 tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");
             }
             Ok(_) => {}
-            // It has its columns. That its tables are somebody else's by now is no reason to serve no stream.
-            Err(error) if outstanding == Outstanding::Completion => {
+            // The schema is already migrated, so a failed cleanup, such as on tables now owned by another data root,
+            // does not fail the start.
+            Err(error) if outstanding == PendingMigration::MaybeInterrupted => {
                 tracing::warn!(stream = declared.name, %error, "what its last migration may have left is not done");
             }
             Err(error) => return Err(error.into()),
@@ -151,60 +155,70 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// The declaration of a stream in a registry that the configuration passes over.
-pub(super) fn unheeded(config: &Config, stream: &str) -> Result<Option<Record>, RegistryError> {
-    if config.registry.is_some() { Ok(None) } else { registry::declared(&config.root, stream) }
+/// A stream's declaration in a registry file that is ignored because the configuration has no `[registry]`.
+pub(super) fn ignored_declaration(
+    config: &BrokerConfig,
+    stream: &str,
+) -> Result<Option<RegistryRecord>, RegistryError> {
+    if config.registry.is_some() { Ok(None) } else { registry::read_declaration(&config.root, stream) }
 }
 
-/// Opens the data root at `root` for work on streams that are not served, with what `config` chooses for them.
+/// Opens the data root at `root` for offline operations, with the stream settings from `config`.
 ///
 /// # Errors
-/// As [`Root::open`].
-pub fn open_root(root: &Path, config: &Config) -> Result<Root, LifeError> {
-    Ok(configured(Root::open(root, &lake_settings(config, None))?, config))
+/// Fails if the data root is locked by another process, missing or corrupt.
+pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
+    Ok(configured(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
 }
 
-/// As [`Root::accept_loss`], for the data root of `config`.
+/// Accepts the loss of rows in the data root of `config`, so that a broker can start again. Calls `report` for each
+/// loss.
 ///
 /// # Errors
-/// As there, and as [`Root::open_as_it_is`].
-pub fn accept_loss(config: &Config, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
-    let root = configured(Root::open_as_it_is(&config.root, &lake_settings(config, None))?, config);
-    // Nothing can be done for those here, but whoever asks must not think that they have lost nothing.
+/// Fails if the data root cannot be opened or repaired.
+pub fn accept_loss(config: &BrokerConfig, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
+    let root = configured(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
+    // Streams unknown to the journal cannot be repaired here, but the operator must learn of them.
     if let Ok(recorded) = root.journal().recorded() {
-        remains::tell_unrecorded(root.journal(), &recorded.deleted);
+        remains::warn_of_orphaned_streams(root.journal(), &recorded.deleted);
     }
-    root.accept_loss(tell)
+    root.accept_loss(report)
 }
 
-fn configured(root: Root, config: &Config) -> Root {
+fn configured(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
     let chosen = config.streams.iter().map(|stream| {
-        let moving = mover_settings(stream.lake.as_ref().unwrap_or(&config.lake));
-        (stream.name.clone(), Chosen { published: stream.published.clone(), moving })
+        let maintenance = maintenance_settings(stream.lake.as_ref().unwrap_or(&config.lake));
+        (stream.name.clone(), OfflineStreamSettings { published: stream.published.clone(), maintenance })
     });
-    let managed = by_profiles(root.journal().root(), config);
-    root.choosing(managed.into_iter().chain(chosen).collect(), mover_settings(&config.lake))
+    let managed = profile_settings(root.journal().root(), config);
+    root.with_settings(managed.into_iter().chain(chosen).collect(), maintenance_settings(&config.lake))
 }
 
-/// What their profiles choose for the streams that are declared over the control API.
-fn by_profiles(root: &Path, config: &Config) -> Vec<(String, Chosen)> {
+/// Table locations of the streams declared through the control API, taken from their storage profiles.
+fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
     let Some(registry) = &config.registry else { return Vec::new() };
-    let records = registry::declarations(root).unwrap_or_else(|error| {
+    let records = registry::read_declarations(root).unwrap_or_else(|error| {
         tracing::warn!(%error, "the profiles of declared streams are not known: one without a document yet gets its table in the data root");
         Vec::new()
     });
-    let chosen = |record: Record| {
+    let chosen = |record: RegistryRecord| {
         let profile = registry.profile(&record.definition.storage_profile)?;
-        Some((record.name, Chosen { published: profile.published.clone(), moving: mover_settings(&config.lake) }))
+        Some((
+            record.name,
+            OfflineStreamSettings {
+                published: profile.published.clone(),
+                maintenance: maintenance_settings(&config.lake),
+            },
+        ))
     };
     records.into_iter().filter_map(chosen).collect()
 }
 
-/// What is chosen for moving rows.
-pub fn mover_settings(lake: &config::Lake) -> MoverSettings {
-    MoverSettings {
+/// Converts the `[lake]` configuration to maintenance settings.
+pub fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
+    MaintenanceSettings {
         maintain: lake.maintain,
-        // Whoever moves rows by hand does not erase by hand.
+        // Purging erased rows stays automatic even if other maintenance is manual.
         purge: true,
         flush_every: lake.flush_every,
         seal_every: lake.seal_every,
@@ -221,25 +235,31 @@ pub fn mover_settings(lake: &config::Lake) -> MoverSettings {
     }
 }
 
-/// The way to buckets.
+/// Converts the `[s3]` configuration to object store settings.
 #[must_use]
-pub fn s3(config: &Config) -> S3Config {
-    let config::S3 { endpoint, region, profile, path_style, allow_http, conditional_put } = config.s3.clone();
+pub fn s3_config(config: &BrokerConfig) -> S3Config {
+    let config::S3AccessConfig { endpoint, region, profile, path_style, allow_http, conditional_put } =
+        config.s3.clone();
     S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
 }
 
-/// What is chosen for the lake as a whole. Without a plan nobody else needs the cores.
-pub(super) fn lake_settings(config: &Config, plan: Option<&CorePlan>) -> LakeSettings {
+/// Lake-wide settings. Offline commands pass no core `plan` and may use all cores.
+pub(super) fn lake_settings(config: &BrokerConfig, plan: Option<&CorePlan>) -> LakeSettings {
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
-    // A broker has fitted them already.
-    let memory = plan.map_or_else(|| super::memory::bounds(config, 1), |_| config.memory.clone());
+    // A broker has already fitted the memory limits to its cgroup.
+    let memory = plan.map_or_else(|| super::memory::effective_limits(config, 1), |_| config.memory.clone());
     LakeSettings {
-        store: StoreConfig { s3: s3(config) },
+        store: StoreConfig { s3: s3_config(config) },
         cores,
         shares_cores,
         max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),
         max_row_group_bytes: Some(memory.max_row_group_bytes()),
-        guarded: config.registry.iter().flat_map(|it| &it.history_guards).map(|guard| guard.name.clone()).collect(),
+        guarded_streams: config
+            .registry
+            .iter()
+            .flat_map(|it| &it.history_guards)
+            .map(|guard| guard.name.clone())
+            .collect(),
     }
 }

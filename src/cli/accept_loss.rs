@@ -1,45 +1,44 @@
-//! `accept-loss`: going on without what the journal has lost.
+//! The `accept-loss` command: reopens a data root whose journal has lost acknowledged rows.
 
-use streamcast_lake::life::GivenUp;
+use streamcast_lake::life::DataLossReport;
 
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::{note, tell};
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::{print_stderr, print_stdout};
 use crate::broker::accept_loss;
 
-/// Go on without acknowledged rows that the journal has lost
+/// Continue without acknowledged rows that the journal has lost
 ///
-/// For a data root that is refused because journal.db-wal was deleted or is damaged, where no copy of that can be had. Rows that are
-/// in files are kept. The offsets of the others are never given out again: such a stream goes on 2^40 behind them, as one that is
-/// restored. A data root that is not refused stays as it is.
+/// Use this when journal.db-wal is missing or corrupt and has no backup. Rows in Parquet files are kept. Lost offsets
+/// are never reused: the stream continues 2^40 offsets later. A healthy data root is left unchanged.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct AcceptLossArgs {
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
-    let config = match args.root.configured() {
+/// Runs `accept-loss` and prints the lost offset range of each stream.
+pub fn run(args: AcceptLossArgs) -> CliExit {
+    let config = match args.root.load_config() {
         Ok(config) => config,
         Err(exit) => return exit,
     };
-    let (mut exit, mut is_any) = (Exit::Done, false);
-    let accepted = accept_loss(&config, &mut |given_up| (exit, is_any) = (tell(told(given_up)), true));
-    if is_any {
-        note(
+    let (mut exit, mut any_lost) = (CliExit::Done, false);
+    let accepted = accept_loss(&config, &mut |loss| (exit, any_lost) = (print_stdout(describe_loss(loss)), true));
+    if any_lost {
+        print_stderr(
             "marks of exactly-once publishers, idempotency keys, validators, erasures and deletions may be older than the rows: send only what \
              the streams lack, with `publish --continue` or under a new id, and make the last changes again",
         );
     }
     match accepted {
-        Ok(()) if is_any => exit,
-        Ok(()) => tell("no stream that the journal knows has lost rows"),
-        Err(error) => failed(&error),
+        Ok(()) if any_lost => exit,
+        Ok(()) => print_stdout("no stream that the journal knows has lost rows"),
+        Err(error) => lifecycle_failure(&error),
     }
 }
 
-fn told(GivenUp { stream, offsets, next_offset }: &GivenUp) -> String {
+fn describe_loss(DataLossReport { stream, lost_offsets: offsets, next_offset }: &DataLossReport) -> String {
     match offsets {
         Some((first, last)) => {
             format!("{stream}: offsets {first} to {last} are given up; the next row gets {next_offset}")

@@ -1,17 +1,17 @@
-//! The commands, and the choice between them.
+//! Top-level argument parser and command dispatch.
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use super::exit::{EXIT_CODES, Exit};
+use super::exit::{CliExit, EXIT_CODES};
 use super::{
     accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
     retire, schema, serve, show, streams, subscribe, undeclare,
 };
 
-/// A durable fan-out server: rows are fsynced before anyone sees them, then sent to every WebSocket subscriber as the
-/// same bytes. Without a command it serves.
+/// A durable fan-out server: rows are fsynced, then sent to every WebSocket subscriber. Without a command, runs
+/// `serve`.
 #[derive(Debug, Parser)]
 #[command(
     name = "streamcast-uring",
@@ -20,80 +20,84 @@ use super::{
     after_help = EXIT_CODES,
     max_term_width = 120
 )]
-struct App {
+struct CommandLine {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<CliCommand>,
     #[command(flatten)]
-    serve: serve::Args,
+    serve: serve::ServeArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
-    Serve(serve::Args),
-    Demo(demo::Args),
-    Create(create::Args),
-    Streams(streams::Args),
-    Keys(keys::Args),
-    Migrate(migrate::Args),
+enum CliCommand {
+    Serve(serve::ServeArgs),
+    Demo(demo::DemoArgs),
+    Create(create::CreateArgs),
+    Streams(streams::StreamsArgs),
+    Keys(keys::KeysArgs),
+    Migrate(migrate::MigrateArgs),
     Retire(retire::RetireArgs),
     Revive(retire::ReviveArgs),
-    Retain(retain::Args),
-    Restore(restore::Args),
-    AcceptLoss(accept_loss::Args),
-    Ingest(ingest::Args),
-    Flush(flush::Args),
-    Maintain(maintain::Args),
-    Show(show::Args),
-    Publish(publish::Args),
-    Remote(remote::Args),
-    Undeclare(undeclare::Args),
-    Subscribe(subscribe::Args),
-    Doctor(doctor::Args),
-    Schema(schema::Args),
+    Retain(retain::RetainArgs),
+    Restore(restore::RestoreArgs),
+    AcceptLoss(accept_loss::AcceptLossArgs),
+    Ingest(ingest::IngestArgs),
+    Flush(flush::FlushArgs),
+    Maintain(maintain::MaintainArgs),
+    Show(show::ShowArgs),
+    Publish(publish::PublishArgs),
+    Remote(remote::RemoteArgs),
+    Undeclare(undeclare::UndeclareArgs),
+    Subscribe(subscribe::SubscribeArgs),
+    Doctor(doctor::DoctorArgs),
+    Schema(schema::SchemaArgs),
 }
 
-/// Runs the command line of this process. Errors of the command line itself end with 2.
+/// Parses the process's arguments and runs the command. Invalid arguments exit with code 2.
 #[must_use]
 pub fn main() -> ExitCode {
-    let app = App::parse();
-    crate::broker::survive_file_limit();
-    let takes_signals = |command: &Command| {
+    let app = CommandLine::parse();
+    crate::broker::ignore_sigxfsz();
+    let handles_signals = |command: &CliCommand| {
         matches!(
             command,
-            Command::Serve(_) | Command::Demo(_) | Command::Ingest(_) | Command::Publish(_) | Command::Subscribe(_)
+            CliCommand::Serve(_)
+                | CliCommand::Demo(_)
+                | CliCommand::Ingest(_)
+                | CliCommand::Publish(_)
+                | CliCommand::Subscribe(_)
         )
     };
-    if !app.command.as_ref().is_none_or(takes_signals) {
-        super::common::end_by_signals();
+    if !app.command.as_ref().is_none_or(handles_signals) {
+        super::common::exit_on_signals_as_pid_1();
     }
-    if !matches!(app.command, None | Some(Command::Serve(_) | Command::Demo(_))) {
-        super::common::end_for_want_of_threads();
+    if !matches!(app.command, None | Some(CliCommand::Serve(_) | CliCommand::Demo(_))) {
+        super::common::exit_on_thread_spawn_panic();
     }
     let exit = match app.command {
         None => serve::run(app.serve),
-        Some(Command::Serve(args)) => serve::run(args),
-        Some(Command::Demo(args)) => demo::run(args),
-        Some(Command::Create(args)) => create::run(args),
-        Some(Command::Streams(args)) => streams::run(args),
-        Some(Command::Keys(args)) => keys::run(args),
-        Some(Command::Migrate(args)) => migrate::run(args),
-        Some(Command::Retire(args)) => retire::retire(args),
-        Some(Command::Revive(args)) => retire::revive(args),
-        Some(Command::Retain(args)) => retain::run(args),
-        Some(Command::Restore(args)) => restore::run(args),
-        Some(Command::AcceptLoss(args)) => accept_loss::run(args),
-        Some(Command::Ingest(args)) => ingest::run(args),
-        Some(Command::Flush(args)) => flush::run(args),
-        Some(Command::Maintain(args)) => maintain::run(args),
-        Some(Command::Show(args)) => show::run(args),
-        Some(Command::Publish(args)) => publish::run(args),
-        Some(Command::Remote(args)) => remote::run(args),
-        Some(Command::Undeclare(args)) => undeclare::run(args),
-        Some(Command::Subscribe(args)) => subscribe::run(args),
-        Some(Command::Doctor(args)) => doctor::run(args),
-        Some(Command::Schema(args)) => schema::run(args),
+        Some(CliCommand::Serve(args)) => serve::run(args),
+        Some(CliCommand::Demo(args)) => demo::run(args),
+        Some(CliCommand::Create(args)) => create::run(args),
+        Some(CliCommand::Streams(args)) => streams::run(args),
+        Some(CliCommand::Keys(args)) => keys::run(args),
+        Some(CliCommand::Migrate(args)) => migrate::run(args),
+        Some(CliCommand::Retire(args)) => retire::retire(args),
+        Some(CliCommand::Revive(args)) => retire::revive(args),
+        Some(CliCommand::Retain(args)) => retain::run(args),
+        Some(CliCommand::Restore(args)) => restore::run(args),
+        Some(CliCommand::AcceptLoss(args)) => accept_loss::run(args),
+        Some(CliCommand::Ingest(args)) => ingest::run(args),
+        Some(CliCommand::Flush(args)) => flush::run(args),
+        Some(CliCommand::Maintain(args)) => maintain::run(args),
+        Some(CliCommand::Show(args)) => show::run(args),
+        Some(CliCommand::Publish(args)) => publish::run(args),
+        Some(CliCommand::Remote(args)) => remote::run(args),
+        Some(CliCommand::Undeclare(args)) => undeclare::run(args),
+        Some(CliCommand::Subscribe(args)) => subscribe::run(args),
+        Some(CliCommand::Doctor(args)) => doctor::run(args),
+        Some(CliCommand::Schema(args)) => schema::run(args),
     };
-    Exit::into(exit)
+    CliExit::into(exit)
 }
 
 #[cfg(test)]
@@ -103,17 +107,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
-        App::command().debug_assert();
+    fn clap_definition_is_consistent() {
+        CommandLine::command().debug_assert();
     }
 
-    /// Every option says what it does; those with a value say its unit or form and, unless required, the default.
+    /// Every option has help text, and every optional value states its default.
     #[test]
-    fn every_option_is_documented() {
-        let app = App::command();
-        let mut left = vec![&app];
-        while let Some(command) = left.pop() {
-            left.extend(command.get_subcommands());
+    fn every_option_has_help_and_a_default() {
+        let app = CommandLine::command();
+        let mut pending = vec![&app];
+        while let Some(command) = pending.pop() {
+            pending.extend(command.get_subcommands());
             for argument in command.get_arguments() {
                 let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
                 let name = format!("{} {}", command.get_name(), argument.get_id());
@@ -127,11 +131,11 @@ mod tests {
     }
 
     #[test]
-    fn serving_is_what_happens_without_a_command() {
-        let parse = |line: &str| App::try_parse_from(line.split(' '));
+    fn serve_is_the_default_command_and_bad_arguments_exit_2() {
+        let parse = |line: &str| CommandLine::try_parse_from(line.split(' '));
         assert!(parse("streamcast-uring --cores 0-1 --root r").is_ok_and(|app| app.command.is_none()));
         assert!(parse("streamcast-uring serve --check").is_ok_and(|app| app.command.is_some()));
-        for wrong in [
+        for invalid in [
             "streamcast-uring --listen 8765",
             "streamcast-uring --cores x",
             "streamcast-uring --bogus",
@@ -141,7 +145,7 @@ mod tests {
             "streamcast-uring subscribe ws://h/r --limit 0",
             "streamcast-uring publish ws://h/r --batch 0",
         ] {
-            assert!(parse(wrong).is_err_and(|error| error.exit_code() == 2), "{wrong}");
+            assert!(parse(invalid).is_err_and(|error| error.exit_code() == 2), "{invalid}");
         }
     }
 }

@@ -5,157 +5,155 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use streamcast_client::{Options, Trust};
+use streamcast_client::{ConnectionOptions, TrustStore};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::exit::Exit;
+use super::exit::CliExit;
 use crate::broker::BrokerError;
-use crate::config::{self, Config, Log, LogLevel};
-use crate::logging::{self, LogForm, LoggingError};
+use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
+use crate::logging::{self, LogFormat, LoggingError};
 
-/// Which cores do what.
+/// Options that assign the broker's threads to CPU cores.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct CoreArgs {
-    /// Cores of the engine, such as 0-3,6, or all: the last one is the writer's, the others run a shard each; one core
-    /// carries both [default: up to 8 of those this process may use]
+pub struct CpuCoreArgs {
+    /// Cores for the shards and the writer, such as 0-3,6 or all; the writer takes the last [default: up to 8 allowed
+    /// cores]
     #[arg(long, value_name = "LIST", value_parser = config::parse_cores)]
     pub cores: Option<String>,
-    /// Core of the writer, by number; every core of --cores then runs a shard [default: the last of --cores]
-    #[arg(long, value_name = "CORE", value_parser = core_number)]
+    /// Core for the writer; every core of --cores then runs a shard [default: the last of --cores]
+    #[arg(long, value_name = "CORE", value_parser = parse_core_number)]
     pub writer_core: Option<usize>,
-    /// Cores of HTTP, replays and other background work [default: those not in --cores, else the writer's]
+    /// Cores for HTTP, replays and maintenance [default: those not in --cores, else the writer's]
     #[arg(long, value_name = "LIST", value_parser = config::parse_cores)]
     pub background_cores: Option<String>,
 }
 
-/// The order of the tables that a migration begins.
+/// The `--sort-by` option of the two `migrate` commands.
 #[derive(Debug, clap::Args)]
-pub struct OrderArgs {
-    /// Columns the new tables are sorted by, separated by commas; empty for none [default: as before]
+pub struct SortOrderArgs {
+    /// Comma-separated sort columns of the new table; empty for none [default: unchanged]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     sort_by: Option<Vec<String>>,
 }
 
-impl OrderArgs {
-    /// The columns, if there is to be another order.
+impl SortOrderArgs {
+    /// The new sort columns, or `None` to keep the current sort order.
     pub fn columns(self) -> Option<Vec<String>> {
         self.sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect())
     }
 }
 
-/// What is logged and how.
+/// Options that set the log level and format.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct LogArgs {
-    /// Least severe event that is logged: error, warn, info, debug or trace [default: info for a broker, warn for other commands]
+pub struct LoggingArgs {
+    /// Log level: error, warn, info, debug or trace [default: info for serve, otherwise warn]
     #[arg(long, value_name = "LEVEL", value_parser = config::parse_level)]
     pub log: Option<LogLevel>,
-    /// Form of a log line [default: json for a broker that is not at a terminal, else text]
+    /// Log format [default: json for serve when not on a terminal, otherwise text]
     #[arg(long, value_name = "FORM")]
-    pub log_format: Option<Form>,
+    pub log_format: Option<LogFormatArg>,
 }
 
-/// Form of a log line.
+/// Value of `--log-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Form {
-    /// For people.
+pub enum LogFormatArg {
     Text,
-    /// One JSON object a line.
     Json,
 }
 
-/// Options that override a configuration.
+/// Options of `serve` that override keys of the configuration file.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct Overrides {
+pub struct ConfigOverrideArgs {
     #[command(flatten)]
-    pub cores: CoreArgs,
-    /// Data root, the directory of the journal [default: data]
+    pub cores: CpuCoreArgs,
+    /// Data root, the directory that holds the journal [default: data]
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
-    /// Address to listen on, ADDRESS:PORT; port 0 takes a free one [default: 127.0.0.1:8765]
+    /// Listen address; port 0 picks a free port [default: 127.0.0.1:8765]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
     pub listen: Option<SocketAddr>,
-    /// A second address; the control API is answered there only then [default: none]
+    /// Second listen address, which alone serves the control API [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
     pub control_listen: Option<SocketAddr>,
-    /// Serve an address other than loopback although nobody is asked for a password
+    /// Allow a non-loopback address without authentication
     #[arg(long)]
     pub insecure: bool,
-    /// File of principals and what they may do; SIGHUP reads it again [default: none, everybody on this host is let in]
+    /// Policy file with principals and grants, reloaded on SIGHUP [default: none]
     #[arg(long, value_name = "FILE")]
     pub policy: Option<PathBuf>,
-    /// File of keys, see the command `keys`; SIGHUP reads it again [default: none]
+    /// API key file written by `keys`, reloaded on SIGHUP [default: none]
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
-    /// Chain of certificates, PEM: serve TLS; SIGHUP reads it again [default: none, in clear]
+    /// PEM certificate chain; enables TLS and is reloaded on SIGHUP [default: none]
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// Private key of the certificate, PEM [default: none]
+    /// PEM private key of the certificate [default: none]
     #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
     #[command(flatten)]
-    pub log: LogArgs,
+    pub log: LoggingArgs,
 }
 
-/// How a command reaches a broker that asks for more than an address.
+/// TLS options of the commands that connect to a broker.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct ReachArgs {
-    /// Certificates of authorities, PEM, that are trusted besides the system's where the address is wss:// or https://
-    /// [default: none]
+pub struct ClientTlsArgs {
+    /// PEM file of CA certificates to trust besides the system's [default: none]
     #[arg(long, value_name = "FILE", global = true)]
     pub ca: Option<PathBuf>,
 }
 
-impl ReachArgs {
-    /// The bearer token that goes along, from `STREAMCAST_TOKEN`.
+impl ClientTlsArgs {
+    /// The bearer token in `STREAMCAST_TOKEN`, unless the variable is unset or empty.
     pub fn token() -> Option<String> {
         std::env::var("STREAMCAST_TOKEN").ok().filter(|token| !token.is_empty())
     }
 
-    /// Whose certificates are taken for good; read at once, if the way is `secure`.
+    /// Loads the trusted CA certificates. `secure` says whether the broker URL uses TLS.
     ///
     /// # Errors
-    /// How the command ends when they cannot be read, or are of no use.
-    pub fn trust(&self, secure: bool) -> Result<Trust, Exit> {
-        let Some(ca) = &self.ca else { return Ok(Trust::default()) };
+    /// Prints the error and returns the exit code if `--ca` is given without TLS, or if its file is unreadable or
+    /// invalid.
+    pub fn trust(&self, secure: bool) -> Result<TrustStore, CliExit> {
+        let Some(ca) = &self.ca else { return Ok(TrustStore::default()) };
         if !secure {
-            return Err(Exit::Usage.because("--ca is for addresses that begin with wss:// or https://"));
+            return Err(CliExit::Usage.with_error("--ca is for addresses that begin with wss:// or https://"));
         }
-        let trust = Trust::with_file(ca);
-        match trust.read() {
+        let trust = TrustStore::with_ca_file(ca);
+        match trust.load() {
             Ok(()) => Ok(trust),
-            Err(error) => Err(Exit::File.because(error)),
+            Err(error) => Err(CliExit::File.with_error(error)),
         }
     }
 
-    /// How connections to a stream behave.
+    /// Connection options for `publish` and `subscribe`.
     ///
     /// # Errors
-    /// As [`ReachArgs::trust`].
-    pub fn options(&self, secure: bool) -> Result<Options, Exit> {
-        Ok(Options { trust: self.trust(secure)?, ..Options::default() })
+    /// Fails if the CA certificates cannot be loaded; see [`Self::trust`].
+    pub fn options(&self, secure: bool) -> Result<ConnectionOptions, CliExit> {
+        Ok(ConnectionOptions { trust: self.trust(secure)?, ..ConnectionOptions::default() })
     }
 }
 
-impl CoreArgs {
-    /// Puts what was given over what is there.
-    pub fn apply(self, request: &mut config::CoreRequest) {
+impl CpuCoreArgs {
+    /// Overrides the configured cores with the options that were given.
+    pub fn apply(self, request: &mut config::CoreOptions) {
         request.cores = self.cores.or(request.cores.take());
         request.writer_core = self.writer_core.or(request.writer_core);
         request.background_cores = self.background_cores.or(request.background_cores.take());
     }
 }
 
-impl LogArgs {
-    /// Puts what was given over what is there.
-    pub fn apply(self, log: &mut Log) {
+impl LoggingArgs {
+    /// Overrides the configured log level and format with the options that were given.
+    pub fn apply(self, log: &mut LoggingConfig) {
         log.level = self.log.unwrap_or(log.level);
-        log.json = self.log_format.map(|form| form == Form::Json).or(log.json);
+        log.json = self.log_format.map(|form| form == LogFormatArg::Json).or(log.json);
     }
 }
 
-impl Overrides {
-    /// Puts what was given over a configuration.
-    pub fn apply(self, config: &mut Config) {
+impl ConfigOverrideArgs {
+    /// Overrides `config` with the options that were given.
+    pub fn apply(self, config: &mut BrokerConfig) {
         self.cores.apply(&mut config.cores);
         self.log.apply(&mut config.log);
         if let Some(root) = self.root {
@@ -171,80 +169,80 @@ impl Overrides {
     }
 }
 
-/// Sets up logging as configured.
+/// Installs the global log subscriber.
 ///
 /// # Errors
-/// As [`logging::init`].
-pub fn start_logging(log: Log) -> Result<(), LoggingError> {
+/// Returns the error of [`logging::init`].
+pub fn start_logging(log: LoggingConfig) -> Result<(), LoggingError> {
     let form = match log.json {
-        None => LogForm::Auto,
-        Some(false) => LogForm::Text,
-        Some(true) => LogForm::Json,
+        None => LogFormat::Auto,
+        Some(false) => LogFormat::Text,
+        Some(true) => LogFormat::Json,
     };
-    logging::init(log.level.as_str(), form)
+    logging::init_logging(log.level.as_str(), form)
 }
 
-/// A runtime for a command that talks to a broker. One thread is plenty.
+/// Builds the single-threaded Tokio runtime that client commands use.
 ///
 /// # Errors
-/// When the system gives no reactor.
+/// Fails if the I/O driver cannot be created.
 pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Runs all that a runtime is for. The search for a host's name that was given up is not waited for, as dropping the runtime would.
-pub fn run_to_end<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>) -> T {
+/// Runs `work`, then shuts the runtime down without waiting. Dropping the runtime would block on an abandoned DNS
+/// lookup.
+pub fn block_on_and_shut_down<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>) -> T {
     let outcome = runtime.block_on(work);
     runtime.shutdown_background();
     outcome
 }
 
-/// Seconds, whole or with a fraction.
+/// Parses a duration in seconds, such as `5` or `0.5`.
 ///
 /// # Errors
-/// The message for somebody who wrote something else.
+/// Returns a message for clap unless the text is a number from 0 to 1e9.
 pub fn seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
-        Ok(seconds) if (0.0..=1e9).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
+        Ok(value) if (0.0..=1e9).contains(&value) => Ok(Duration::from_secs_f64(value)),
         _ => Err("write a number of seconds, such as 5 or 0.5".to_owned()),
     }
 }
 
-/// Signals that follow another within this time are the same request: `timeout` and some shells ask a process by itself and
-/// once more with its group.
-const SAME_REQUEST: Duration = Duration::from_millis(250);
+/// Signals within this interval count as one, because `timeout` and some shells signal both the process and its group.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
-/// The signals that ask a command to end in order: SIGINT and SIGTERM.
-pub struct Signals {
+/// Debounced listener for the signals that request a graceful shutdown: SIGINT and SIGTERM.
+pub struct ShutdownSignals {
     signals: Vec<Signal>,
     last: Option<Instant>,
 }
 
-impl Signals {
-    /// Listens from now on. A signal that cannot be listened to ends the process as it always did.
+impl ShutdownSignals {
+    /// Installs the signal handlers. A signal whose handler cannot be installed keeps its default action.
     pub fn listen() -> Self {
         let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
-        Self { signals: kinds.into_iter().filter_map(Self::taken).collect(), last: None }
+        Self { signals: kinds.into_iter().filter_map(Self::register).collect(), last: None }
     }
 
-    fn taken(kind: SignalKind) -> Option<Signal> {
+    fn register(kind: SignalKind) -> Option<Signal> {
         let taken = signal(kind).ok()?;
-        // The thread that would learn of it may be the one that waits for a reader.
-        // SAFETY: the action stores to an atomic and does nothing else, which a signal handler may.
-        let _ = unsafe { signal_hook_registry::register(kind.as_raw_value(), super::tell::lose_patience) };
+        // The runtime's thread may be blocked on a full pipe, so the handler itself sets the shutdown flag.
+        // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
+        let _ = unsafe { signal_hook_registry::register(kind.as_raw_value(), super::tell::request_shutdown) };
         Some(taken)
     }
 
-    /// The end of the terminal is such a request as well, but not under `nohup`.
+    /// Also treats SIGHUP as a shutdown request, unless SIGHUP is ignored (`nohup`).
     #[must_use]
     pub fn with_hangup(mut self) -> Self {
-        if !crate::broker::ignores_hangups() {
-            self.signals.extend(Self::taken(SignalKind::hangup()));
+        if !crate::broker::is_sighup_ignored() {
+            self.signals.extend(Self::register(SignalKind::hangup()));
         }
         self
     }
 
-    /// Waits for the next request.
+    /// Waits for the next shutdown signal.
     pub async fn next(&mut self) {
         loop {
             let waiting = self.signals.iter_mut().map(|signal| Box::pin(signal.recv()));
@@ -252,7 +250,7 @@ impl Signals {
                 std::future::pending::<()>().await;
             }
             futures_util::future::select_all(waiting).await;
-            if self.last.is_none_or(|last| last.elapsed() >= SAME_REQUEST) {
+            if self.last.is_none_or(|last| last.elapsed() >= SIGNAL_DEBOUNCE) {
                 self.last = Some(Instant::now());
                 return;
             }
@@ -260,31 +258,32 @@ impl Signals {
     }
 }
 
-/// For a command that does not listen to [`Signals`]: they end it at once, also as the first process of a container, from which the
-/// kernel keeps those that it does not take.
-pub fn end_by_signals() {
+/// Makes SIGINT and SIGTERM terminate the process when it is PID 1 of a container, where the kernel drops signals that
+/// have no handler.
+pub fn exit_on_signals_as_pid_1() {
     if std::process::id() == 1 {
         for signal in [libc::SIGINT, libc::SIGTERM] {
-            // SAFETY: the action ends the process and does nothing else, which a signal handler may.
+            // SAFETY: the handler only calls `_exit`, which is async-signal-safe.
             let _ = unsafe { signal_hook_registry::register(signal, move || libc::_exit(128 + signal)) };
         }
     }
 }
 
-/// Makes an error of the panic with which tokio meets a limit on threads, and ends the process by it. Not for a broker, which goes on.
-pub fn end_for_want_of_threads() {
-    let usual = std::panic::take_hook();
+/// Turns Tokio's panic at the thread limit into an error message and exit code 1. The broker does not use this hook,
+/// because it keeps running.
+pub fn exit_on_thread_spawn_panic() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         match panic.payload_as_str().and_then(|text| text.strip_prefix("OS can't spawn worker thread: ")) {
-            Some(why) => {
-                let exit = Exit::Failed.because(BrokerError::Thread(io::Error::other(why)));
+            Some(cause) => {
+                let exit = CliExit::Failed.with_error(BrokerError::ThreadSpawn(io::Error::other(cause)));
                 std::process::exit(exit.code().into());
             }
-            None => usual(panic),
+            None => default_hook(panic),
         }
     }));
 }
 
-fn core_number(text: &str) -> Result<usize, String> {
+fn parse_core_number(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|core| *core <= config::MAX_CORE).ok_or_else(|| "write the number of one core".to_owned())
 }

@@ -1,64 +1,63 @@
-//! `create`: a durable stream on the data root of a broker that does not run.
+//! The `create` command: adds a durable stream to a data root while the broker is stopped.
 
 use std::path::{Path, PathBuf};
 
 use streamcast_api::registry;
-use streamcast_api::registry::Record;
+use streamcast_api::registry::RegistryRecord;
 use streamcast_journal::{self, Journal, JournalError, JournalSettings, StreamSpec};
-use streamcast_lake::documents::{Declared, check_unused, prepare_new};
-use streamcast_lake::life::Shape;
+use streamcast_lake::documents::{MetadataInitOptions, check_directory_unused, prepare_new_stream_location};
+use streamcast_lake::life::DeclaredLayout;
 use streamcast_proto::schema::Schema;
 use streamcast_proto::stream::name::check_durable_name;
-use streamcast_table::columns::Layout;
+use streamcast_table::columns::TableLayout;
 
-use super::exit::Exit;
-use super::life::{configured_shape, refuse_guarded};
-use super::place::PlaceArgs;
-use super::tell::tell;
-use crate::broker::clear_name;
+use super::exit::CliExit;
+use super::life::{configured_shape, ensure_not_guarded};
+use super::place::DataRootArgs;
+use super::tell::print_stdout;
+use crate::broker::vacate_name_offline;
 use crate::config::load_schema;
 
-/// Create a durable stream in a data root, which is made when it is missing. A broker that runs has its root for itself:
-/// stop it first
+/// Create a durable stream
 ///
-/// The stream is served by every broker that is started on the root. To change what the configuration file can say
-/// about a stream (limits, replay, group commit) name it there as well; its schema need not be repeated.
+/// The data root is created if it is missing. Every broker started on it serves the stream. To set limits or replay
+/// options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream, 1 to 128 bytes
+pub struct CreateArgs {
+    /// Stream name, 1 to 128 bytes
     name: String,
-    /// JSON Schema of a row; the order of the properties is the order of the columns
+    /// JSON Schema of a row; property order is column order
     #[arg(long, value_name = "FILE", required = true)]
     schema: PathBuf,
     #[command(flatten)]
-    place: PlaceArgs,
-    /// Let publishers name themselves and number their rows, so that a resent row is stored once
+    place: DataRootArgs,
+    /// Accept publisher ids and sequence numbers, so that a resent row is stored once
     #[arg(long)]
     exactly_once: bool,
-    /// Columns the tables behind the stream are sorted by, separated by commas [default: none]
+    /// Comma-separated sort columns of the table [default: none]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     sort_by: Vec<String>,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `create`. Creating an identical stream again succeeds and changes nothing.
+pub fn run(args: CreateArgs) -> CliExit {
     let document = match load_schema(&args.schema) {
         Ok(document) => document,
-        Err(error) => return Exit::config(&error),
+        Err(error) => return CliExit::config(&error),
     };
     let schema = match Schema::compile(&document, true) {
         Ok(schema) => schema,
-        Err(error) => return Exit::Usage.because(format_args!("{}: {error}", args.schema.display())),
+        Err(error) => return CliExit::Usage.with_error(format_args!("{}: {error}", args.schema.display())),
     };
-    if let Err(error) = Layout::of_new_log(&schema) {
-        return Exit::Usage.because(format_args!("{}: {error}", args.schema.display()));
+    if let Err(error) = TableLayout::for_new_log(&schema) {
+        return CliExit::Usage.with_error(format_args!("{}: {error}", args.schema.display()));
     }
-    if let Some((column, problem)) = schema.sort_problem(&args.sort_by) {
-        return Exit::Usage.because(format_args!("`{column}` in --sort-by {problem}"));
+    if let Some((column, problem)) = schema.invalid_sort_column(&args.sort_by) {
+        return CliExit::Usage.with_error(format_args!("`{column}` in --sort-by {problem}"));
     }
-    // Before a data root is made for it.
+    // Validate the name first, so that an invalid name does not leave an empty data root behind.
     if let Err(error) = check_durable_name(&args.name) {
-        return Exit::Usage.because(error);
+        return CliExit::Usage.with_error(error);
     }
     let spec = StreamSpec {
         name: args.name,
@@ -71,54 +70,61 @@ pub fn run(args: Args) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    let mut journal = match streamcast_journal::open(&root, JournalSettings::default()) {
+    let mut journal = match streamcast_journal::open_journal(&root, JournalSettings::default()) {
         Ok(journal) => journal,
-        Err(error) => return Exit::File.because(error),
+        Err(error) => return CliExit::File.with_error(error),
     };
-    let known = journal.record(&spec.name).is_some();
-    if !known && let Err(exit) = prepare(&args.place, &root, &journal, &spec) {
+    let exists = journal.record(&spec.name).is_some();
+    if !exists && let Err(exit) = prepare(&args.place, &root, &journal, &spec) {
         return exit;
     }
     match journal.declare(&spec) {
         Ok(record) => {
-            let what = if known { "is there already" } else { "created" };
-            tell(format_args!(
+            let what = if exists { "is there already" } else { "created" };
+            print_stdout(format_args!(
                 "{} {what}: stream id {}, next offset {}",
                 record.name, record.stream_id, record.end_offset
             ))
         }
-        Err(error @ (JournalError::Name(_) | JournalError::Differs { .. })) => Exit::Usage.because(error),
-        Err(error) => Exit::File.because(error),
+        Err(error @ (JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. })) => {
+            CliExit::Usage.with_error(error)
+        }
+        Err(error) => CliExit::File.with_error(error),
     }
 }
 
-/// Makes sure that nothing is in the way of a new stream.
-fn prepare(place: &PlaceArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> Result<(), Exit> {
-    let published = check_declared(place, root, spec)?;
-    clear_name(journal, &spec.name, published.as_deref()).map_err(|error| Exit::File.because(error))?;
+/// Checks that the new stream's name and table location are unused, and prepares its metadata directory.
+fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> Result<(), CliExit> {
+    let published = check_declared(location, root, spec)?;
+    vacate_name_offline(journal, &spec.name, published.as_deref()).map_err(|error| CliExit::File.with_error(error))?;
     if let Some(published) = &published {
-        check_unused(root, &spec.name, published).map_err(|error| Exit::File.because(error))?;
+        check_directory_unused(root, &spec.name, published).map_err(|error| CliExit::File.with_error(error))?;
     }
-    prepare_new(journal.root(), &spec.name, &Declared::default()).map_err(|error| Exit::File.because(error))
+    prepare_new_stream_location(journal.root(), &spec.name, &MetadataInitOptions::default())
+        .map_err(|error| CliExit::File.with_error(error))
 }
 
-/// Refuses to make a stream that could not be served as the configuration or the control API has declared it. Returns where the
-/// configuration has its tables, if it says.
-fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<Option<String>, Exit> {
+/// Fails if the new stream conflicts with its declaration in the configuration or the control API. Returns the
+/// configured table location, if any.
+fn check_declared(location: &DataRootArgs, root: &Path, spec: &StreamSpec) -> Result<Option<String>, CliExit> {
     let name = &spec.name;
-    let check = |by: &str, shape: &Shape| match shape.misfit(&spec.schema_canonical, &spec.sort_by) {
-        Some(how) => Err(Exit::Usage.because(format_args!(
+    let check = |by: &str, shape: &DeclaredLayout| match shape.describe_mismatch(&spec.schema_canonical, &spec.sort_by)
+    {
+        Some(how) => Err(CliExit::Usage.with_error(format_args!(
             "stream {name:?} is declared {by} {how}; make it as it is declared, or under another name"
         ))),
         None => Ok(()),
     };
-    if let Some(Record { definition, .. }) =
-        registry::declared(root, name).map_err(|error| Exit::File.because(error))?
+    if let Some(RegistryRecord { definition, .. }) =
+        registry::read_declaration(root, name).map_err(|error| CliExit::File.with_error(error))?
     {
-        check("over the control API", &Shape::new(Some(&definition.schema_value()), definition.sort_by, None))?;
+        check(
+            "over the control API",
+            &DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, None),
+        )?;
     }
-    let Some(config) = place.config_if_meant()? else { return Ok(None) };
-    refuse_guarded(&config, name)?;
+    let Some(config) = location.config_unless_root_only()? else { return Ok(None) };
+    ensure_not_guarded(&config, name)?;
     let Some(declared) = config.streams.into_iter().find(|declared| declared.name == *name) else { return Ok(None) };
     let shape = configured_shape(declared)?;
     check("in the configuration", &shape)?;

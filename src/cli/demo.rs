@@ -1,50 +1,52 @@
-//! `demo`: a broker with two streams that never stand still.
+//! The `demo` command: a broker with two streams of generated rows.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::common::{CoreArgs, Form, Signals, runtime, start_logging};
-use super::exit::Exit;
+use super::common::{CpuCoreArgs, LogFormatArg, ShutdownSignals, runtime, start_logging};
+use super::exit::CliExit;
 use crate::broker::Broker;
-use crate::config::{self, Config, Log, LogLevel};
-use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, Root, Serving};
+use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
+use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, DemoRoot, RunningBrokerInfo};
 
-/// How often it looks whether it is to end.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Interval at which the demo checks for a shutdown signal or a failed broker thread.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Run a broker with live data in it: a made-up market (trades) and this machine's own telemetry (host)
+/// Run a broker with sample data
+///
+/// Serves two streams: `trades`, a simulated market, and `host`, this machine's telemetry.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Data root, new or that of an earlier demo, kept at the end [default: a temporary folder, removed at the end]
+pub struct DemoArgs {
+    /// Data root to keep; must be new or from an earlier demo [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Address to listen on, ADDRESS:PORT; port 0 takes a free one
+    /// Listen address; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8765", value_parser = config::parse_listen)]
     listen: SocketAddr,
-    /// Trades a second on average, 1 to 100000
+    /// Average trades per second, 1 to 100000
     #[arg(long, value_name = "ROWS/S", default_value_t = DEFAULT_RATE_ROWS_PER_S)]
     rate: f64,
-    /// Seed of the market: the same seed makes the same market [default: a new one every time]
+    /// Random seed of the simulated market [default: random]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
     #[command(flatten)]
-    cores: CoreArgs,
-    /// Serve an address other than loopback although nobody is asked for a password
+    cores: CpuCoreArgs,
+    /// Allow a non-loopback address without authentication
     #[arg(long)]
     insecure: bool,
-    /// Least severe event that is logged: error, warn, info, debug or trace
+    /// Log level: error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = config::parse_level)]
     log: LogLevel,
-    /// Form of a log line [default: text at a terminal, json anywhere else]
+    /// Log format [default: text on a terminal, otherwise json]
     #[arg(long, value_name = "FORM")]
-    log_format: Option<Form>,
+    log_format: Option<LogFormatArg>,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
-    let log = Log { level: args.log, json: args.log_format.map(|form| form == Form::Json) };
+/// Runs `demo` until a shutdown signal arrives.
+pub fn run(args: DemoArgs) -> CliExit {
+    let log = LoggingConfig { level: args.log, json: args.log_format.map(|form| form == LogFormatArg::Json) };
     let mut options = DemoOptions {
         root: args.root,
         listen: args.listen,
@@ -56,44 +58,45 @@ pub fn run(args: Args) -> Exit {
     };
     args.cores.apply(&mut options.cores);
     if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
-        return Exit::Usage.because(format_args!(
+        return CliExit::Usage.with_error(format_args!(
             "not listening on {}: the demo asks nobody for a password; listen on 127.0.0.1, or accept that with --insecure",
             options.listen
         ));
     }
     if let Err(error) = start_logging(log) {
-        return Exit::Usage.because(error);
+        return CliExit::Usage.with_error(error);
     }
-    // Before there is a folder that a signal would leave behind. The broker's runtime hands over what comes meanwhile.
+    // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
+    // broker's runtime delivers signals that arrive in between.
     let signals = match runtime() {
-        Ok(early) => early.block_on(async { Signals::listen().with_hangup() }),
-        Err(error) => return Exit::Failed.because(error),
+        Ok(early) => early.block_on(async { ShutdownSignals::listen().with_hangup() }),
+        Err(error) => return CliExit::Failed.with_error(error),
     };
-    let serve = |config: Config, root: Arc<Root>, ready: Box<dyn FnOnce(Serving) + Send>| {
+    let serve = |config: BrokerConfig, root: Arc<DemoRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
-        ready(Serving { address: broker.address(), runtime: runtime.clone() });
-        let asked = runtime.spawn(asked_to_stop(signals, root));
-        while !asked.is_finished() && broker.dead_part().is_none() {
-            std::thread::sleep(LOOK_EVERY);
-            broker = broker.while_on_its_disk()?;
+        ready(RunningBrokerInfo { address: broker.address(), runtime: runtime.clone() });
+        let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
+        while !shutdown.is_finished() && broker.failed_component().is_none() {
+            std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
+            broker = broker.check_data_root()?;
         }
         broker.stop()
     };
     match demo::run(&options, serve) {
-        Ok(()) => Exit::Done,
-        Err(error @ (DemoError::Rate(_) | DemoError::Foreign(_))) => Exit::Usage.because(error),
-        Err(error @ DemoError::Root(_)) => Exit::File.because(error),
-        Err(DemoError::Broker(error)) => Exit::broker(&error, None),
+        Ok(()) => CliExit::Done,
+        Err(error @ (DemoError::InvalidRate(_) | DemoError::RootInUse(_))) => CliExit::Usage.with_error(error),
+        Err(error @ DemoError::TempDir(_)) => CliExit::File.with_error(error),
+        Err(DemoError::Broker(error)) => CliExit::broker(&error, None),
     }
 }
 
-/// Waits for SIGTERM, SIGINT or SIGHUP. From then on another one ends the process at once.
-async fn asked_to_stop(mut signals: Signals, root: Arc<Root>) {
+/// Waits for SIGTERM, SIGINT or SIGHUP. A second signal removes the temporary data root and exits immediately.
+async fn wait_for_shutdown(mut signals: ShutdownSignals, root: Arc<DemoRoot>) {
     signals.next().await;
     tokio::spawn(async move {
         signals.next().await;
         root.remove();
-        std::process::exit(Exit::Interrupted.code().into());
+        std::process::exit(CliExit::Interrupted.code().into());
     });
 }

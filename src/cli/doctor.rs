@@ -1,4 +1,4 @@
-//! `doctor`: what this machine gives the broker, and the fix for what it does not.
+//! The `doctor` command: checks whether this host can run a broker well, and suggests fixes.
 
 mod bucket;
 mod cpu;
@@ -9,56 +9,58 @@ mod limits;
 mod network;
 mod report;
 
-use host::Host;
-use report::{Finding, Level};
+use host::HostFiles;
+use report::{DoctorFinding, FindingSeverity};
 use streamcast_sys::cores;
 
-use super::common::CoreArgs;
-use super::exit::Exit;
-use super::place::PlaceArgs;
-use super::tell::tell;
-use crate::config::Config;
+use super::common::CpuCoreArgs;
+use super::exit::CliExit;
+use super::place::DataRootArgs;
+use super::tell::print_stdout;
+use crate::config::BrokerConfig;
 
-/// Check kernel, limits, cores, network, the data root's disk and buckets, with the fix for each finding
+/// Check the kernel, limits, cores, network, disk and buckets
 ///
-/// Levels: ok; warn: the broker runs, but slower or with less room than it could; fail: it does not run, or loses what
-/// it promises. Ends with 1 if anything fails. The disk is measured with a small temporary file in the data root, or where
-/// that is going to be. Where the configuration publishes to a bucket, a small object is written and deleted again.
+/// Each finding is ok, warn (the broker runs slower or with less capacity) or fail (it cannot run, or is not durable).
+/// Exits with 1 if a check fails. Writes and deletes a small file in the data root and a small object in each
+/// configured bucket.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct DoctorArgs {
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataRootArgs,
     #[command(flatten)]
-    cores: CoreArgs,
-    /// One JSON document instead of text
+    cores: CpuCoreArgs,
+    /// Print one JSON document
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `doctor` and prints the findings.
+pub fn run(args: DoctorArgs) -> CliExit {
     let mut config = match args.place.config() {
         Ok(config) => config,
         Err(exit) => return exit,
     };
     args.cores.apply(&mut config.cores);
-    let findings = examine(&Host::new("/"), &config);
-    let told = if args.json { tell(report::as_json(&findings)) } else { tell(report::as_text(&findings)) };
+    let findings = run_checks(&HostFiles::new("/"), &config);
+    let printed =
+        if args.json { print_stdout(report::as_json(&findings)) } else { print_stdout(report::as_text(&findings)) };
     match report::worst(&findings) {
-        Level::Fail => Exit::Failed,
-        Level::Ok | Level::Warn => told,
+        FindingSeverity::Fail => CliExit::Failed,
+        FindingSeverity::Ok | FindingSeverity::Warn => printed,
     }
 }
 
-fn examine(host: &Host, config: &Config) -> Vec<Finding> {
+fn run_checks(host: &HostFiles, config: &BrokerConfig) -> Vec<DoctorFinding> {
     let allowed = cores::allowed_cores();
     let mut findings = kernel::check(host);
-    // Where the cores are wrong, the next finding says so.
-    findings.extend(limits::check(host, config, cores::plan(&config.cores, &allowed).ok().as_ref()));
+    // An invalid core list is reported by the CPU checks below.
+    findings.extend(limits::check(host, config, cores::plan_cores(&config.cores, &allowed).ok().as_ref()));
     findings.extend(cpu::check(host, &config.cores, &allowed));
     findings.extend(network::check(host));
     findings.extend(disk::check(&config.root));
-    // Last: it may leave threads, which would take the signals that have to wait while the disk is measured.
+    // Check buckets last: the S3 client may leave threads running, which would receive the signals that are blocked
+    // during the disk measurement.
     findings.extend(bucket::check(config));
     findings
 }

@@ -1,4 +1,4 @@
-//! How a command ends: one table of exit codes for all of them, and errors on standard error.
+//! Exit codes shared by all commands, and error output on stderr.
 
 use std::fmt::Display;
 use std::io;
@@ -6,36 +6,36 @@ use std::process::ExitCode;
 
 use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
-use streamcast_lake::LakeError;
+use streamcast_lake::MetadataError;
 
-use super::tell::note;
+use super::tell::print_stderr;
 use crate::broker::BrokerError;
 use crate::config::ConfigError;
 
-/// How a command ended. `--help` of the program, of `publish` and of `subscribe` repeats this table.
+/// Exit status of a command. [`EXIT_CODES`] lists the same codes for `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
-    /// 0: everything was done.
+pub enum CliExit {
+    /// Code 0: the command succeeded.
     Done,
-    /// 1: the command ran and something in it failed: rows were refused, a check failed, the broker stopped badly.
+    /// Code 1: the command ran but failed, for example because rows were rejected or a check failed.
     Failed,
-    /// 2: the command line or the configuration is wrong; nothing was done.
+    /// Code 2: the arguments or the configuration are invalid; nothing was done.
     Usage,
-    /// 3: the broker cannot be reached, refused, or was given up.
+    /// Code 3: the broker is unreachable or rejected the request.
     Broker,
-    /// 4: a local file failed: the input, the output, the cursor, the data root.
+    /// Code 4: an I/O error on the input, the output, the cursor file or the data root.
     File,
-    /// 130: ended by a signal before the end of the input.
+    /// Code 130: a signal interrupted the command before it finished.
     Interrupted,
 }
 
-/// The table as `--help` shows it.
+/// The list of exit codes that `--help` prints.
 pub const EXIT_CODES: &str = "Exit codes: 0 done; 1 ran and something failed (rows refused, a check failed); 2 wrong \
                               command line or configuration; 3 broker unreachable or refusing; 4 a local file failed; \
                               130 interrupted.";
 
-impl Exit {
-    /// The process's exit code.
+impl CliExit {
+    /// The numeric exit code of the process.
     #[must_use]
     pub fn code(self) -> u8 {
         match self {
@@ -48,73 +48,77 @@ impl Exit {
         }
     }
 
-    /// Tells the error and ends with this code.
+    /// Prints `error` to stderr and returns this exit status.
     #[must_use]
-    pub fn because(self, error: impl Display) -> Self {
-        note(format_args!("error: {error}"));
+    pub fn with_error(self, error: impl Display) -> Self {
+        print_stderr(format_args!("error: {error}"));
         self
     }
 
-    /// Tells why a command has not got its threads or its reactor.
+    /// Reports that a command could not spawn a thread or create its runtime.
     #[must_use]
-    pub fn unstarted(error: io::Error) -> Self {
+    pub fn startup_failed(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::WouldBlock => Self::Failed.because(BrokerError::Thread(error)),
-            _ => Self::Failed.because(error),
+            io::ErrorKind::WouldBlock => Self::Failed.with_error(BrokerError::ThreadSpawn(error)),
+            _ => Self::Failed.with_error(error),
         }
     }
 
-    /// Tells why a configuration is refused, with the place.
+    /// Reports a configuration error with its source excerpt; the exit code is 2.
     #[must_use]
     pub fn config(error: &ConfigError) -> Self {
         Self::Usage.at(error)
     }
 
-    /// Tells an error with the line that it is about, and ends with this code.
+    /// Prints a configuration error with its source excerpt and returns this exit status.
     fn at(self, error: &ConfigError) -> Self {
-        let exit = self.because(error);
+        let exit = self.with_error(error);
         if let Some(excerpt) = error.excerpt() {
-            note(excerpt);
+            print_stderr(excerpt);
         }
         exit
     }
 
-    /// Tells why a broker did not start, or did not end in order; as `placed` if a line of the configuration is the reason. What
-    /// `--check` finds ends with the same code here.
+    /// Reports that the broker failed to start or to shut down cleanly. `located` replaces the message if a line of the
+    /// configuration file is the cause.
+    ///
+    /// Errors that `--check` also detects exit with 2, as they do there.
     #[must_use]
-    pub fn broker(error: &BrokerError, placed: Option<&ConfigError>) -> Self {
+    pub fn broker(error: &BrokerError, located: Option<&ConfigError>) -> Self {
         let exit = match error {
-            // Its threads may serve until the process ends, which no reader of this is to put off.
-            _ if !crate::logging::has_room(&io::stderr()) => return Self::Failed,
-            BrokerError::Refused(_)
+            // Broker threads may keep serving until the process exits, so do not block on a full stderr pipe.
+            _ if !crate::logging::is_writable(&io::stderr()) => return Self::Failed,
+            BrokerError::Setting(_)
             | BrokerError::Cores(_)
             | BrokerError::TooManyShards { .. }
             | BrokerError::NotLoopback { .. }
-            | BrokerError::OneAddress { .. }
-            | BrokerError::Auth(AuthError::File { .. } | AuthError::Content { .. })
+            | BrokerError::AddressConflict { .. }
+            | BrokerError::Auth(AuthError::Io { .. } | AuthError::InvalidFile { .. })
             | BrokerError::Tls(_)
             | BrokerError::Schema { .. }
             | BrokerError::Table { .. }
-            | BrokerError::Twice { .. }
-            | BrokerError::Reserved { .. }
-            | BrokerError::Lake(LakeError::Root { .. } | LakeError::Prefix { .. }) => Self::Usage,
+            | BrokerError::DuplicateStream { .. }
+            | BrokerError::ReservedName { .. }
+            | BrokerError::Lake(MetadataError::InvalidDataRoot { .. } | MetadataError::InvalidPrefix { .. }) => {
+                Self::Usage
+            }
             _ => Self::Failed,
         };
-        placed.map_or_else(|| exit.because(error), |placed| exit.at(placed))
+        located.map_or_else(|| exit.with_error(error), |located| exit.at(located))
     }
 
-    /// Tells why a client gave up.
+    /// Reports a client error: exit code 2 for an invalid URL, otherwise 3.
     #[must_use]
     pub fn client(error: &ClientError) -> Self {
         match error {
-            ClientError::Address { .. } => Self::Usage.because(error),
-            _ => Self::Broker.because(error),
+            ClientError::InvalidUrl { .. } => Self::Usage.with_error(error),
+            _ => Self::Broker.with_error(error),
         }
     }
 }
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
+impl From<CliExit> for ExitCode {
+    fn from(exit: CliExit) -> Self {
         Self::from(exit.code())
     }
 }

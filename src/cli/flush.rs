@@ -1,23 +1,23 @@
-//! `flush`: every row into the published table.
+//! The `flush` command: publishes all rows of a stream to its Iceberg table.
 
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::tell;
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::print_stdout;
 
-/// Move every row of a stream into its published table, as a broker does when it stops
+/// Publish all rows of a stream to its Iceberg table
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct FlushArgs {
+    /// Stream name
     name: String,
-    /// Keep nothing but the published table: replays of these rows then need `replay_published`
+    /// Keep the rows only in the published table; replaying them then needs `replay_published`
     #[arg(long)]
     evict: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `flush` and prints the number of published rows.
+pub fn run(args: FlushArgs) -> CliExit {
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
@@ -26,10 +26,10 @@ pub fn run(args: Args) -> Exit {
         Ok(published) => {
             let (name, end) = (&args.name, published.end);
             match published.rows {
-                0 => tell(format_args!("{name}: there are no rows to publish")),
-                rows => tell(format_args!("{name}: {rows} rows are published, up to offset {}", end - 1)),
+                0 => print_stdout(format_args!("{name}: there are no rows to publish")),
+                rows => print_stdout(format_args!("{name}: {rows} rows are published, up to offset {}", end - 1)),
             }
         }
-        Err(error) => failed(&error),
+        Err(error) => lifecycle_failure(&error),
     }
 }

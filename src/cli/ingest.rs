@@ -1,4 +1,4 @@
-//! `ingest`: files into a stream.
+//! The `ingest` command: bulk-loads files into a stream.
 
 use std::io::{self, IsTerminal};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -9,154 +9,153 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_lake::catalog::CatalogError;
-use streamcast_lake::life::{LifeError, Load, Loaded, Loading};
-use streamcast_table::columns::ingest::Format;
+use streamcast_lake::life::{BulkLoadProgress, BulkLoadRequest, CommittedLoadRange, LifecycleError};
+use streamcast_table::columns::ingest::IngestFormat;
 
-use super::common::{Signals, runtime};
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::{note, show, tell};
+use super::common::{ShutdownSignals, runtime};
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::{print_stderr, print_stdout, write_stderr};
 
-/// How often the line with the progress is written.
-const REFRESH: Duration = Duration::from_millis(200);
+/// Minimum interval between two redraws of the progress bar.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Load files into a stream: their rows get the next offsets, in order, without going through the journal
+/// Bulk-load Parquet, Arrow, CSV or JSON files into a stream
 ///
-/// The files need all columns of the stream, in any order, and no others; values are checked as published rows are.
-/// Columns of a narrower type are widened. When something fails or a signal comes, the rows before it may be loaded: the
-/// message says which, and where to go on. To load the same files again without that loads their rows again.
+/// Rows get the next offsets and bypass the journal. Files need exactly the stream's columns, in any order; narrower
+/// types are widened. After a failure or a signal, the command prints which rows were loaded and how to resume. Loading
+/// a file twice duplicates its rows.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct IngestArgs {
+    /// Stream name
     name: String,
-    /// Files to load, one after the other: Parquet, Arrow IPC, CSV with a header, or JSON objects one a line
+    /// Files to load, in order
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Format of all files [default: recognised by content and name]
+    /// Format of all files [default: detected from content and name]
     #[arg(long, value_name = "FORMAT")]
-    format: Option<FileFormat>,
-    /// Rows to pass over, from the first file on, as the message of a load that failed says. They are read, and have to fit, all
-    /// the same: a row that does not has to be mended or taken out of the file
+    format: Option<IngestFormatArg>,
+    /// Rows to skip, to resume a failed load; skipped rows are still validated
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     skip_rows: u64,
-    /// Tell errors only
+    /// Print only errors
     #[arg(long)]
     quiet: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// A format of files.
+/// Value of `ingest --format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum FileFormat {
-    /// Parquet.
+enum IngestFormatArg {
     Parquet,
-    /// Arrow IPC file (Feather).
     Arrow,
-    /// Arrow IPC stream.
     ArrowStream,
-    /// Comma-separated values with a header.
     Csv,
-    /// JSON objects, one a line.
     Ndjson,
 }
 
-impl From<FileFormat> for Format {
-    fn from(format: FileFormat) -> Self {
+impl From<IngestFormatArg> for IngestFormat {
+    fn from(format: IngestFormatArg) -> Self {
         match format {
-            FileFormat::Parquet => Self::Parquet,
-            FileFormat::Arrow => Self::ArrowFile,
-            FileFormat::ArrowStream => Self::ArrowStream,
-            FileFormat::Csv => Self::Csv,
-            FileFormat::Ndjson => Self::Ndjson,
+            IngestFormatArg::Parquet => Self::Parquet,
+            IngestFormatArg::Arrow => Self::ArrowFile,
+            IngestFormatArg::ArrowStream => Self::ArrowStream,
+            IngestFormatArg::Csv => Self::Csv,
+            IngestFormatArg::Ndjson => Self::Ndjson,
         }
     }
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `ingest`. After a failure, prints which rows were loaded and how to resume.
+pub fn run(args: IngestArgs) -> CliExit {
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    if let Err(exit) = args.root.refuse_retired(&args.name) {
+    if let Err(exit) = args.root.ensure_not_retired(&args.name) {
         return exit;
     }
-    let load = Load {
+    let load = BulkLoadRequest {
         stream: &args.name,
         sources: &args.files,
-        format: args.format.map(Format::from),
+        format: args.format.map(IngestFormat::from),
         skip_rows: args.skip_rows,
     };
-    let asked = match asked() {
-        Ok(asked) => asked,
-        Err(error) => return Exit::unstarted(error),
+    let interrupted = match watch_for_interrupt() {
+        Ok(interrupted) => interrupted,
+        Err(error) => return CliExit::startup_failed(error),
     };
-    let mut bar = Bar::new(args.quiet);
+    let mut bar = IngestProgressBar::new(args.quiet);
     let mut loaded = None;
-    let mut progress = |loading: Loading| {
+    let mut progress = |loading: BulkLoadProgress| {
         bar.show(loading);
         loaded = loading.loaded;
-        if asked.load(Relaxed) {
-            // The way out of a load that knows no other than errors. It leaves what an error would leave, and is no panic.
-            resume_unwind(Box::new(Asked));
+        if interrupted.load(Relaxed) {
+            // The load has no cancellation API, so unwind out of it. This leaves the same state as an error and skips
+            // the panic hook.
+            resume_unwind(Box::new(IngestInterrupted));
         }
     };
     let outcome = catch_unwind(AssertUnwindSafe(|| root.ingest(&load, &mut progress)));
     bar.clear();
     match outcome {
-        Ok(Ok(_)) if args.quiet => Exit::Done,
+        Ok(Ok(_)) if args.quiet => CliExit::Done,
         Ok(Ok(loaded)) => {
             let text = format!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, bar.seconds()));
-            let exit = tell(&text);
-            if exit != Exit::Done {
-                // Whoever takes it for a load that failed would make it again.
-                note(text);
+            let exit = print_stdout(&text);
+            if exit != CliExit::Done {
+                // Repeat the summary on stderr, so that a failed stdout is not mistaken for a failed load and the load
+                // repeated.
+                print_stderr(text);
             }
             exit
         }
         Ok(Err(error)) => {
             match (&*error.cause, error.loaded) {
-                (LifeError::Catalog(CatalogError::Unsure { .. }), Some(Loaded { start, .. })) => note(format_args!(
+                (
+                    LifecycleError::Catalog(CatalogError::CommitInDoubt { .. }),
+                    Some(CommittedLoadRange { start, .. }),
+                ) => print_stderr(format_args!(
                     "it is not known what was loaded; once the disk is well, `show {}` tells the next offset, and as many rows \
                      are loaded as that is above {start}",
                     args.name
                 )),
-                (_, loaded) => told(&args, loaded),
+                (_, loaded) => report_partial_load(&args, loaded),
             }
-            failed(&error.cause)
+            lifecycle_failure(&error.cause)
         }
-        Err(cause) if cause.is::<Asked>() => {
-            told(&args, loaded);
-            Exit::Interrupted.because("interrupted")
+        Err(cause) if cause.is::<IngestInterrupted>() => {
+            report_partial_load(&args, loaded);
+            CliExit::Interrupted.with_error("interrupted")
         }
         Err(cause) => resume_unwind(cause),
     }
 }
 
-/// Why a load ended that nothing was wrong with.
-struct Asked;
+/// Unwind payload that cancels a load after a shutdown signal.
+struct IngestInterrupted;
 
-/// Becomes true at the first signal that asks for an end. The second ends the process.
-fn asked() -> io::Result<Arc<AtomicBool>> {
-    let asked = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&asked);
+/// Returns a flag that the first shutdown signal sets. A second signal exits the process.
+fn watch_for_interrupt() -> io::Result<Arc<AtomicBool>> {
+    let flag = Arc::new(AtomicBool::new(false));
+    let setter = Arc::clone(&flag);
     let runtime = runtime()?;
-    let mut signals = runtime.block_on(async { Signals::listen().with_hangup() });
+    let mut signals = runtime.block_on(async { ShutdownSignals::listen().with_hangup() });
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         runtime.block_on(async {
             signals.next().await;
-            told.store(true, Relaxed);
+            setter.store(true, Relaxed);
             signals.next().await;
         });
-        let exit =
-            Exit::Interrupted.because("asked twice: ending at once; `show` tells by the next offset what was loaded");
+        let exit = CliExit::Interrupted
+            .with_error("asked twice: ending at once; `show` tells by the next offset what was loaded");
         std::process::exit(exit.code().into());
     })?;
-    Ok(asked)
+    Ok(flag)
 }
 
-/// What was loaded, in words; files may be without a row.
+/// Summary of a load that assigned the offsets `start..end`, which may be empty.
 fn loaded_text(start: i64, end: i64, seconds: f64) -> String {
     match end - start {
         0 => "no rows to load".to_owned(),
@@ -165,15 +164,20 @@ fn loaded_text(start: i64, end: i64, seconds: f64) -> String {
     }
 }
 
-/// Says which rows are loaded nevertheless, and how to go on.
-fn told(args: &Args, loaded: Option<Loaded>) {
+/// Prints which rows an incomplete load has stored, and the options that resume it.
+fn report_partial_load(args: &IngestArgs, loaded: Option<CommittedLoadRange>) {
     let Some(loaded) = loaded.filter(|loaded| loaded.end > loaded.start) else {
-        note("nothing was loaded");
+        print_stderr("nothing was loaded");
         return;
     };
-    note(format_args!("{} rows are loaded, offsets {} to {}", loaded.end - loaded.start, loaded.start, loaded.end - 1));
+    print_stderr(format_args!(
+        "{} rows are loaded, offsets {} to {}",
+        loaded.end - loaded.start,
+        loaded.start,
+        loaded.end - 1
+    ));
     if let Some(file) = args.files.get(loaded.source) {
-        note(format_args!(
+        print_stderr(format_args!(
             "to go on, load {} with --skip-rows {}, and the files behind it",
             file.display(),
             loaded.source_rows
@@ -181,15 +185,15 @@ fn told(args: &Args, loaded: Option<Loaded>) {
     }
 }
 
-/// One line on a terminal that is written over.
-struct Bar {
+/// Progress bar of `ingest`, shown only if stderr is a terminal.
+struct IngestProgressBar {
     shown: bool,
     quiet: bool,
     started: Instant,
     last: Option<Instant>,
 }
 
-impl Bar {
+impl IngestProgressBar {
     fn new(quiet: bool) -> Self {
         let quiet = quiet || !std::io::stderr().is_terminal();
         Self { shown: false, quiet, started: Instant::now(), last: None }
@@ -199,23 +203,23 @@ impl Bar {
         self.started.elapsed().as_secs_f64()
     }
 
-    fn show(&mut self, loading: Loading) {
+    fn show(&mut self, loading: BulkLoadProgress) {
         const WIDTH: usize = 30;
-        if self.quiet || self.last.is_some_and(|last| last.elapsed() < REFRESH) {
+        if self.quiet || self.last.is_some_and(|last| last.elapsed() < REFRESH_INTERVAL) {
             return;
         }
         self.last = Some(Instant::now());
         self.shown = true;
         let part = if loading.bytes_total == 0 { 1.0 } else { loading.bytes as f64 / loading.bytes_total as f64 };
         let filled = (part.clamp(0.0, 1.0) * WIDTH as f64) as usize;
-        let bar: String = (0..WIDTH).map(|place| if place < filled { '#' } else { '.' }).collect();
+        let bar: String = (0..WIDTH).map(|index| if index < filled { '#' } else { '.' }).collect();
         let rate = loading.rows as f64 / self.seconds().max(1e-3);
-        show(format_args!("\r\x1b[K[{bar}] {:3.0} %  {} rows, {rate:.0} rows/s", part * 100.0, loading.rows));
+        write_stderr(format_args!("\r\x1b[K[{bar}] {:3.0} %  {} rows, {rate:.0} rows/s", part * 100.0, loading.rows));
     }
 
     fn clear(&mut self) {
         if std::mem::take(&mut self.shown) {
-            show("\r\x1b[K");
+            write_stderr("\r\x1b[K");
         }
     }
 }
@@ -225,7 +229,7 @@ mod tests {
     use super::loaded_text;
 
     #[test]
-    fn what_was_loaded_is_told_by_its_offsets_where_there_are_any() {
+    fn summary_names_the_loaded_offsets() {
         assert_eq!(loaded_text(7, 7, 0.0), "no rows to load");
         assert_eq!(loaded_text(7, 8, 0.1), "1 row loaded in 0.1 s, offset 7");
         assert_eq!(loaded_text(7, 9, 1.25), "2 rows loaded in 1.2 s, offsets 7 to 8");

@@ -1,148 +1,155 @@
-//! `keys`: the keys that clients show, and the hashes of passwords.
+//! The `keys` command: manages API keys and hashes passwords.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use streamcast_auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, id_of, unix_s};
+use streamcast_auth::{
+    ApiKeyFile, ApiKeyRecord, AuthError, GrantsConfig, StringOrList, api_key_id, check_password, hash_password,
+    unix_seconds,
+};
 
-use super::exit::Exit;
-use super::place::chosen_file;
-use super::tell::{note, show, tell};
-use crate::config::Config;
+use super::exit::CliExit;
+use super::place::config_path;
+use super::tell::{print_stderr, print_stdout, write_stderr};
+use crate::config::BrokerConfig;
 
-/// Make, list and revoke the keys that clients show. A running broker reads the file again on SIGHUP
+/// Manage API keys and hash passwords
+///
+/// A running broker reloads the key file on SIGHUP.
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub struct KeysArgs {
     #[command(subcommand)]
-    action: Action,
+    action: KeysSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Action {
-    Add(Add),
-    List(List),
-    Revoke(Revoke),
-    Password(Password),
+enum KeysSubcommand {
+    Add(AddKeyArgs),
+    List(ListKeysArgs),
+    Revoke(RevokeKeyArgs),
+    Password(HashPasswordArgs),
 }
 
-/// Make a key and print it, once: only its hash is kept
+/// Create an API key and print it once; only its hash is stored
 #[derive(Debug, clap::Args)]
-struct Add {
-    /// Name of whoever shows the key. Without --grant the key may do what the policy's principal of that name may
+struct AddKeyArgs {
+    /// Name of the principal that uses the key
     name: String,
-    /// What the key may do: ACTION=STREAM, where ACTION is data.read, data.publish, stats.read, control.read,
-    /// control.mutate, control.migrate or such as data.*, and STREAM a name, a prefix such as trades.*, or * for all, or
-    /// several of them with commas between; several times for more actions [default: what the policy says]
-    #[arg(long = "grant", value_name = "ACTION=STREAM", value_parser = grant)]
-    grants: Vec<Grant>,
-    /// How long the key is good: a number with s, m, h or d, such as 90d [default: until it is revoked]
-    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    /// Grant an action (data.read, data.publish, stats.read, control.read, control.mutate, control.migrate, data.*) on
+    /// comma-separated streams (trades, trades.*, *); repeatable [default: the principal's grants in the policy]
+    #[arg(long = "grant", value_name = "ACTION=STREAM", value_parser = parse_grant)]
+    grants: Vec<GrantArg>,
+    /// Lifetime with unit s, m, h or d, such as 90d [default: unlimited]
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     #[command(flatten)]
-    file: File,
+    file: KeyFileArgs,
 }
 
-/// List keys; the keys themselves are not kept and cannot be shown
+/// List API keys, without their secrets
 #[derive(Debug, clap::Args)]
-struct List {
-    /// One JSON object a line
+struct ListKeysArgs {
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    file: File,
+    file: KeyFileArgs,
 }
 
-/// Revoke a key
+/// Revoke an API key
 #[derive(Debug, clap::Args)]
-struct Revoke {
-    /// Id of the key, the part between its underscores; or the key itself
+struct RevokeKeyArgs {
+    /// Key id (the part between the underscores), or the whole key
     id: String,
     #[command(flatten)]
-    file: File,
+    file: KeyFileArgs,
 }
 
-/// Hash a password, read from standard input, for the policy file
+/// Hash a password from stdin for the policy file
 #[derive(Debug, clap::Args)]
-struct Password {}
+struct HashPasswordArgs {}
 
-/// The file of keys.
+/// Options that locate the API key file.
 #[derive(Debug, clap::Args)]
-struct File {
-    /// File of the keys, the one that the broker is given as --keys [default: `auth.keys` of the configuration file, else
-    /// keys.json]
+struct KeyFileArgs {
+    /// API key file [default: `auth.keys` of the configuration, else keys.json]
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Configuration file of the broker [default: streamcast.toml, if there is one]
+    /// Configuration file [default: streamcast.toml, if present]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-impl File {
-    fn path(self) -> Result<PathBuf, Exit> {
+impl KeyFileArgs {
+    fn path(self) -> Result<PathBuf, CliExit> {
         if let Some(path) = self.file {
             return Ok(path);
         }
-        let config = chosen_file(self.config).map(|path| Config::load(&path)).transpose();
-        let keys = config.map_err(|error| Exit::config(&error))?.and_then(|config| config.auth.keys);
+        let config = config_path(self.config).map(|path| BrokerConfig::load(&path)).transpose();
+        let keys = config.map_err(|error| CliExit::config(&error))?.and_then(|config| config.auth.keys);
         Ok(keys.unwrap_or_else(|| PathBuf::from("keys.json")))
     }
 
-    fn work(self, act: impl FnOnce(&Path) -> Result<Exit, AuthError>) -> Exit {
+    fn with_path(self, act: impl FnOnce(&Path) -> Result<CliExit, AuthError>) -> CliExit {
         match self.path() {
-            Ok(path) => act(&path).unwrap_or_else(|error| Exit::File.because(error)),
+            Ok(path) => act(&path).unwrap_or_else(|error| CliExit::File.with_error(error)),
             Err(exit) => exit,
         }
     }
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs a `keys` subcommand.
+pub fn run(args: KeysArgs) -> CliExit {
     match args.action {
-        Action::Add(Add { name, grants, expires, file }) => file.work(|path| add(&name, grants, expires, path)),
-        Action::List(List { json, file }) => file.work(|path| list(path, json)),
-        Action::Revoke(Revoke { id, file }) => file.work(|path| revoke(id_of(&id).unwrap_or(&id), path)),
-        Action::Password(_) => password(),
+        KeysSubcommand::Add(AddKeyArgs { name, grants, expires, file }) => {
+            file.with_path(|path| add(&name, grants, expires, path))
+        }
+        KeysSubcommand::List(ListKeysArgs { json, file }) => file.with_path(|path| list(path, json)),
+        KeysSubcommand::Revoke(RevokeKeyArgs { id, file }) => {
+            file.with_path(|path| revoke(api_key_id(&id).unwrap_or(&id), path))
+        }
+        KeysSubcommand::Password(_) => password(),
     }
 }
 
-fn add(name: &str, grants: Vec<Grant>, expires: Option<Duration>, path: &Path) -> Result<Exit, AuthError> {
+fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path) -> Result<CliExit, AuthError> {
     let grants = (!grants.is_empty()).then(|| {
         let mut table = std::collections::BTreeMap::<String, Vec<String>>::new();
         grants.into_iter().for_each(|(action, mut streams)| table.entry(action).or_default().append(&mut streams));
-        GrantsText::Some(table.into_iter().map(|(action, streams)| (action, OneOrMore::More(streams))).collect())
+        GrantsConfig::Some(table.into_iter().map(|(action, streams)| (action, StringOrList::More(streams))).collect())
     });
     if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
-        return Ok(Exit::Usage.because("a name has at least one character, no colon and no control characters"));
+        return Ok(CliExit::Usage.with_error("a name has at least one character, no colon and no control characters"));
     }
-    if let Some(doubt) = grants.as_ref().and_then(GrantsText::doubt) {
-        note(format_args!("warning: {doubt}"));
+    if let Some(warning) = grants.as_ref().and_then(GrantsConfig::lint) {
+        print_stderr(format_args!("warning: {warning}"));
     }
-    let _lock = KeyFile::lock(path)?;
-    let mut file = KeyFile::load_or_new(path)?;
-    let (kept, key) = Key::generate(name, expires, grants);
-    let id = kept.id.clone();
-    file.keys.push(kept);
+    let _lock = ApiKeyFile::lock(path)?;
+    let mut file = ApiKeyFile::load_or_new(path)?;
+    let (record, key) = ApiKeyRecord::generate(name, expires, grants);
+    let id = record.id.clone();
+    file.keys.push(record);
     file.save(path)?;
-    // Here a pipe without a reader is a failure, too.
+    // A broken pipe is an error here, because the key can never be printed again.
     if let Err(error) = writeln!(std::io::stdout(), "{key}") {
         file.keys.pop();
         file.save(path)?;
-        return Ok(Exit::File.because(format_args!("the output cannot be written, so no key was added: {error}")));
+        return Ok(CliExit::File.with_error(format_args!("the output cannot be written, so no key was added: {error}")));
     }
-    note(format_args!(
+    print_stderr(format_args!(
         "key {id} for {name}, in {}; it is not shown again. Send SIGHUP to a running broker.",
         path.display()
     ));
-    Ok(Exit::Done)
+    Ok(CliExit::Done)
 }
 
-fn list(path: &Path, json: bool) -> Result<Exit, AuthError> {
-    let file = KeyFile::load(path)?;
-    let now = unix_s(SystemTime::now());
-    let line = |key: &Key| {
+fn list(path: &Path, json: bool) -> Result<CliExit, AuthError> {
+    let file = ApiKeyFile::load(path)?;
+    let now = unix_seconds(SystemTime::now());
+    let line = |key: &ApiKeyRecord| {
         if json {
-            let Key { id, name, created, expires, grants, .. } = key;
+            let ApiKeyRecord { id, name, created, expires, grants, .. } = key;
             return serde_json::json!({"id": id, "name": name, "created": created, "expires": expires, "grants": grants})
                 .to_string();
         }
@@ -153,71 +160,71 @@ fn list(path: &Path, json: bool) -> Result<Exit, AuthError> {
             Some(left_s @ ..86_400) => format!("{} h left", left_s.div_ceil(3600)),
             Some(left_s) => format!("{} d left", left_s.div_ceil(86_400)),
         };
-        format!("{}  {:<24} {:<12} {}", key.id, key.name, expires, grants_in_words(key.grants.as_ref()))
+        format!("{}  {:<24} {:<12} {}", key.id, key.name, expires, describe_grants(key.grants.as_ref()))
     };
     let lines: Vec<String> = file.keys.iter().map(line).collect();
-    Ok(if lines.is_empty() { Exit::Done } else { tell(lines.join("\n")) })
+    Ok(if lines.is_empty() { CliExit::Done } else { print_stdout(lines.join("\n")) })
 }
 
-fn grants_in_words(grants: Option<&GrantsText>) -> String {
+fn describe_grants(grants: Option<&GrantsConfig>) -> String {
     match grants {
         None => "as the policy says".to_owned(),
-        Some(GrantsText::All(all)) => all.clone(),
-        Some(GrantsText::Some(table)) => {
-            let each = table.iter().map(|(action, streams)| format!("{action}={}", streams.texts().join(",")));
+        Some(GrantsConfig::All(all)) => all.clone(),
+        Some(GrantsConfig::Some(table)) => {
+            let each = table.iter().map(|(action, streams)| format!("{action}={}", streams.as_slice().join(",")));
             each.collect::<Vec<_>>().join(" ")
         }
     }
 }
 
-fn revoke(id: &str, path: &Path) -> Result<Exit, AuthError> {
-    let _lock = KeyFile::lock(path)?;
-    let mut file = KeyFile::load(path)?;
+fn revoke(id: &str, path: &Path) -> Result<CliExit, AuthError> {
+    let _lock = ApiKeyFile::lock(path)?;
+    let mut file = ApiKeyFile::load(path)?;
     let before = file.keys.len();
     file.keys.retain(|key| key.id != id);
     if file.keys.len() == before {
-        return Ok(Exit::Failed.because(format_args!("there is no key {id:?}; `keys list` shows them")));
+        return Ok(CliExit::Failed.with_error(format_args!("there is no key {id:?}; `keys list` shows them")));
     }
     file.save(path)?;
-    let told = tell(format_args!("revoked {id}"));
-    note("Send SIGHUP to a running broker.");
-    Ok(told)
+    let printed = print_stdout(format_args!("revoked {id}"));
+    print_stderr("Send SIGHUP to a running broker.");
+    Ok(printed)
 }
 
-fn password() -> Exit {
+fn password() -> CliExit {
     if std::io::stdin().is_terminal() {
-        show("Password (it is shown while you type): ");
+        write_stderr("Password (it is shown while you type): ");
     }
     let mut line = String::new();
     if let Err(error) = std::io::stdin().lock().read_line(&mut line) {
-        return Exit::File.because(format_args!("standard input: {error}"));
+        return CliExit::File.with_error(format_args!("standard input: {error}"));
     }
-    // Some editors begin a file with a mark of its byte order, which nobody types.
+    // Strip the byte order mark that some editors write at the start of a file.
     let password = line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']);
     if password.is_empty() {
-        return Exit::Usage.because("no password on standard input");
+        return CliExit::Usage.with_error("no password on standard input");
     }
-    if let Err(why) = check_password(password) {
-        return Exit::Usage.because(why);
+    if let Err(reason) = check_password(password) {
+        return CliExit::Usage.with_error(reason);
     }
     match hash_password(password) {
-        Ok(hash) => tell(hash),
-        Err(error) => Exit::Failed.because(error),
+        Ok(hash) => print_stdout(hash),
+        Err(error) => CliExit::Failed.with_error(error),
     }
 }
 
-/// An action and the streams it is allowed on.
-type Grant = (String, Vec<String>);
+/// Value of `--grant`: an action and the stream patterns that it is granted on.
+type GrantArg = (String, Vec<String>);
 
-fn grant(text: &str) -> Result<Grant, String> {
+fn parse_grant(text: &str) -> Result<GrantArg, String> {
     let (action, streams) = text.split_once('=').ok_or("write ACTION=STREAM, such as data.read=trades.*")?;
     let streams: Vec<String> = streams.split(',').map(str::to_owned).collect();
-    let table = [(action.to_owned(), OneOrMore::More(streams.clone()))];
-    GrantsText::Some(table.into_iter().collect()).grants()?;
+    let table = [(action.to_owned(), StringOrList::More(streams.clone()))];
+    GrantsConfig::Some(table.into_iter().collect()).compile()?;
     Ok((action.to_owned(), streams))
 }
 
-fn lifetime(text: &str) -> Result<Duration, String> {
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let unit_s = match text.chars().last() {
         Some('s') => 1,
         Some('m') => 60,
@@ -237,24 +244,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_grants_are_read() {
-        assert_eq!(lifetime("90d"), Ok(Duration::from_secs(90 * 86_400)));
-        assert_eq!(lifetime("2h"), Ok(Duration::from_secs(7_200)));
-        for wrong in ["", "d", "1", "0d", "-1d", "1w", "99999999999999999d", "é"] {
-            assert!(lifetime(wrong).is_err(), "{wrong}");
+    fn lifetimes_and_grants_are_parsed() {
+        assert_eq!(parse_lifetime("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert_eq!(parse_lifetime("2h"), Ok(Duration::from_secs(7_200)));
+        for invalid in ["", "d", "1", "0d", "-1d", "1w", "99999999999999999d", "é"] {
+            assert!(parse_lifetime(invalid).is_err(), "{invalid}");
         }
-        assert_eq!(grant("data.*=trades.*"), Ok(("data.*".to_owned(), vec!["trades.*".to_owned()])));
-        assert_eq!(grant("data.read=a,b"), Ok(("data.read".to_owned(), vec!["a".to_owned(), "b".to_owned()])));
-        for wrong in ["data.read", "data.reed=x", "=x"] {
-            assert!(grant(wrong).is_err(), "{wrong}");
+        assert_eq!(parse_grant("data.*=trades.*"), Ok(("data.*".to_owned(), vec!["trades.*".to_owned()])));
+        assert_eq!(parse_grant("data.read=a,b"), Ok(("data.read".to_owned(), vec!["a".to_owned(), "b".to_owned()])));
+        for invalid in ["data.read", "data.reed=x", "=x"] {
+            assert!(parse_grant(invalid).is_err(), "{invalid}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_lifetime_is_refused_or_ends_at_some_time(text in "[-+é]?[0-9]{0,22}[smhdé]?") {
-            if let Ok(lifetime) = lifetime(&text) {
-                assert!(std::time::SystemTime::now().checked_add(lifetime).is_some());
+        fn accepted_lifetimes_never_overflow_the_clock(text in "[-+é]?[0-9]{0,22}[smhdé]?") {
+            if let Ok(parse_lifetime) = parse_lifetime(&text) {
+                assert!(std::time::SystemTime::now().checked_add(parse_lifetime).is_some());
             }
         }
     }

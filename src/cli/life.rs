@@ -1,171 +1,178 @@
-//! What the commands for the life of a stream share: the data root they work on, and how they end.
+//! Options and checks shared by the offline commands, which work on a data root while the broker is stopped.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_api::registry;
-use streamcast_api::registry::{Desired, Record};
+use streamcast_api::registry::{DesiredStreamState, RegistryRecord};
 use streamcast_journal::JournalError;
-use streamcast_lake::life::{LifeError, Root, Shape};
+use streamcast_lake::life::{DeclaredLayout, LifecycleError, OfflineDataRoot};
 
-use super::common::{LogArgs, start_logging};
-use super::exit::Exit;
-use super::place::{PlaceArgs, check_there};
-use crate::broker::open_root;
-use crate::config::{Config, Log, LogLevel, StreamConfig};
+use super::common::{LoggingArgs, start_logging};
+use super::exit::CliExit;
+use super::place::{DataRootArgs, ensure_data_root_exists};
+use crate::broker::open_data_root;
+use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig};
 
-/// The data root of a broker that does not run.
+/// Options of the offline commands: data root, configuration file and logging.
 #[derive(Debug, clap::Args)]
-pub struct RootArgs {
+pub struct OfflineArgs {
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataRootArgs,
     #[command(flatten)]
-    log: LogArgs,
+    log: LoggingArgs,
 }
 
-impl RootArgs {
-    /// Where the data root is.
-    pub fn path(&self) -> Result<PathBuf, Exit> {
+impl OfflineArgs {
+    /// Path of the data root.
+    pub fn path(&self) -> Result<PathBuf, CliExit> {
         self.place.root()
     }
 
-    /// How a stream of the data root is declared over the control API, if it is.
-    pub fn declared(&self, stream: &str) -> Result<Option<Record>, Exit> {
-        registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))
+    /// The stream's registry record, if the stream was declared through the control API.
+    pub fn declared(&self, stream: &str) -> Result<Option<RegistryRecord>, CliExit> {
+        registry::read_declaration(&self.path()?, stream).map_err(|error| CliExit::File.with_error(error))
     }
 
-    /// How the configuration declares a stream, if it does.
-    pub fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, Exit> {
+    /// The stream's entry in the configuration file, if it has one.
+    pub fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, CliExit> {
         Ok(self.place.config()?.streams.into_iter().find(|it| it.name == stream))
     }
 
-    /// Where a profile of the configuration has tables, if it says.
-    pub fn place_of(&self, profile: &str) -> Result<Option<String>, Exit> {
+    /// The `published` location of a configured storage profile, if it has one.
+    pub fn profile_location(&self, profile: &str) -> Result<Option<String>, CliExit> {
         Ok(self.place.config()?.registry.and_then(|registry| registry.profile(profile)?.published.clone()))
     }
 
-    /// Refuses to revive a stream that the broker would retire again, or to advise that.
-    pub fn refuse_retired(&self, stream: &str) -> Result<(), Exit> {
-        if self.declared(stream)?.is_none_or(|record| record.desired != Desired::Retired) {
+    /// Fails if the stream was retired through the control API. Reviving such a stream is futile, because the broker
+    /// would retire it again.
+    pub fn ensure_not_retired(&self, stream: &str) -> Result<(), CliExit> {
+        if self.declared(stream)?.is_none_or(|record| record.desired != DesiredStreamState::Retired) {
             return Ok(());
         }
-        Err(Exit::Usage.because(format_args!(
+        Err(CliExit::Usage.with_error(format_args!(
             "stream {stream:?} was retired over the control API, which is for ever: the broker would retire it again; \
              declare a new one"
         )))
     }
 
-    /// Refuses a stream that was declared over the control API, which does to it what its `verb` says, and one whose history is guarded.
-    pub fn refuse_declared(&self, stream: &str, verb: &str) -> Result<(), Exit> {
+    /// Fails if the stream has a history guard or is managed through the control API. `verb` names the `remote`
+    /// subcommand to use instead.
+    pub fn ensure_not_managed(&self, stream: &str, verb: &str) -> Result<(), CliExit> {
         match self.declared(stream)? {
-            None => refuse_guarded(&self.place.config()?, stream),
-            Some(_) => Err(Exit::Usage.because(format_args!(
+            None => ensure_not_guarded(&self.place.config()?, stream),
+            Some(_) => Err(CliExit::Usage.with_error(format_args!(
                 "stream {stream:?} is declared over the control API, and its declaration would not know of it: start the \
                  broker and use `streamcast-uring remote {verb}`"
             ))),
         }
     }
 
-    /// The configuration of a data root that has to be there. Logging begins.
-    pub fn configured(&self) -> Result<Config, Exit> {
+    /// Loads the configuration, checks that the data root exists, and starts logging.
+    pub fn load_config(&self) -> Result<BrokerConfig, CliExit> {
         let config = self.place.config()?;
-        check_there(&config.root)?;
+        ensure_data_root_exists(&config.root)?;
         self.start_logging()?;
         Ok(config)
     }
 
-    /// Opens the data root, which has to be there.
-    pub fn open(&self) -> Result<Root, Exit> {
-        opened(&self.configured()?)
+    /// Opens and locks an existing data root.
+    pub fn open(&self) -> Result<OfflineDataRoot, CliExit> {
+        open_offline_root(&self.load_config()?)
     }
 
-    /// Opens the data root, or makes one; tells which.
-    pub fn open_or_make(&self) -> Result<(Root, bool), Exit> {
+    /// Opens the data root, creating it if it is missing. The flag is true if it was created.
+    pub fn open_or_create(&self) -> Result<(OfflineDataRoot, bool), CliExit> {
         let config = self.place.config()?;
-        let is_made = !config.root.exists();
+        let is_new = !config.root.exists();
         self.start_logging()?;
-        Ok((opened(&config)?, is_made))
+        Ok((open_offline_root(&config)?, is_new))
     }
 
-    fn start_logging(&self) -> Result<(), Exit> {
-        let mut log = Log { level: LogLevel::Warn, json: Some(false) };
+    fn start_logging(&self) -> Result<(), CliExit> {
+        let mut log = LoggingConfig { level: LogLevel::Warn, json: Some(false) };
         self.log.clone().apply(&mut log);
-        start_logging(log).map_err(|error| Exit::Usage.because(error))
+        start_logging(log).map_err(|error| CliExit::Usage.with_error(error))
     }
 }
 
-/// Refuses a stream whose history is guarded: it has to stay one log, with all of its rows.
-pub fn refuse_guarded(config: &Config, stream: &str) -> Result<(), Exit> {
-    if !config.guards(stream) {
+/// Fails if the stream has a history guard, which requires it to remain a single log with all its rows.
+pub fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> Result<(), CliExit> {
+    if !config.has_history_guard(stream) {
         return Ok(());
     }
-    Err(Exit::Usage.because(format_args!(
+    Err(CliExit::Usage.with_error(format_args!(
         "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
     )))
 }
 
-/// What the configuration demands of a stream that is to be made or restored. Refuses one that it gives no log.
-pub fn configured_shape(declared: StreamConfig) -> Result<Shape, Exit> {
-    if !declared.durable && !declared.open {
-        return Err(Exit::Usage.because(format_args!(
+/// The schema, sort order and table location that the configuration requires of a new or restored stream. Fails if the
+/// stream is configured as not durable.
+pub fn configured_shape(declared: StreamConfig) -> Result<DeclaredLayout, CliExit> {
+    if !declared.durable && !declared.durable_unspecified {
+        return Err(CliExit::Usage.with_error(format_args!(
             "stream {:?} is declared in the configuration without a log; give it one there",
             declared.name
         )));
     }
     Ok(if declared.may_migrate() {
-        Shape::new(None, Vec::new(), declared.published)
+        DeclaredLayout::new(None, Vec::new(), declared.published)
     } else {
-        Shape::new(declared.schema.as_ref(), declared.sort_by, declared.published)
+        DeclaredLayout::new(declared.schema.as_ref(), declared.sort_by, declared.published)
     })
 }
 
-/// Opens the data root of a configuration.
-pub fn opened(config: &Config) -> Result<Root, Exit> {
-    open_root(&config.root, config).map_err(|error| failed(&error))
+/// Opens and locks the data root that `config` names.
+pub fn open_offline_root(config: &BrokerConfig) -> Result<OfflineDataRoot, CliExit> {
+    open_data_root(&config.root, config).map_err(|error| lifecycle_failure(&error))
 }
 
-/// Tells why a step was not made, with the code that fits.
-pub fn failed(error: &LifeError) -> Exit {
+/// Prints a lifecycle error and returns the matching exit status.
+pub fn lifecycle_failure(error: &LifecycleError) -> CliExit {
     let exit = match error {
-        LifeError::NoStream { .. } | LifeError::Short { .. } | LifeError::Moving { .. } => Exit::Failed,
-        LifeError::Retired { .. }
-        | LifeError::NothingToFlush { .. }
-        | LifeError::NotRetired { .. }
-        | LifeError::RetiredThere { .. }
-        | LifeError::Schema { .. }
-        | LifeError::SortBy { .. }
-        | LifeError::TypeChange { .. }
-        | LifeError::Exists { .. }
-        | LifeError::Deleting { .. }
-        | LifeError::NotAsDeclared { .. }
-        | LifeError::Replica { .. }
-        | LifeError::Buffered { .. }
-        | LifeError::SkipsAll { .. }
-        | LifeError::Journal(JournalError::Name(_) | JournalError::Differs { .. }) => Exit::Usage,
-        _ => Exit::File,
+        LifecycleError::StreamNotFound { .. }
+        | LifecycleError::RowCountMismatch { .. }
+        | LifecycleError::TaskFailed { .. } => CliExit::Failed,
+        LifecycleError::Retired { .. }
+        | LifecycleError::NothingToFlush { .. }
+        | LifecycleError::NotRetired { .. }
+        | LifecycleError::SourceRetired { .. }
+        | LifecycleError::InvalidSchema { .. }
+        | LifecycleError::InvalidSortColumn { .. }
+        | LifecycleError::TypeChange { .. }
+        | LifecycleError::StreamExists { .. }
+        | LifecycleError::DeletionPending { .. }
+        | LifecycleError::DeclarationMismatch { .. }
+        | LifecycleError::BufferReplicaFound { .. }
+        | LifecycleError::UnpublishedBuffer { .. }
+        | LifecycleError::SkipExceedsInput { .. }
+        | LifecycleError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. }) => {
+            CliExit::Usage
+        }
+        _ => CliExit::File,
     };
-    exit.because(error)
+    exit.with_error(error)
 }
 
-/// How long something is kept; `None` is for ever.
+/// Value of `retain --max-age`: a retention period, or `None` to keep rows forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept(pub Option<Duration>);
+pub struct MaxAgeArg(pub Option<Duration>);
 
-/// A time span such as `30d`, `12h`, `90s` or `1.5h`, or `none`.
+/// Parses a duration such as `30d`, `12h`, `90s` or `1.5h`, or the word `none`.
 ///
 /// # Errors
-/// The message for somebody who wrote something else.
-pub fn span_or_none(text: &str) -> Result<Kept, String> {
+/// Returns a message for clap if the unit is missing or the duration is out of range.
+pub fn parse_max_age(text: &str) -> Result<MaxAgeArg, String> {
     const UNITS: [(&str, f64); 7] =
         [("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("w", 604_800.0)];
     if text == "none" {
-        return Ok(Kept(None));
+        return Ok(MaxAgeArg(None));
     }
     let digits = text.find(|character: char| !character.is_ascii_digit() && character != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let unit = UNITS.iter().find(|(name, _)| *name == unit.trim()).map(|(_, seconds)| *seconds);
     match number.parse::<f64>().ok().zip(unit).map(|(number, unit)| number * unit) {
-        Some(seconds) if (1e-6..=1e10).contains(&seconds) => Ok(Kept(Some(Duration::from_secs_f64(seconds)))),
+        Some(seconds) if (1e-6..=1e10).contains(&seconds) => Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))),
         _ => Err("write a span above zero with its unit, such as 30d, 12h, 45m or 90s, or none".to_owned()),
     }
 }
@@ -175,22 +182,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_have_a_unit() {
+    fn max_age_needs_a_unit() {
         for (text, seconds) in
             [("30d", 2_592_000.0), ("12h", 43_200.0), ("0.5s", 0.5), ("500ms", 0.5), ("2w", 1_209_600.0)]
         {
-            assert_eq!(span_or_none(text), Ok(Kept(Some(Duration::from_secs_f64(seconds)))), "{text}");
+            assert_eq!(parse_max_age(text), Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))), "{text}");
         }
-        assert_eq!(span_or_none("none"), Ok(Kept(None)));
+        assert_eq!(parse_max_age("none"), Ok(MaxAgeArg(None)));
         for text in ["", "30", "d", "-1s", "0s", "1y", "1e3s", "99999999w", "1.2.3s"] {
-            assert!(span_or_none(text).is_err(), "{text}");
+            assert!(parse_max_age(text).is_err(), "{text}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_span_is_refused_or_has_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
-            if let Ok(Kept(Some(span))) = span_or_none(&text) {
+        fn accepted_max_age_fits_i64_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
+            if let Ok(MaxAgeArg(Some(span))) = parse_max_age(&text) {
                 assert!(i64::try_from(span.as_micros()).is_ok());
             }
         }

@@ -1,56 +1,56 @@
-//! `maintain`: what a broker does in the background, once, on a data root that none serves.
+//! The `maintain` command: one maintenance pass while the broker is stopped.
 
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::tell;
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::print_stdout;
 
-/// Do once what a broker does in the background: move rows into tables, merge files, cut off and delete what is too old
+/// Run one maintenance pass: seal, publish, compact and delete expired data
 ///
-/// For those who serve with `maintain = false`, or want a data root in order before it is put away.
+/// Use this if the broker runs with `maintain = false`, or before archiving a data root.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Only this stream [default: all]
+pub struct MaintainArgs {
+    /// Stream name [default: all streams]
     name: Option<String>,
-    /// Move and delete nothing; tell what would be deleted
+    /// Print what would be deleted and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `maintain`. A failure in one stream does not stop the others.
+pub fn run(args: MaintainArgs) -> CliExit {
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
     let names = match &args.name {
         Some(name) => vec![name.clone()],
-        None => root.names(),
+        None => root.stream_names(),
     };
-    let (mut exit, mut quiet) = (Exit::Done, true);
+    let (mut exit, mut nothing_done) = (CliExit::Done, true);
     for name in names {
         match root.maintain(&name, args.dry_run) {
             Ok(done) => {
-                quiet &= done.is_empty();
+                nothing_done &= done.is_empty();
                 let lines: String = done.iter().map(|line| format!("{name}: {line}\n")).collect();
-                // The rest is worth doing even if nobody hears of it.
-                exit = match tell(lines) {
-                    Exit::Done => exit,
+                // Keep maintaining the other streams even if stdout has failed.
+                exit = match print_stdout(lines) {
+                    CliExit::Done => exit,
                     failed => failed,
                 };
             }
-            Err(error) => exit = failed(&error),
+            Err(error) => exit = lifecycle_failure(&error),
         }
     }
-    if exit != Exit::Done || !args.dry_run {
+    if exit != CliExit::Done || !args.dry_run {
         return exit;
     }
     match root.due_trash() {
-        Ok(due) if due.is_empty() && quiet => tell("nothing would be deleted\n"),
-        Ok(due) => {
-            tell(String::from_iter(due.iter().map(|uri| format!("{uri} is read no more and would be deleted\n"))))
-        }
-        Err(error) => failed(&error),
+        Ok(due) if due.is_empty() && nothing_done => print_stdout("nothing would be deleted\n"),
+        Ok(due) => print_stdout(String::from_iter(
+            due.iter().map(|uri| format!("{uri} is read no more and would be deleted\n")),
+        )),
+        Err(error) => lifecycle_failure(&error),
     }
 }

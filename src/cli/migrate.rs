@@ -1,49 +1,48 @@
-//! `migrate`: other columns for a stream.
+//! The `migrate` command: changes a stream's schema or sort order.
 
 use std::path::PathBuf;
 
-use streamcast_lake::life::{Root, Shape};
+use streamcast_lake::life::{DeclaredLayout, OfflineDataRoot};
 use streamcast_proto::schema::Schema;
 
-use super::common::OrderArgs;
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::tell;
+use super::common::SortOrderArgs;
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::print_stdout;
 use crate::config::{StreamConfig, load_schema};
 
-/// Give a stream other columns: its rows so far are finished as a table of their own, and the next row begins a new one
+/// Change a stream's schema or sort order
 ///
-/// Columns may come, go, change their order and whether they may be null. A column keeps its type for the life of the
-/// stream. Offsets go on without a hole and publishers keep their place. Running it again changes nothing; after a crash
-/// it goes on where it was.
+/// Closes the current log and starts a new one with its own table. Columns may be added, dropped, reordered or change
+/// nullability, but never change type. Offsets and publisher marks carry over. Safe to rerun after a crash.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct MigrateArgs {
+    /// Stream name
     name: String,
-    /// JSON Schema of a row from now on
+    /// New JSON Schema of a row
     #[arg(long, value_name = "FILE", required = true)]
     schema: PathBuf,
     #[command(flatten)]
-    order: OrderArgs,
+    order: SortOrderArgs,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `migrate` and prints the new log and its first offset.
+pub fn run(args: MigrateArgs) -> CliExit {
     let document = match load_schema(&args.schema) {
         Ok(document) => document,
-        Err(error) => return Exit::config(&error),
+        Err(error) => return CliExit::config(&error),
     };
     let schema = match Schema::compile(&document, true) {
         Ok(schema) => schema,
-        Err(error) => return Exit::Usage.because(format_args!("{}: {error}", args.schema.display())),
+        Err(error) => return CliExit::Usage.with_error(format_args!("{}: {error}", args.schema.display())),
     };
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    if let Err(exit) = args.root.refuse_declared(&args.name, "migrate") {
+    if let Err(exit) = args.root.ensure_not_managed(&args.name, "migrate") {
         return exit;
     }
     let declared = match args.root.stream_config(&args.name) {
@@ -55,22 +54,22 @@ pub fn run(args: Args) -> Exit {
             format!("{} goes on in log {} from offset {}", args.name, migrated.log, migrated.start_offset)
         }
         Ok(migrated) => format!("{} has these columns already, in log {}", args.name, migrated.log),
-        Err(error) => return failed(&error),
+        Err(error) => return lifecycle_failure(&error),
     };
-    match declared.and_then(|declared| left_behind(declared, &root)) {
-        Some(hint) => tell(format_args!("{done}\n{hint}")),
-        None => tell(done),
+    match declared.and_then(|declared| stale_config_warning(declared, &root)) {
+        Some(hint) => print_stdout(format_args!("{done}\n{hint}")),
+        None => print_stdout(done),
     }
 }
 
-/// What has to be done before the next start, if the configuration declares a stream otherwise than it is by now.
-fn left_behind(declared: StreamConfig, root: &Root) -> Option<String> {
+/// Warning to print if the configuration file still declares the stream with its old schema or sort order.
+fn stale_config_warning(declared: StreamConfig, root: &OfflineDataRoot) -> Option<String> {
     let record = root.journal().record(&declared.name)?;
     let start = if declared.may_migrate() { "migrates it to what is declared" } else { "is refused" };
-    let shape = Shape::new(declared.schema.as_ref(), declared.sort_by, None);
-    let how = shape.misfit(&record.schema_canonical, &record.sort_by)?;
+    let shape = DeclaredLayout::new(declared.schema.as_ref(), declared.sort_by, None);
+    let difference = shape.describe_mismatch(&record.schema_canonical, &record.sort_by)?;
     Some(format!(
-        "stream {:?} is still declared in the configuration {how}; declare it there as it is now, or the next start {start}",
+        "stream {:?} is still declared in the configuration {difference}; declare it there as it is now, or the next start {start}",
         record.name
     ))
 }

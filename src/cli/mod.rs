@@ -1,4 +1,4 @@
-//! The command line: one file for each command, thin, and one table of exit codes.
+//! The command-line interface: argument parsing, one thin module per command, and shared exit codes.
 
 mod accept_loss;
 mod app;
@@ -32,4 +32,4 @@ mod times;
 mod undeclare;
 
 pub use app::main;
-pub use exit::{EXIT_CODES, Exit};
+pub use exit::{CliExit, EXIT_CODES};

@@ -1,34 +1,33 @@
-//! Where the data root is: for commands beside a broker, the one that it would be started on.
+//! Resolves the configuration file and the data root in the same way as `serve`.
 
 use std::path::PathBuf;
 
 use streamcast_journal::JOURNAL_FILE;
 use streamcast_sys::disk::may_exist;
 
-use super::exit::Exit;
-use crate::config::Config;
+use super::exit::CliExit;
+use crate::config::BrokerConfig;
 
-/// The configuration that is read when none is named.
-pub const DEFAULT_FILE: &str = "streamcast.toml";
+/// The configuration file that is read if `--config` is not given.
+pub const DEFAULT_CONFIG_FILE: &str = "streamcast.toml";
 
-/// A data root, and the configuration that goes with it.
+/// The `--root` and `--config` options, which locate a data root.
 #[derive(Debug, clap::Args)]
-pub struct PlaceArgs {
-    /// Data root [default: `root` of the configuration file, which is data if it does not say]
+pub struct DataRootArgs {
+    /// Data root [default: `root` of the configuration, else data]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Configuration file of the broker: what it says holds here as well, as far as it matters [default: streamcast.toml,
-    /// if there is one]
+    /// Configuration file [default: streamcast.toml, if present]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-impl PlaceArgs {
-    /// What the broker would be configured with; the data root is the one of the command line, if that names one.
-    pub fn config(&self) -> Result<Config, Exit> {
-        let mut config = match chosen_file(self.config.clone()) {
-            Some(path) => Config::load(&path).map_err(|error| Exit::config(&error))?,
-            None => Config::default(),
+impl DataRootArgs {
+    /// Loads the configuration and applies `--root` to it.
+    pub fn config(&self) -> Result<BrokerConfig, CliExit> {
+        let mut config = match config_path(self.config.clone()) {
+            Some(path) => BrokerConfig::load(&path).map_err(|error| CliExit::config(&error))?,
+            None => BrokerConfig::default(),
         };
         if let Some(root) = &self.root {
             config.root.clone_from(root);
@@ -36,13 +35,13 @@ impl PlaceArgs {
         Ok(config)
     }
 
-    /// The same, unless the command line names a data root and no file.
-    pub fn config_if_meant(&self) -> Result<Option<Config>, Exit> {
+    /// Loads the configuration, or returns `None` if `--root` was given without `--config`.
+    pub fn config_unless_root_only(&self) -> Result<Option<BrokerConfig>, CliExit> {
         (self.root.is_none() || self.config.is_some()).then(|| self.config()).transpose()
     }
 
-    /// The data root alone. Nothing is read if the command line names it.
-    pub fn root(&self) -> Result<PathBuf, Exit> {
+    /// Path of the data root. With `--root`, the configuration file is not read.
+    pub fn root(&self) -> Result<PathBuf, CliExit> {
         match &self.root {
             Some(root) => Ok(root.clone()),
             None => self.config().map(|config| config.root),
@@ -50,16 +49,17 @@ impl PlaceArgs {
     }
 }
 
-/// The configuration file: the named one, or the usual one if there is one. A link to nothing is one: its disk may be away.
-pub fn chosen_file(named: Option<PathBuf>) -> Option<PathBuf> {
-    named.or_else(|| Some(PathBuf::from(DEFAULT_FILE)).filter(|path| path.is_symlink() || may_exist(path)))
+/// The configuration file to read: the explicit one, or `streamcast.toml` if it exists. A dangling symlink counts as
+/// existing, because its volume may be unmounted.
+pub fn config_path(explicit: Option<PathBuf>) -> Option<PathBuf> {
+    explicit.or_else(|| Some(PathBuf::from(DEFAULT_CONFIG_FILE)).filter(|path| path.is_symlink() || may_exist(path)))
 }
 
-/// Refuses a data root that there is not.
-pub fn check_there(root: &std::path::Path) -> Result<(), Exit> {
+/// Fails if `root` contains no journal.
+pub fn ensure_data_root_exists(root: &std::path::Path) -> Result<(), CliExit> {
     if root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
     let root = root.display();
-    Err(Exit::File.because(format_args!("there is no journal in {root}; name the data root with --root")))
+    Err(CliExit::File.with_error(format_args!("there is no journal in {root}; name the data root with --root")))
 }

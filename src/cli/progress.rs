@@ -1,42 +1,42 @@
-//! How far a publisher has come: one line on a terminal that is written over, and a summary at the end.
+//! Progress line and final summary of `publish`.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use streamcast_client::Refused;
+use streamcast_client::RejectedLine;
 
-use super::tell::{counted, note, show};
+use super::tell::{pluralize, print_stderr, write_stderr};
 
-/// How often the line is written.
-const REFRESH: Duration = Duration::from_millis(200);
-/// Refused rows that are told one by one.
-const MAX_TOLD: u64 = 20;
+/// Minimum interval between two redraws of the progress line.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of rejected rows that are printed individually; later ones are only counted.
+const MAX_REPORTED_REJECTIONS: u64 = 20;
 
-/// Counts of a run and the line that shows them.
-pub struct Progress {
+/// Row counters of a `publish` run, shown on stderr.
+pub struct PublishProgress {
     quiet: bool,
     terminal: bool,
     started: Instant,
     shown: Option<Instant>,
     line_open: bool,
-    /// Whether there was a connection.
+    /// Whether the run has connected to the broker at least once.
     pub connected: bool,
-    /// Whether the stream keeps its rows.
+    /// Whether the stream is durable rather than live-only.
     pub durable: bool,
-    /// Rows stored in this run.
+    /// Rows that the broker acknowledged in this run.
     pub stored: u64,
-    /// Rows of those that the broker had already.
-    pub dup: u64,
-    /// Rows the broker had before this run or before a reconnect.
-    pub known: u64,
-    /// Rows refused.
-    pub refused: u64,
-    /// Rows that were sent again without knowing whether they had been stored.
-    pub unsure: u64,
+    /// Acknowledged rows that the broker recognised as duplicates.
+    pub duplicates: u64,
+    /// Rows skipped because the broker had stored them before this run or before a reconnect.
+    pub skipped: u64,
+    /// Rows that were rejected.
+    pub rejected: u64,
+    /// Unacknowledged rows that were resent and may be stored twice.
+    pub resent: u64,
 }
 
-impl Progress {
-    /// Starts counting. `quiet` tells errors, and refused and skipped rows only.
+impl PublishProgress {
+    /// Starts the clock. With `quiet`, only errors and rejected or skipped rows are printed.
     pub fn new(quiet: bool) -> Self {
         let terminal = std::io::stderr().is_terminal();
         Self {
@@ -48,66 +48,66 @@ impl Progress {
             connected: false,
             durable: true,
             stored: 0,
-            dup: 0,
-            known: 0,
-            refused: 0,
-            unsure: 0,
+            duplicates: 0,
+            skipped: 0,
+            rejected: 0,
+            resent: 0,
         }
     }
 
-    /// Shows the counts, on a terminal and not too often.
+    /// Redraws the progress line, if stderr is a terminal and a redraw is due.
     pub fn refresh(&mut self) {
-        if self.quiet || !self.terminal || self.shown.is_some_and(|shown| shown.elapsed() < REFRESH) {
+        if self.quiet || !self.terminal || self.shown.is_some_and(|shown| shown.elapsed() < REFRESH_INTERVAL) {
             return;
         }
         self.shown = Some(Instant::now());
         self.line_open = true;
-        show(format_args!("\r\x1b[K{}", self.counts()));
+        write_stderr(format_args!("\r\x1b[K{}", self.counts()));
     }
 
-    /// Tells something on a line of its own.
+    /// Prints a message on its own line, unless `--quiet` was given.
     pub fn note(&mut self, text: &str) {
         if !self.quiet {
-            self.say(text);
+            self.always_note(text);
         }
     }
 
-    /// Tells about a refused row, unless there were many.
-    pub fn refuse(&mut self, refused: &Refused) {
-        self.refused += 1;
-        if self.refused <= MAX_TOLD {
-            self.say(&format!("line {}: refused: {}", refused.line.number, refused.detail));
-        } else if self.refused == MAX_TOLD + 1 {
-            self.say("more rows are refused; they are only counted from here on");
+    /// Counts a rejected row, and prints the first [`MAX_REPORTED_REJECTIONS`].
+    pub fn reject(&mut self, refused: &RejectedLine) {
+        self.rejected += 1;
+        if self.rejected <= MAX_REPORTED_REJECTIONS {
+            self.always_note(&format!("line {}: refused: {}", refused.line.number, refused.detail));
+        } else if self.rejected == MAX_REPORTED_REJECTIONS + 1 {
+            self.always_note("more rows are refused; they are only counted from here on");
         }
     }
 
-    /// Tells the counts one last time, unless nothing was begun.
+    /// Prints the final counts, unless the run never connected.
     pub fn finish(&mut self) {
         if !self.quiet && self.connected {
             let counts = self.counts();
-            self.say(&counts);
+            self.always_note(&counts);
         }
     }
 
-    /// The same, however little somebody wants to be told.
-    pub fn say(&mut self, text: &str) {
+    /// Prints a message on its own line, even with `--quiet`.
+    pub fn always_note(&mut self, text: &str) {
         if std::mem::take(&mut self.line_open) {
-            show("\r\x1b[K");
+            write_stderr("\r\x1b[K");
         }
-        note(text);
+        print_stderr(text);
     }
 
     fn counts(&self) -> String {
         let seconds = self.started.elapsed().as_secs_f64();
         let rate = self.stored as f64 / seconds.max(1e-3);
         let done = if self.durable { "stored" } else { "passed on, and not stored," };
-        let mut text = format!("{} {done} in {seconds:.1} s, {rate:.0} rows/s", counted(self.stored, "row"));
+        let mut text = format!("{} {done} in {seconds:.1} s, {rate:.0} rows/s", pluralize(self.stored, "row"));
         for (count, what) in [
-            (self.known, "known before"),
-            (self.dup, "of them stored before"),
-            (self.refused, "refused"),
-            (self.unsure, "sent again, perhaps stored twice"),
+            (self.skipped, "known before"),
+            (self.duplicates, "of them stored before"),
+            (self.rejected, "refused"),
+            (self.resent, "sent again, perhaps stored twice"),
         ] {
             if count > 0 {
                 text.push_str(&format!(", {count} {what}"));

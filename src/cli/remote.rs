@@ -1,164 +1,165 @@
-//! `remote`: the streams of a broker that runs, over its control API (wire.md section 11).
+//! The `remote` command: manages the streams of a running broker through its control API (docs/reference/http-api.md,
+//! "Control API").
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamcast_client::{ClientError, Control, ControlAnswer, Method, Precondition, encode};
+use streamcast_client::{ClientError, ControlClient, ControlResponse, Method, RevisionPrecondition, percent_encode};
 use streamcast_proto::schema::Schema;
-use streamcast_table::columns::Layout;
+use streamcast_table::columns::TableLayout;
 use tokio::time::Instant;
 
-use super::common::{OrderArgs, ReachArgs, run_to_end, runtime};
-use super::exit::Exit;
-use super::tell::tell;
+use super::common::{ClientTlsArgs, SortOrderArgs, block_on_and_shut_down, runtime};
+use super::exit::CliExit;
+use super::tell::print_stdout;
 use crate::config::load_schema;
 
-/// How often an operation is asked after.
-const POLL: Duration = Duration::from_millis(50);
+/// Interval between two status requests for a pending operation.
+const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After this time an accepted operation has begun, if nothing is before it.
-const SETTLED: Duration = Duration::from_secs(3);
+/// Time after which an accepted operation is assumed to have started, unless others are queued before it.
+const OPERATION_START_GRACE: Duration = Duration::from_secs(3);
 
-/// Streams of a page of the list.
-const PAGE: usize = 200;
+/// Streams requested per page of the listing.
+const LIST_PAGE_SIZE: usize = 200;
 
-/// How often a listing begins, when streams change between its pages.
-const LIST_ATTEMPTS: usize = 5;
+/// Number of times a listing is started if streams keep changing between its pages.
+const MAX_LIST_ATTEMPTS: usize = 5;
 
-/// How long `create --wait 0` waits for the declaration, which may be in line behind other operations.
-const DECLARATION_WAIT: Duration = Duration::from_secs(60);
+/// Time that `create --wait 0` still waits for the declaration, which may be queued behind other operations.
+const DECLARATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Declare, serve, stop, migrate and retire streams of a broker that runs
+/// Manage the streams of a running broker through its control API
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// The broker, http[s]://[USER:PASSWORD@]HOST[:PORT]; a bearer token is taken from STREAMCAST_TOKEN
+pub struct RemoteArgs {
+    /// Broker URL, http[s]://[USER:PASSWORD@]HOST[:PORT]; STREAMCAST_TOKEN supplies a bearer token
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:8765", global = true)]
     broker: String,
-    /// Seconds to wait for an operation to end; 0 only says that it was accepted
+    /// Seconds to wait for the operation; 0 returns once it is accepted
     #[arg(long, value_name = "SECONDS", default_value_t = 60, global = true, value_parser = clap::value_parser!(u64).range(..=1_000_000_000))]
     wait: u64,
     #[command(flatten)]
-    reach: ReachArgs,
+    reach: ClientTlsArgs,
     #[command(subcommand)]
-    verb: Verb,
+    verb: RemoteSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Verb {
-    /// List the declared streams, or show one as JSON
+enum RemoteSubcommand {
+    /// List declared streams, or show one as JSON
     Streams {
-        /// Show only this stream [default: all]
+        /// Stream name [default: all streams]
         name: Option<String>,
     },
-    /// Declare a stream; it is served as well unless --stopped
+    /// Declare a stream and serve it
     Create {
-        /// Name of the stream
+        /// Stream name
         name: String,
-        /// JSON Schema of a row; the order of the properties is the order of the columns
+        /// JSON Schema of a row; property order is column order
         #[arg(long, value_name = "FILE", required = true)]
         schema: PathBuf,
-        /// Storage profile of the broker
+        /// Storage profile from the broker's configuration
         #[arg(long, value_name = "NAME", default_value = "local")]
         profile: String,
-        /// Columns the tables behind the stream are sorted by, separated by commas [default: none]
+        /// Comma-separated sort columns of the table [default: none]
         #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
         sort_by: Vec<String>,
-        /// Let publishers name themselves and number their rows
+        /// Accept publisher ids and sequence numbers, so that a resent row is stored once
         #[arg(long)]
         exactly_once: bool,
-        /// Let replays read the published table when rows have left the broker's machine
+        /// Let replays read evicted rows from the published table
         #[arg(long)]
         replay_published: bool,
-        /// Most rows a replay may reach back, or `unbounded` [default: 100000]
-        #[arg(long, value_name = "ROWS", value_parser = replay_bound)]
+        /// Maximum rows that a replay may reach back, or `unbounded` [default: 100000]
+        #[arg(long, value_name = "ROWS", value_parser = parse_max_replay)]
         max_replay: Option<Value>,
-        /// Only take up a stream that is there already. Where there is none it fails, and the name takes nothing else until, on
-        /// the stopped broker's root, `create` has made the stream or `undeclare` has freed the name
+        /// Adopt an existing stream only. If there is none, the name stays blocked until an offline `create` or
+        /// `undeclare`
         #[arg(long)]
         open_existing: bool,
-        /// Declare it only
+        /// Declare the stream without serving it
         #[arg(long)]
         stopped: bool,
     },
-    /// Serve a stream
+    /// Start serving a stream
     Serve {
-        /// Name of the stream
+        /// Stream name
         name: String,
     },
-    /// Stop a stream: its connections are closed, nothing is lost
+    /// Stop serving a stream and close its connections; its rows are kept
     Stop {
-        /// Name of the stream
+        /// Stream name
         name: String,
     },
-    /// End a stream for ever: subscribers are served, publishers are not
+    /// Make a stream permanently read-only
     Retire {
-        /// Name of the stream
+        /// Stream name
         name: String,
     },
-    /// Begin a new log for a stopped stream, with another schema or order
+    /// Change the schema or sort order of a stopped stream
     Migrate {
-        /// Name of the stream
+        /// Stream name
         name: String,
-        /// JSON Schema of a row from now on
+        /// New JSON Schema of a row
         #[arg(long, value_name = "FILE", required = true)]
         schema: PathBuf,
         #[command(flatten)]
-        order: OrderArgs,
+        order: SortOrderArgs,
     },
 }
 
-/// Why a command went wrong.
-enum Trouble {
+/// Reason that a `remote` subcommand failed.
+enum RemoteFailure {
     Client(ClientError),
-    /// The broker said no, or an operation failed or takes too long.
+    /// The broker rejected the request, or the operation failed or timed out.
     Refused(String),
-    Exit(Exit),
+    Exit(CliExit),
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for RemoteFailure {
     fn from(error: ClientError) -> Self {
         Self::Client(error)
     }
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs a `remote` subcommand.
+pub fn run(args: RemoteArgs) -> CliExit {
     let trust = match args.reach.trust(args.broker.starts_with("https://")) {
         Ok(trust) => trust,
         Err(exit) => return exit,
     };
-    let control = match Control::new(&args.broker, ReachArgs::token(), trust) {
+    let control = match ControlClient::new(&args.broker, ClientTlsArgs::token(), trust) {
         Ok(control) => control,
-        Err(error) => return Exit::client(&error),
+        Err(error) => return CliExit::client(&error),
     };
     let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return Exit::Failed.because(error),
+        Err(error) => return CliExit::Failed.with_error(error),
     };
-    let session = Session { control, wait: Duration::from_secs(args.wait) };
-    match run_to_end(runtime, session.run(args.verb)) {
-        Ok(()) => Exit::Done,
-        Err(Trouble::Client(error)) => Exit::client(&error),
-        Err(Trouble::Refused(why)) => Exit::Broker.because(why),
-        Err(Trouble::Exit(exit)) => exit,
+    let session = RemoteSession { control, wait: Duration::from_secs(args.wait) };
+    match block_on_and_shut_down(runtime, session.run(args.verb)) {
+        Ok(()) => CliExit::Done,
+        Err(RemoteFailure::Client(error)) => CliExit::client(&error),
+        Err(RemoteFailure::Refused(why)) => CliExit::Broker.with_error(why),
+        Err(RemoteFailure::Exit(exit)) => exit,
     }
 }
 
-struct Session {
-    control: Control,
+struct RemoteSession {
+    control: ControlClient,
     wait: Duration,
 }
 
-impl Session {
-    async fn run(&self, verb: Verb) -> Result<(), Trouble> {
+impl RemoteSession {
+    async fn run(&self, verb: RemoteSubcommand) -> Result<(), RemoteFailure> {
         match verb {
-            Verb::Streams { name: None } => self.list().await,
-            Verb::Streams { name: Some(name) } => {
-                let answer = self.read(&path(&name)).await?;
-                say(&format!("{:#}", answer.body))
+            RemoteSubcommand::Streams { name: None } => self.list().await,
+            RemoteSubcommand::Streams { name: Some(name) } => {
+                let response = self.read(&path(&name)).await?;
+                print_line(&format!("{:#}", response.body))
             }
-            Verb::Create {
+            RemoteSubcommand::Create {
                 name,
                 schema,
                 profile,
@@ -170,7 +171,7 @@ impl Session {
                 stopped,
             } => {
                 let mut declaration = json!({
-                    "schema": schema_of(&schema)?,
+                    "schema": read_schema(&schema)?,
                     "storage_profile": profile,
                     "sort_by": sort_by,
                     "exactly_once": exactly_once,
@@ -180,89 +181,95 @@ impl Session {
                 if let Some(rows) = max_replay {
                     declaration["max_replay"] = rows;
                 }
-                // It cannot be asked to serve before it is declared.
-                let wait = if self.wait.is_zero() && !stopped { DECLARATION_WAIT } else { self.wait };
+                // The stream cannot be served until its declaration has completed, so wait even with `--wait 0`.
+                let wait = if self.wait.is_zero() && !stopped { DECLARATION_TIMEOUT } else { self.wait };
                 let declaring = Self { control: self.control.clone(), wait };
-                declaring.change(Method::PUT, &name, "", Precondition::New, &declaration, "declared").await?;
+                declaring.change(Method::PUT, &name, "", RevisionPrecondition::New, &declaration, "declared").await?;
                 if stopped {
                     return Ok(());
                 }
-                self.desire(&name, "serving", "served").await.map_err(|trouble| match trouble {
-                    Trouble::Refused(why) if open_existing => Trouble::Refused(format!(
+                self.set_desired_state(&name, "serving", "served").await.map_err(|failure| match failure {
+                    RemoteFailure::Refused(why) if open_existing => RemoteFailure::Refused(format!(
                         "{why}. If there is no stream {name} to open, stop the broker and make it with `create` first"
                     )),
                     other => other,
                 })
             }
-            Verb::Serve { name } => self.desire(&name, "serving", "served").await,
-            Verb::Stop { name } => self.desire(&name, "stopped", "stopped").await,
-            Verb::Retire { name } => self.desire(&name, "retired", "retired").await,
-            Verb::Migrate { name, schema, order } => {
-                let schema = schema_of(&schema)?;
+            RemoteSubcommand::Serve { name } => self.set_desired_state(&name, "serving", "served").await,
+            RemoteSubcommand::Stop { name } => self.set_desired_state(&name, "stopped", "stopped").await,
+            RemoteSubcommand::Retire { name } => self.set_desired_state(&name, "retired", "retired").await,
+            RemoteSubcommand::Migrate { name, schema, order } => {
+                let schema = read_schema(&schema)?;
                 let view = self.read(&path(&name)).await?;
                 let sort_by = order.columns().map_or_else(|| view.body["definition"]["sort_by"].clone(), Value::from);
                 let body = json!({"stream_id": view.body["stream_id"], "schema": schema, "sort_by": sort_by});
-                let precondition = Precondition::Revision(view.revision.unwrap_or_default());
+                let precondition = RevisionPrecondition::Revision(view.revision.unwrap_or_default());
                 self.change(Method::POST, &name, "/migrations", precondition, &body, "migrated").await
             }
         }
     }
 
-    async fn list(&self) -> Result<(), Trouble> {
+    async fn list(&self) -> Result<(), RemoteFailure> {
         let (mut lines, mut next, mut attempt) = (Vec::new(), String::new(), 1);
         loop {
-            let answer = self.control.get(&format!("/control/v1/streams?limit={PAGE}{next}")).await?;
-            if answer.code() == "collection_changed" && attempt < LIST_ATTEMPTS {
+            let response = self.control.get(&format!("/control/v1/streams?limit={LIST_PAGE_SIZE}{next}")).await?;
+            if response.code() == "collection_changed" && attempt < MAX_LIST_ATTEMPTS {
                 (lines, next, attempt) = (Vec::new(), String::new(), attempt + 1);
                 continue;
             }
-            let page = accepted(answer)?.body;
-            let streams = page["streams"].as_array().ok_or_else(|| foreign("its answer is no list of streams"))?;
+            let page = accepted(response)?.body;
+            let streams =
+                page["streams"].as_array().ok_or_else(|| protocol_error("its answer is no list of streams"))?;
             lines.extend(streams.iter().map(as_text));
             match page["next_cursor"].as_str().map(|cursor| format!("&cursor={cursor}")) {
-                Some(query) if query == next => return Err(foreign("a page of its streams leads to itself")),
+                Some(query) if query == next => return Err(protocol_error("a page of its streams leads to itself")),
                 Some(query) => next = query,
-                None => return lines.iter().try_for_each(|line| say(line)),
+                None => return lines.iter().try_for_each(|line| print_line(line)),
             }
         }
     }
 
-    async fn desire(&self, name: &str, state: &str, done: &str) -> Result<(), Trouble> {
+    async fn set_desired_state(&self, name: &str, state: &str, done: &str) -> Result<(), RemoteFailure> {
         let view = self.read(&path(name)).await?;
-        let precondition = Precondition::Revision(view.revision.unwrap_or_default());
+        let precondition = RevisionPrecondition::Revision(view.revision.unwrap_or_default());
         self.change(Method::PUT, name, "/desired", precondition, &json!({"state": state}), done).await
     }
 
-    async fn read(&self, path: &str) -> Result<ControlAnswer, Trouble> {
+    async fn read(&self, path: &str) -> Result<ControlResponse, RemoteFailure> {
         accepted(self.control.get(path).await?)
     }
 
-    /// Sends a change and waits for what comes of it.
+    /// Sends a mutating request and polls its operation until the operation ends or `--wait` expires.
     async fn change(
         &self,
         method: Method,
         name: &str,
-        part: &str,
-        precondition: Precondition,
+        suffix: &str,
+        precondition: RevisionPrecondition,
         body: &Value,
         done: &str,
-    ) -> Result<(), Trouble> {
-        let answer = self.control.change(method, &format!("{}{part}", path(name)), precondition, body).await?;
-        if answer.code() == "invalid_declaration" {
-            return Err(Trouble::Refused(format!("the broker does not take this declaration: {}", invalid(body))));
+    ) -> Result<(), RemoteFailure> {
+        let response = self.control.change(method, &format!("{}{suffix}", path(name)), precondition, body).await?;
+        if response.code() == "invalid_declaration" {
+            return Err(RemoteFailure::Refused(format!(
+                "the broker does not take this declaration: {}",
+                explain_invalid_declaration(body)
+            )));
         }
-        let answer = accepted(answer)?;
-        let id =
-            answer.body["operation_id"].as_str().ok_or_else(|| foreign("its answer names no operation"))?.to_owned();
-        let revision = &answer.body["revision"];
-        let began = Instant::now();
-        let until = began + self.wait;
+        let response = accepted(response)?;
+        let id = response.body["operation_id"]
+            .as_str()
+            .ok_or_else(|| protocol_error("its answer names no operation"))?
+            .to_owned();
+        let revision = &response.body["revision"];
+        let started = Instant::now();
+        let deadline = started + self.wait;
         loop {
-            match self.status_of(&id, name, revision.as_u64(), began.elapsed()).await {
-                Some("succeeded") => return say(&format!("{done}, revision {revision}")),
+            match self.status_of(&id, name, revision.as_u64(), started.elapsed()).await {
+                Some("succeeded") => return print_line(&format!("{done}, revision {revision}")),
                 Some("failed") => {
                     let again = match body["state"].as_str() {
-                        // Also where `create` asked for it, which cannot be given twice.
+                        // This includes `remote create`, which cannot be repeated once the stream is declared.
                         Some("serving") => "`remote serve NAME`",
                         _ => "The same command again",
                     };
@@ -270,40 +277,41 @@ impl Session {
                         "operation {id} failed; the broker's log says why. {again} repeats it; `undeclare NAME` gives it \
                          up while the broker is stopped"
                     );
-                    return Err(Trouble::Refused(why));
+                    return Err(RemoteFailure::Refused(why));
                 }
                 _ if self.wait.is_zero() => {
-                    return say(&format!("accepted, revision {revision}; operation {id} goes on"));
+                    return print_line(&format!("accepted, revision {revision}; operation {id} goes on"));
                 }
-                _ if Instant::now() >= until => {
+                _ if Instant::now() >= deadline => {
                     let waited = self.wait.as_secs();
                     let why = format!(
                         "operation {id} is still under way after {waited} s and goes on, at revision {revision}; \
                          `remote streams NAME` shows what comes of it, --wait waits longer"
                     );
-                    return Err(Trouble::Refused(why));
+                    return Err(RemoteFailure::Refused(why));
                 }
-                _ => tokio::time::sleep(POLL).await,
+                _ => tokio::time::sleep(OPERATION_POLL_INTERVAL).await,
             }
         }
     }
 }
 
-impl Session {
-    /// What has come of an operation that was accepted, if that can be told now: whatever goes wrong here, it goes on.
+impl RemoteSession {
+    /// The final status of an accepted operation; `None` if it is still pending or the status request failed.
     async fn status_of(&self, id: &str, name: &str, revision: Option<u64>, since: Duration) -> Option<&'static str> {
-        let answer = self.control.get(&format!("/control/v1/operations/{id}")).await.ok()?;
-        match (answer.status, answer.body["status"].as_str()) {
+        let response = self.control.get(&format!("/control/v1/operations/{id}")).await.ok()?;
+        match (response.status, response.body["status"].as_str()) {
             (200, Some("succeeded")) => Some("succeeded"),
             (200, Some("failed")) => Some("failed"),
-            // Operations are for those who may read all of them; the stream tells as much.
+            // Reading operations needs a grant on all streams, so infer the status from the stream instead.
             (403, _) => {
                 let view = self.control.get(&path(name)).await.ok().filter(|view| view.status == 200)?.body;
-                // Until it begins, the stream shows what came of the one before; other brokers show that under the new revision.
-                let has_begun = view["observed"]["revision"].as_u64() >= revision && since >= SETTLED;
+                // Until the operation starts, the stream shows the previous operation's result; other server
+                // implementations show it under the new revision.
+                let has_begun = view["observed"]["revision"].as_u64() >= revision && since >= OPERATION_START_GRACE;
                 match (view["pending"].as_str(), view["observed"]["state"].as_str()) {
                     (Some(_), Some("error")) if has_begun => Some("failed"),
-                    // Also if it is another one: somebody may have repeated this one, which has failed then.
+                    // A different pending operation does not imply success: it may be a retry of this one.
                     (Some(_), _) => None,
                     (None, _) => Some("succeeded"),
                 }
@@ -313,35 +321,35 @@ impl Session {
     }
 }
 
-fn accepted(answer: ControlAnswer) -> Result<ControlAnswer, Trouble> {
-    match answer.status {
-        200 | 202 => Ok(answer),
-        404 if answer.body["error"].is_null() => Err(Trouble::Refused(
+fn accepted(response: ControlResponse) -> Result<ControlResponse, RemoteFailure> {
+    match response.status {
+        200 | 202 => Ok(response),
+        404 if response.body["error"].is_null() => Err(RemoteFailure::Refused(
             "there is no control API at this address (404); where the broker has `control_listen`, give that as --broker"
                 .to_owned(),
         )),
         status => {
-            Err(Trouble::Refused(format!("the broker answered {status} {}{}", answer.code(), hint(answer.code()))))
+            Err(RemoteFailure::Refused(format!("the broker answered {status} {}{}", response.code(), hint(response.code()))))
         }
     }
 }
 
-/// An answer that agrees, and not as a broker does.
-fn foreign(why: &str) -> Trouble {
-    Trouble::Client(ClientError::Protocol(why.to_owned()))
+/// Error for a successful response whose body does not follow the control API.
+fn protocol_error(why: &str) -> RemoteFailure {
+    RemoteFailure::Client(ClientError::Protocol(why.to_owned()))
 }
 
-/// What is wrong with a declaration: the broker only says that something is.
-fn invalid(declaration: &Value) -> String {
+/// Validates a declaration locally to find why the broker rejected it; the response gives no detail.
+fn explain_invalid_declaration(declaration: &Value) -> String {
     let schema = match Schema::compile_strict(&declaration["schema"], true) {
         Ok(schema) => schema,
         Err(error) => return error.to_string(),
     };
-    if let Err(error) = Layout::of_new_log(&schema) {
+    if let Err(error) = TableLayout::for_new_log(&schema) {
         return error.to_string();
     }
     let sort_by = declaration["sort_by"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    if let Some((column, problem)) = schema.sort_problem(&sort_by.map(str::to_owned).collect::<Vec<_>>()) {
+    if let Some((column, problem)) = schema.invalid_sort_column(&sort_by.map(str::to_owned).collect::<Vec<_>>()) {
         return format!("it is to be sorted by `{column}`, which {problem}");
     }
     match declaration["storage_profile"].as_str() {
@@ -352,7 +360,7 @@ fn invalid(declaration: &Value) -> String {
     }
 }
 
-/// The way out of the refusals that people meet most.
+/// Advice for the common error codes of the control API.
 fn hint(code: &str) -> &'static str {
     match code {
         "authentication_required" => {
@@ -400,21 +408,21 @@ fn hint(code: &str) -> &'static str {
     }
 }
 
-/// `--max-replay` as a declaration has it.
-fn replay_bound(text: &str) -> Result<Value, &'static str> {
+/// Parses `--max-replay` into its JSON form: a number, or `null` for unbounded.
+fn parse_max_replay(text: &str) -> Result<Value, &'static str> {
     match text {
         "unbounded" => Ok(Value::Null),
         _ => text.parse::<u64>().map(Value::from).map_err(|_| "give a whole number of rows, or `unbounded`"),
     }
 }
 
-fn schema_of(path: &std::path::Path) -> Result<Value, Trouble> {
-    load_schema(path).map_err(|error| Trouble::Exit(Exit::config(&error)))
+fn read_schema(path: &std::path::Path) -> Result<Value, RemoteFailure> {
+    load_schema(path).map_err(|error| RemoteFailure::Exit(CliExit::config(&error)))
 }
 
-/// The path of a stream.
+/// The control API path of a stream.
 fn path(name: &str) -> String {
-    format!("/control/v1/streams/{}", encode(name))
+    format!("/control/v1/streams/{}", percent_encode(name))
 }
 
 fn as_text(view: &Value) -> String {
@@ -432,9 +440,9 @@ fn as_text(view: &Value) -> String {
     )
 }
 
-fn say(line: &str) -> Result<(), Trouble> {
-    match tell(line) {
-        Exit::Done => Ok(()),
-        exit => Err(Trouble::Exit(exit)),
+fn print_line(line: &str) -> Result<(), RemoteFailure> {
+    match print_stdout(line) {
+        CliExit::Done => Ok(()),
+        exit => Err(RemoteFailure::Exit(exit)),
     }
 }

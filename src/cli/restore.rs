@@ -1,130 +1,129 @@
-//! `restore`: a stream from its published tables, where nothing else of it is left.
+//! The `restore` command: rebuilds a stream from its published tables and metadata.
 
 use streamcast_api::registry;
-use streamcast_api::registry::Record;
-use streamcast_lake::life::{Shape, Wanted};
+use streamcast_api::registry::RegistryRecord;
+use streamcast_lake::life::{DeclaredLayout, RestoreOptions};
 
-use super::exit::Exit;
-use super::life::{RootArgs, configured_shape, failed};
-use super::tell::{counted, note, tell};
+use super::exit::CliExit;
+use super::life::{OfflineArgs, configured_shape, lifecycle_failure};
+use super::tell::{pluralize, print_stderr, print_stdout};
 
-/// Take up a stream from its published tables, on a data root that has nothing of it
+/// Restore a stream from its published tables
 ///
-/// Rows that were published are there; those that were not are lost with the machine that had them. New rows get
-/// offsets far above, because the lost broker may have given out more than its tables show: readers accept the jump.
-/// Streams of the Python package can be taken up as well, but not from a replica of its buffer. From then on the
-/// tables belong to this data root: the old broker, should it come back, publishes no more of the stream.
+/// The data root must not have the stream yet. Unpublished rows are lost, and offsets jump ahead so that none is
+/// reused. The old broker is fenced off from the tables. Also restores streams of the Python server.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct RestoreArgs {
+    /// Stream name
     name: String,
-    /// Where its metadata documents are, with the stream's name at the end or without: s3://BUCKET/PREFIX or file:///DIR
-    /// where it was published, or file:///DIR of the old data root or of a backup of that
+    /// Location of the stream metadata: the s3:// or file:// prefix it was published to, or file:// of the old data
+    /// root or a backup
     #[arg(long, value_name = "URI", required = true)]
     published: String,
-    /// Take up a stream that was retired, at exactly the offset where it ended; far above that if a backup is named and the tables
-    /// are in its data root
+    /// Revive a retired stream at its end offset; offsets jump ahead if the tables are in a backed-up data root
     #[arg(long)]
     revive: bool,
-    /// Let publishers name themselves and number their rows from now on
+    /// Enable exactly-once publishing on the restored stream
     #[arg(long)]
     exactly_once: bool,
-    /// Give up the rows that are only in the buffer of a server of the Python package, or in a replica of that
+    /// Discard rows that exist only in a Python server's buffer or its replica
     #[arg(long)]
     ignore_replica: bool,
-    /// Where no document is left, take the table on disk that --published names without one: the stream gets
-    /// another stream_id, and rows that were erased and not purged yet come back. Be sure that the old broker has ended
+    /// Restore from a local table without stream metadata. The stream gets a new id, and erased but unpurged rows
+    /// return. Stop the old broker first
     #[arg(long)]
     table_alone: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// What is declared of the stream. If it turned out to be otherwise, its tables would have been taken from their owner by a data
-/// root that cannot serve it.
-fn declared(args: &Args) -> Result<Shape, Exit> {
+/// The schema, sort order and location that the stream is declared with. Checked before restoring, so that a data root
+/// that cannot serve the stream does not fence off its owner.
+fn declared(args: &RestoreArgs) -> Result<DeclaredLayout, CliExit> {
     if args.revive {
-        args.root.refuse_retired(&args.name)?;
+        args.root.ensure_not_retired(&args.name)?;
     }
-    // An operation that has not ended may be a migration, which has reached the tables.
+    // Ignore a declaration with a pending operation: that may be a migration that has already changed the tables.
     let record =
         args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
-    if let Some(Record { definition, .. }) = record {
-        let published = args.root.place_of(&definition.storage_profile)?;
-        return Ok(Shape::new(Some(&definition.schema_value()), definition.sort_by, published));
+    if let Some(RegistryRecord { definition, .. }) = record {
+        let published = args.root.profile_location(&definition.storage_profile)?;
+        return Ok(DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, published));
     }
-    args.root.stream_config(&args.name)?.map_or(Ok(Shape::default()), configured_shape)
+    args.root.stream_config(&args.name)?.map_or(Ok(DeclaredLayout::default()), configured_shape)
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
-    let (mut root, is_made) = match args.root.open_or_make() {
+/// Runs `restore`. If the restore fails, a data root that it created is removed again.
+pub fn run(args: RestoreArgs) -> CliExit {
+    let (mut root, is_new) = match args.root.open_or_create() {
         Ok(opened) => opened,
         Err(exit) => return exit,
     };
     let declared = match declared(&args) {
         Ok(declared) => declared,
         Err(exit) => {
-            if is_made {
-                root.unmake();
+            if is_new {
+                root.remove_if_empty();
             }
             return exit;
         }
     };
-    let wanted = Wanted {
+    let options = RestoreOptions {
         stream: &args.name,
         published: &args.published,
         revive: args.revive,
         exactly_once: args.exactly_once,
         ignore_replica: args.ignore_replica,
-        table_alone: args.table_alone,
+        table_only: args.table_alone,
         declared: &declared,
     };
-    let outcome = root.restore(&wanted);
-    // Also if a restore that was cut off has left only this to do.
-    let bound = match (args.root.path(), root.restored_id(&args.name)) {
-        (Ok(path), Some(stream_id)) => registry::rebind(&path, &args.name, &stream_id),
+    let outcome = root.restore(&options);
+    // Rebind even after an error: an earlier, interrupted restore may have completed everything else.
+    let rebound = match (args.root.path(), root.restored_id(&args.name)) {
+        (Ok(path), Some(stream_id)) => registry::rebind_stream(&path, &args.name, &stream_id),
         _ => Ok(()),
     };
     match outcome {
         Ok(restored) => {
-            if let Some(former) = &restored.former {
-                note(format_args!(
+            if let Some(former) = &restored.former_root {
+                print_stderr(format_args!(
                     "the data root {} is still there. Rows that it has not published are only in it, or in files beside \
                      tables on disk, which the next start may delete: copy it and these now if they matter",
                     former.display()
                 ));
             }
-            if restored.needs_former {
-                note("do not delete or move that data root: the stream's tables stay in it, and new rows go there too");
+            if restored.tables_in_former_root {
+                print_stderr(
+                    "do not delete or move that data root: the stream's tables stay in it, and new rows go there too",
+                );
             }
-            if restored.is_of_table_alone {
-                note(
+            if restored.from_table_only {
+                print_stderr(
                     "there was only the table, and no document: the stream has another stream_id, keeps its rows for ever, and \
                      has those again that were erased and not purged yet",
                 );
             }
-            let told = tell(format_args!(
+            let printed = print_stdout(format_args!(
                 "{} is restored: its present log {} has {} and ends before offset {}, older logs are where they were; the \
                  next row gets offset {}\nvalidators and idempotency keys of the batch API were in the lost journal: set a \
                  validator again\nso were the erasures of its last seconds: make them again\nand the marks of exactly-once \
                  publishers: they begin at 1, and rows that they send again are stored again{}",
                 args.name,
                 restored.log,
-                counted(restored.rows, "row"),
+                pluralize(restored.rows, "row"),
                 restored.published_end,
                 restored.next_offset,
                 if args.exactly_once { "" } else { ". Without --exactly-once, only the configuration lets them in" }
             ));
-            bound.map_or_else(|error| Exit::File.because(error), |()| told)
+            rebound.map_or_else(|error| CliExit::File.with_error(error), |()| printed)
         }
         Err(error) => {
-            let exit = failed(&error);
-            if let Err(error) = bound {
-                note(format_args!("{error}"));
+            let exit = lifecycle_failure(&error);
+            if let Err(error) = rebound {
+                print_stderr(format_args!("{error}"));
             }
-            if is_made {
-                root.unmake();
+            if is_new {
+                root.remove_if_empty();
             }
             exit
         }

@@ -1,70 +1,75 @@
-//! `retain`: how long the rows of a stream are kept.
+//! The `retain` command: sets or previews a stream's retention period.
 
-use streamcast_lake::life::Passed;
+use streamcast_lake::life::RetentionOutcome;
 
-use super::exit::Exit;
-use super::life::{Kept, RootArgs, failed, opened, refuse_guarded, span_or_none};
-use super::tell::{note, tell};
-use super::times::span;
+use super::exit::CliExit;
+use super::life::{MaxAgeArg, OfflineArgs, ensure_not_guarded, lifecycle_failure, open_offline_root, parse_max_age};
+use super::tell::{print_stderr, print_stdout};
+use super::times::format_duration;
 
-/// Set how long the rows of a stream are kept
+/// Set a stream's retention period
 ///
-/// The broker cuts off what is older when it starts, when this changes, and twelve times within that span (every minute
-/// to every hour): snapshots of the official client stop showing it, and an hour later its files leave the table. They leave the disk
-/// when the table's snapshots expire. Only whole files go. Until they have left the table the broker replays them, and
-/// programs that read the Iceberg table itself, such as DuckDB, see it.
+/// The broker hides expired rows from client snapshots, drops their files from the table an hour later, and deletes the
+/// files when the table's snapshots expire. Only whole files are dropped; until then, replays and Iceberg readers still
+/// see the rows.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct RetainArgs {
+    /// Stream name
     name: String,
-    /// Span since a row came, such as 30d, 12h or 90s; none keeps rows for ever [default: with --dry-run, what is set]
-    #[arg(long, value_name = "SPAN", value_parser = span_or_none, required_unless_present = "dry_run")]
-    max_age: Option<Kept>,
-    /// Change nothing; tell what the broker would cut off or delete now, under --max-age or what is set
+    /// Maximum row age, such as 30d, 12h or 90s; none keeps rows forever [default: the current setting, with --dry-run]
+    #[arg(long, value_name = "SPAN", value_parser = parse_max_age, required_unless_present = "dry_run")]
+    max_age: Option<MaxAgeArg>,
+    /// Print what would expire now and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
-    let (mut root, config) = match args.root.configured().and_then(|config| Ok((opened(&config)?, config))) {
+/// Runs `retain`.
+pub fn run(args: RetainArgs) -> CliExit {
+    let (mut root, config) = match args.root.load_config().and_then(|config| Ok((open_offline_root(&config)?, config)))
+    {
         Ok(both) => both,
         Err(exit) => return exit,
     };
-    let window_us = args.max_age.map(|Kept(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
+    let window_us =
+        args.max_age.map(|MaxAgeArg(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
     if args.dry_run {
         return match root.preview_retention(&args.name, window_us) {
-            Ok(passed) => tell(told(&args.name, &passed)),
-            Err(error) => failed(&error),
+            Ok(preview) => print_stdout(describe_preview(&args.name, &preview)),
+            Err(error) => lifecycle_failure(&error),
         };
     }
     if window_us.flatten().is_some()
-        && let Err(exit) = refuse_guarded(&config, &args.name)
+        && let Err(exit) = ensure_not_guarded(&config, &args.name)
     {
         return exit;
     }
     if let Err(error) = root.retain(&args.name, window_us.flatten()) {
         if root.report(&args.name).is_ok_and(|report| report.retention_us == window_us.flatten()) {
-            note("the retention is in force all the same; run the command again to complete it");
+            print_stderr("the retention is in force all the same; run the command again to complete it");
         }
-        return failed(&error);
+        return lifecycle_failure(&error);
     }
     if let Some(floor) = root.report(&args.name).ok().and_then(|report| report.pending_floor) {
-        note(format_args!("rows below offset {floor} are cut off already, and go all the same"));
+        print_stderr(format_args!("rows below offset {floor} are cut off already, and go all the same"));
     }
-    tell(format_args!("{} keeps rows for {}", args.name, window_us.flatten().map_or("ever".to_owned(), span)))
+    print_stdout(format_args!(
+        "{} keeps rows for {}",
+        args.name,
+        window_us.flatten().map_or("ever".to_owned(), format_duration)
+    ))
 }
 
-fn told(name: &str, passed: &Passed) -> String {
+fn describe_preview(name: &str, preview: &RetentionOutcome) -> String {
     let logs = |dropped: &[String]| if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
-    match passed {
-        Passed::Nothing => format!("{name}: nothing would be cut off or deleted now"),
-        Passed::CutOff { floor, dropped } => {
+    match preview {
+        RetentionOutcome::Unchanged => format!("{name}: nothing would be cut off or deleted now"),
+        RetentionOutcome::Expired { floor, dropped } => {
             format!("{name}: rows below offset {floor} would be cut off; whole logs among them: {}", logs(dropped))
         }
-        Passed::Deleted { floor, dropped } => {
+        RetentionOutcome::Deleted { floor, dropped } => {
             format!("{name}: files below offset {floor} would be deleted; whole logs: {}", logs(dropped))
         }
     }

@@ -1,61 +1,66 @@
-//! `retire` and `revive`: the end of a stream, and its return.
+//! The `retire` and `revive` commands: make a stream read-only, and writable again.
 
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::tell;
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::print_stdout;
 
-/// End a stream: its rows are finished as a table, subscribers read them from there, and nobody publishes any more
+/// Make a stream read-only and publish its remaining rows
 #[derive(Debug, clap::Args)]
 pub struct RetireArgs {
-    /// Name of the stream
+    /// Stream name
     name: String,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Take a retired stream up again, with the same columns, at exactly the offset where it ended
+/// Make a retired stream writable again
 ///
-/// How far numbered publishers had come is forgotten: their next row is number 1 again.
+/// The stream continues at its end offset with the same schema. Publisher marks are reset, so sequence numbers restart
+/// at 1.
 #[derive(Debug, clap::Args)]
 pub struct ReviveArgs {
-    /// Name of the stream
+    /// Stream name
     name: String,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs `retire`.
-pub fn retire(args: RetireArgs) -> Exit {
+/// Runs `retire` and prints the stream's end offset.
+pub fn retire(args: RetireArgs) -> CliExit {
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    if let Err(exit) = args.root.refuse_declared(&args.name, "retire") {
+    if let Err(exit) = args.root.ensure_not_managed(&args.name, "retire") {
         return exit;
     }
     match root.retire(&args.name) {
         Ok(retirement) => {
-            tell(format_args!("{} is retired; it ends before offset {}", args.name, retirement.end_offset))
+            print_stdout(format_args!("{} is retired; it ends before offset {}", args.name, retirement.end_offset))
         }
-        Err(error) => failed(&error),
+        Err(error) => lifecycle_failure(&error),
     }
 }
 
-/// Runs `revive`.
-pub fn revive(args: ReviveArgs) -> Exit {
+/// Runs `revive` and prints the new log and its first offset.
+pub fn revive(args: ReviveArgs) -> CliExit {
     let mut root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    if let Err(exit) = args.root.refuse_retired(&args.name) {
+    if let Err(exit) = args.root.ensure_not_retired(&args.name) {
         return exit;
     }
     match root.revive(&args.name) {
         Ok(log) => {
-            let again = "\nnumbered publishers begin again with row 1: what they publish once more is stored once more";
-            let again = if root.takes_numbers(&args.name) { again } else { "" };
-            tell(format_args!("{} goes on in log {} from offset {}{again}", args.name, log.name, log.start_offset))
+            let warning =
+                "\nnumbered publishers begin again with row 1: what they publish once more is stored once more";
+            let warning = if root.is_exactly_once(&args.name) { warning } else { "" };
+            print_stdout(format_args!(
+                "{} goes on in log {} from offset {}{warning}",
+                args.name, log.name, log.start_offset
+            ))
         }
-        Err(error) => failed(&error),
+        Err(error) => lifecycle_failure(&error),
     }
 }

@@ -1,4 +1,4 @@
-//! `serve`: the broker.
+//! The `serve` command: runs the broker, or checks its configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -6,148 +6,155 @@ use streamcast_api::http;
 use streamcast_api::http::console;
 use streamcast_proto::schema::Schema;
 use streamcast_sys::cores;
-use streamcast_sys::cores::CoreError;
+use streamcast_sys::cores::CorePlanError;
 
-use super::common::{Overrides, start_logging};
-use super::exit::Exit;
-use super::place::chosen_file;
-use super::tell::{counted, note, tell};
+use super::common::{ConfigOverrideArgs, start_logging};
+use super::exit::CliExit;
+use super::place::config_path;
+use super::tell::{pluralize, print_stderr, print_stdout};
 use crate::broker::{self, BrokerError};
-use crate::config::{Config, ConfigError, ConfigFile, EXAMPLE, Refusal, Setting, Slow, StreamConfig};
+use crate::config::{
+    BrokerConfig, ConfigError, ConfigFile, ConfigKey, EXAMPLE_CONFIG, SettingError, SlowSubscriberMode, StreamConfig,
+};
 
-/// Serve streams (what happens without a command too). Ends in order on SIGTERM or SIGINT; a second signal ends at once
+/// Run the broker (the default command)
+///
+/// Options override the configuration file. SIGTERM or SIGINT shuts down gracefully; a second signal exits immediately.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Configuration file, with the streams; options given here take the place of its keys [default: streamcast.toml, if
-    /// there is one]
+pub struct ServeArgs {
+    /// Configuration file [default: streamcast.toml, if present]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    overrides: Overrides,
-    /// Check the configuration and the files and directories it names, print the streams it declares, and end. The journal is not
-    /// opened: whether a stream there has these columns shows at the start
+    overrides: ConfigOverrideArgs,
+    /// Check the configuration and the files it names, without opening the journal, and exit
     #[arg(long)]
     check: bool,
-    /// Print a commented configuration file with every key, and end
+    /// Print a commented configuration file with every key, and exit
     #[arg(long)]
     print_config: bool,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `serve` until the broker shuts down.
+pub fn run(args: ServeArgs) -> CliExit {
     if args.print_config {
-        return tell(EXAMPLE);
+        return print_stdout(EXAMPLE_CONFIG);
     }
-    let file = match chosen_file(args.config).map(|path| ConfigFile::read(&path)).transpose() {
+    let file = match config_path(args.config).map(|path| ConfigFile::read(&path)).transpose() {
         Ok(file) => file,
-        Err(error) => return Exit::config(&error),
+        Err(error) => return CliExit::config(&error),
     };
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
     args.overrides.apply(&mut config);
-    let placed = |refusal: Refusal| {
-        let placed = file.as_ref().and_then(|file| file.place(&refusal, &config));
-        placed.unwrap_or_else(|| ConfigError::whole(refusal.message))
+    let locate = |refusal: SettingError| {
+        let locate = file.as_ref().and_then(|file| file.locate(&refusal, &config));
+        locate.unwrap_or_else(|| ConfigError::whole(refusal.message))
     };
     if let Err(refusal) = check_settings(&config) {
-        return Exit::config(&placed(refusal));
+        return CliExit::config(&locate(refusal));
     }
-    // A check warns of what a start warns of.
+    // Start logging before `--check` too, so that it prints the same warnings as a real start.
     if let Err(error) = start_logging(config.log) {
-        return Exit::Usage.because(error);
+        return CliExit::Usage.with_error(error);
     }
     if !args.check {
-        let failed = |error: BrokerError| Exit::broker(&error, error.refusal(&config).map(placed).as_ref());
-        return broker::run(&config, file.as_ref()).map_or_else(failed, |()| Exit::Done);
+        let failed = |error: BrokerError| CliExit::broker(&error, error.setting_error(&config).map(locate).as_ref());
+        return broker::serve(&config, file.as_ref()).map_or_else(failed, |()| CliExit::Done);
     }
-    match broker::check(&config).and_then(|()| Ok(core_plan(&config)?)) {
+    match broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)) {
         Ok(cores) => {
-            broker::doubts(&config).for_each(|doubt| note(format_args!("warning: {}", placed(doubt))));
-            tell(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
+            broker::config_warnings(&config)
+                .for_each(|warning| print_stderr(format_args!("warning: {}", locate(warning))));
+            print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
         }
         Err(error) => {
-            Exit::config(&error.refusal(&config).map_or_else(|| ConfigError::whole(error.to_string()), placed))
+            CliExit::config(&error.setting_error(&config).map_or_else(|| ConfigError::whole(error.to_string()), locate))
         }
     }
 }
 
-/// What is wrong with file and options together, or with the files that they name. The data root is not touched.
-fn check_settings(config: &Config) -> Result<(), Refusal> {
+/// Validates the merged configuration and the files that it names, without touching the data root.
+fn check_settings(config: &BrokerConfig) -> Result<(), SettingError> {
     config.check_files()?;
     config.check()?;
-    if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| console::is_internal(&stream.name)) {
-        let message = BrokerError::Reserved { name: name.clone() }.to_string();
-        return Err(Refusal { setting: Setting::stream(name, "name"), message });
+    if let Some(StreamConfig { name, .. }) =
+        config.streams.iter().find(|stream| console::is_internal_stream(&stream.name))
+    {
+        let message = BrokerError::ReservedName { name: name.clone() }.to_string();
+        return Err(SettingError { key: ConfigKey::stream(name, "name"), message });
     }
-    if let Some(path) = config.stats.path().filter(|path| http::is_taken(path)) {
+    if let Some(path) = config.stats.path().filter(|path| http::is_reserved_path(path)) {
         let message = format!("`stats` is {path}, and something else is there already; choose another path");
-        return Err(Refusal { setting: Setting::Stats, message });
+        return Err(SettingError { key: ConfigKey::Stats, message });
     }
     Ok(())
 }
 
-/// Which core would do what on this machine.
-fn core_plan(config: &Config) -> Result<String, CoreError> {
-    let plan = cores::plan(&config.cores, &cores::allowed_cores())?;
-    let list = cores::format_list;
+/// Describes which cores the shards, the writer and background work would use on this host.
+fn describe_cores(config: &BrokerConfig) -> Result<String, CorePlanError> {
+    let plan = cores::plan_cores(&config.cores, &cores::allowed_cores())?;
+    let list = cores::format_core_list;
     let missing =
         if plan.unavailable.is_empty() { String::new() } else { format!("; not there: {}", list(&plan.unavailable)) };
     Ok(format!("shards {}, writer {}, background {}{missing}", list(&plan.shards), plan.writer, list(&plan.background)))
 }
 
-/// What would be served, for people.
-fn describe(config: &Config, file: Option<&Path>, cores: &str) -> String {
+/// The configuration summary that `--check` prints.
+fn describe(config: &BrokerConfig, file: Option<&Path>, cores: &str) -> String {
     let file = file.map_or_else(|| "no file, defaults".to_owned(), |path| path.display().to_string());
     let mut lines = vec![
         format!("{:<12}{file}", "config"),
         format!("{:<12}{}{}", "listen", config.listen, if config.insecure { " (insecure)" } else { "" }),
-        format!("{:<12}{}", "access", access(config)),
+        format!("{:<12}{}", "access", describe_access(config)),
         format!("{:<12}{}", "root", config.root.display()),
         format!("{:<12}{cores}", "cores"),
         format!("{:<12}{}", "stats", config.stats.path().unwrap_or("off")),
         format!("{:<12}{}", "streams", config.streams.len()),
     ];
-    lines.extend(config.streams.iter().map(|stream| format!("  {:<20} {}", stream.name, facts(stream))));
+    lines.extend(config.streams.iter().map(|stream| format!("  {:<20} {}", stream.name, describe_stream(stream))));
     lines.join("\n") + "\n"
 }
 
-fn access(config: &Config) -> String {
+fn describe_access(config: &BrokerConfig) -> String {
     let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
-    let asked: Vec<String> = [file(&config.auth.policy), file(&config.auth.keys)].into_iter().flatten().collect();
-    let who = if asked.is_empty() { "everybody who can connect".to_owned() } else { asked.join(", ") };
+    let credential_files: Vec<String> =
+        [file(&config.auth.policy), file(&config.auth.keys)].into_iter().flatten().collect();
+    let who =
+        if credential_files.is_empty() { "everybody who can connect".to_owned() } else { credential_files.join(", ") };
     let tls = file(&config.tls.cert).map_or_else(|| "in clear".to_owned(), |cert| format!("TLS with {cert}"));
     format!("{who}; {tls}")
 }
 
-fn facts(stream: &StreamConfig) -> String {
-    let kind = match (stream.durable, stream.open) {
+fn describe_stream(stream: &StreamConfig) -> String {
+    let kind = match (stream.durable, stream.durable_unspecified) {
         (true, _) => "durable",
         (false, true) => "live only, unless the data root has a log of it",
         (false, false) => "live only",
     };
-    let mut facts = vec![kind.to_owned()];
+    let mut describe_stream = vec![kind.to_owned()];
     match &stream.schema {
         Some(schema) => {
             let columns = Schema::compile(schema, stream.durable).map_or(0, |schema| schema.columns().len());
-            facts.push(counted(columns as u64, "column"));
+            describe_stream.push(pluralize(columns as u64, "column"));
         }
-        None if stream.durable => facts.push("columns as recorded, or any objects".to_owned()),
-        None => facts.push("any objects".to_owned()),
+        None if stream.durable => describe_stream.push("columns as recorded, or any objects".to_owned()),
+        None => describe_stream.push("any objects".to_owned()),
     }
     if stream.exactly_once == Some(true) {
-        facts.push("exactly once".to_owned());
+        describe_stream.push("exactly once".to_owned());
     }
     if !stream.group_commit {
-        facts.push("no group commit".to_owned());
+        describe_stream.push("no group commit".to_owned());
     }
     if !stream.sort_by.is_empty() {
-        facts.push(format!("sorted by {}", stream.sort_by.join(", ")));
+        describe_stream.push(format!("sorted by {}", stream.sort_by.join(", ")));
     }
     if stream.durable {
         let rows = stream.max_replay.map_or_else(|| "unbounded".to_owned(), |rows| format!("at most {rows} rows"));
-        facts.push(format!("replay {rows}"));
+        describe_stream.push(format!("replay {rows}"));
     }
-    if stream.slow == Slow::Replay {
-        facts.push("slow subscribers replay".to_owned());
+    if stream.slow == SlowSubscriberMode::Replay {
+        describe_stream.push("slow subscribers replay".to_owned());
     }
-    facts.join(", ")
+    describe_stream.join(", ")
 }

@@ -1,47 +1,47 @@
-//! `show`: everything about one stream.
+//! The `show` command: prints the storage details of one stream.
 
 use serde_json::{Value, json};
 use streamcast_lake::life::{LogReport, StreamReport};
 
-use super::exit::Exit;
-use super::life::{RootArgs, failed};
-use super::tell::{counted, tell};
-use super::times::{moment, span};
+use super::exit::CliExit;
+use super::life::{OfflineArgs, lifecycle_failure};
+use super::tell::{pluralize, print_stdout};
+use super::times::{format_duration, format_timestamp};
 use crate::logging::printable;
 
-/// Show a stream: its logs, offsets, files and tables, and what is not published yet
+/// Show a stream's logs, offsets, files and tables
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct ShowArgs {
+    /// Stream name
     name: String,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `show`.
+pub fn run(args: ShowArgs) -> CliExit {
     let root = match args.root.open() {
         Ok(root) => root,
         Err(exit) => return exit,
     };
     match root.report(&args.name) {
-        Ok(report) if args.json => tell(as_json(&report)),
-        Ok(report) => tell(as_text(&report)),
-        Err(error) => failed(&error),
+        Ok(report) if args.json => print_stdout(as_json(&report)),
+        Ok(report) => print_stdout(as_text(&report)),
+        Err(error) => lifecycle_failure(&error),
     }
 }
 
 fn as_text(report: &StreamReport) -> String {
     let mut text = format!("{}  stream id {}\n", report.name, report.stream_id);
     let state = match report.retired_us {
-        Some(at_us) => format!("retired at {}", moment(at_us)),
+        Some(at_us) => format!("retired at {}", format_timestamp(at_us)),
         None => "takes rows".to_owned(),
     };
-    let kept = report.retention_us.map_or("for ever".to_owned(), |us| format!("for {}", span(us)));
-    text += &format!("  {state}; next offset {}; rows are kept {kept}\n", report.end_offset);
+    let retention = report.retention_us.map_or("for ever".to_owned(), |us| format!("for {}", format_duration(us)));
+    text += &format!("  {state}; next offset {}; rows are kept {retention}\n", report.end_offset);
     if let Some(floor) = report.pending_floor {
         text += &format!("  rows below offset {floor} are cut off; their files go an hour later\n");
     }
@@ -52,8 +52,8 @@ fn as_text(report: &StreamReport) -> String {
         if let Some(files) = &log.files {
             text += &format!(
                 "    {}, {}, {} bytes; sealed to {}, published to {}\n",
-                counted(files.files as u64, "file"),
-                counted(files.rows, "row"),
+                pluralize(files.files as u64, "file"),
+                pluralize(files.rows, "row"),
                 files.bytes,
                 files.sealed_end,
                 files.published_end

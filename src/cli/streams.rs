@@ -1,43 +1,45 @@
-//! `streams`: what a data root holds.
+//! The `streams` command: lists the durable streams of a data root.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 use streamcast_journal::{self, JournalSettings, StreamRecord};
-use streamcast_lake::documents::Documents;
+use streamcast_lake::documents::MetadataStore;
 use streamcast_proto::schema::json;
 
-use super::exit::Exit;
-use super::place::{PlaceArgs, check_there};
-use super::tell::tell;
+use super::exit::CliExit;
+use super::place::{DataRootArgs, ensure_data_root_exists};
+use super::tell::print_stdout;
 
-/// List the durable streams of a data root. A broker that runs has its root for itself: ask it at /stats instead
+/// List the durable streams of a data root
+///
+/// A running broker locks its data root; query its /stats endpoint instead.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Show only this stream, with its schema [default: all, without]
+pub struct StreamsArgs {
+    /// Show only this stream, with its schema [default: all streams]
     name: Option<String>,
     #[command(flatten)]
-    place: PlaceArgs,
-    /// One JSON object a line, with the schema
+    place: DataRootArgs,
+    /// Print one JSON object per line, with the schema
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
-    let root = match args.place.root().and_then(|root| check_there(&root).map(|()| root)) {
+/// Runs `streams`.
+pub fn run(args: StreamsArgs) -> CliExit {
+    let root = match args.place.root().and_then(|root| ensure_data_root_exists(&root).map(|()| root)) {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    let journal = match streamcast_journal::open(&root, JournalSettings::default()) {
+    let journal = match streamcast_journal::open_journal(&root, JournalSettings::default()) {
         Ok(journal) => journal,
-        Err(error) => return Exit::File.because(error),
+        Err(error) => return CliExit::File.with_error(error),
     };
     let mut streams = journal.streams();
     if let Some(name) = &args.name {
         streams.retain(|stream| stream.name == *name);
         if streams.is_empty() {
-            return Exit::Failed.because(format_args!("there is no stream `{name}` in {}", root.display()));
+            return CliExit::Failed.with_error(format_args!("there is no stream `{name}` in {}", root.display()));
         }
     }
     let lines = streams.iter().map(|stream| {
@@ -48,13 +50,14 @@ pub fn run(args: Args) -> Exit {
             None => format!("{}\n", as_text(stream, retired_us)),
         }
     });
-    tell(lines.collect::<String>())
+    print_stdout(lines.collect::<String>())
 }
 
-/// When a stream was retired, by its document in the data root; one that cannot be read is for other commands to tell.
+/// Retirement time from the stream metadata, in microseconds since the Unix epoch. Unreadable metadata is ignored here;
+/// other commands report it.
 fn retired_us(root: &Path, stream: &str) -> Option<i64> {
-    let current = Documents::read_home(root, stream).ok()??;
-    current.document.retirement.map(|retirement| retirement.at)
+    let current = MetadataStore::read_local(root, stream).ok()??;
+    current.metadata.retirement.map(|retirement| retirement.at)
 }
 
 fn as_text(stream: &StreamRecord, retired_us: Option<i64>) -> String {

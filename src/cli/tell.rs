@@ -1,5 +1,4 @@
-//! What commands tell people. Nobody may listen any more: a pipe has lost its reader, a disk is full. `println!` and its like
-//! panic then.
+//! Output to stdout and stderr that survives a closed pipe or a full disk, where `println!` would panic.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -7,71 +6,71 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::exit::Exit;
-use crate::logging::{PATIENCE_MS, printable, stays_full};
+use super::exit::CliExit;
+use crate::logging::{WRITE_TIMEOUT_MS, printable, stays_blocked};
 
-/// Whether the command was asked to end.
-static IS_IMPATIENT: AtomicBool = AtomicBool::new(false);
+/// Set by the signal handler once a shutdown signal has arrived.
+static SHUTDOWN_REQUESTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether standard error was waited for in vain since.
-static IS_GIVEN_UP: AtomicBool = AtomicBool::new(false);
+/// Set once a write to stderr has timed out during shutdown; later writes do not wait.
+static STDERR_STALLED: AtomicBool = AtomicBool::new(false);
 
-/// From now on what standard error does not take is lost. Safe in a signal handler.
-pub fn lose_patience() {
-    IS_IMPATIENT.store(true, Relaxed);
+/// Records a shutdown request, after which writes to a stalled stderr are dropped. Async-signal-safe.
+pub fn request_shutdown() {
+    SHUTDOWN_REQUESTED.store(true, Relaxed);
 }
 
-/// Whether the command was asked to end.
-pub fn is_impatient() -> bool {
-    IS_IMPATIENT.load(Relaxed)
+/// Whether a shutdown signal has arrived.
+pub fn is_shutdown_requested() -> bool {
+    SHUTDOWN_REQUESTED.load(Relaxed)
 }
 
-/// Writes lines to standard output, and ends the last one. That nobody reads them any more is no failure of a command.
+/// Prints newline-terminated lines to stdout. A closed pipe is not an error; other write errors return exit code 4.
 #[must_use]
-pub fn tell(text: impl Display) -> Exit {
+pub fn print_stdout(text: impl Display) -> CliExit {
     let mut out = io::stdout().lock();
-    match out.write_all(lines(text).as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Exit::File.because(format_args!("the output cannot be written: {error}"))
+            CliExit::File.with_error(format_args!("the output cannot be written: {error}"))
         }
-        _ => Exit::Done,
+        _ => CliExit::Done,
     }
 }
 
-/// Writes lines to standard error, and ends the last one. If they are lost, there is nobody to tell.
-pub fn note(text: impl Display) {
-    show(lines(text));
+/// Prints newline-terminated lines to stderr, ignoring write errors.
+pub fn print_stderr(text: impl Display) {
+    write_stderr(escape_lines(text));
 }
 
-/// Writes to standard error what does not end its line: progress, which is written over, and questions.
-pub fn show(text: impl Display) {
-    let patience_ms = if IS_GIVEN_UP.load(Relaxed) { 0 } else { PATIENCE_MS };
-    let written = write_until_asked(&mut io::stderr(), text.to_string().as_bytes(), patience_ms);
-    IS_GIVEN_UP.fetch_or(written.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut), Relaxed);
+/// Writes to stderr without escaping or a trailing newline, for prompts and progress.
+pub fn write_stderr(text: impl Display) {
+    let timeout_ms = if STDERR_STALLED.load(Relaxed) { 0 } else { WRITE_TIMEOUT_MS };
+    let written = write_until_shutdown(&mut io::stderr(), text.to_string().as_bytes(), timeout_ms);
+    STDERR_STALLED.fetch_or(written.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut), Relaxed);
 }
 
-/// Writes to a pipe or a device, for as long as it takes or until the command is asked to end.
+/// Writes to a pipe or device, blocking for as long as needed until shutdown is requested.
 ///
 /// # Errors
-/// The output's, and `TimedOut` if it has taken nothing for `patience_ms` then.
-pub fn write_until_asked(out: &mut (impl Write + AsRawFd), bytes: &[u8], patience_ms: i32) -> io::Result<()> {
-    // A pipe that has room takes so much without waiting.
-    bytes.chunks(libc::PIPE_BUF).try_for_each(|piece| {
-        while stays_full(out, patience_ms) {
-            if is_impatient() {
+/// Returns the write error, or `TimedOut` if shutdown was requested and the output stayed full for `timeout_ms`.
+pub fn write_until_shutdown(out: &mut (impl Write + AsRawFd), bytes: &[u8], timeout_ms: i32) -> io::Result<()> {
+    // A writable pipe accepts `PIPE_BUF` bytes without blocking.
+    bytes.chunks(libc::PIPE_BUF).try_for_each(|chunk| {
+        while stays_blocked(out, timeout_ms) {
+            if is_shutdown_requested() {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing, and the command is to end"));
             }
         }
-        out.write_all(piece)
+        out.write_all(chunk)
     })
 }
 
-/// A number with what it counts.
-pub fn counted(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+/// Formats a count with its noun, such as "1 row" or "2 rows".
+pub fn pluralize(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Names of columns and reasons of a broker may be among them.
-fn lines(text: impl Display) -> String {
+/// Terminates every line and escapes control characters, which untrusted column names and broker messages may contain.
+fn escape_lines(text: impl Display) -> String {
     text.to_string().lines().map(|line| printable(line) + "\n").collect()
 }

@@ -1,12 +1,12 @@
-//! Times as people write them.
+//! Human-readable durations and timestamps.
 
 use streamcast_proto::stream::calendar::Civil;
 
 const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;
 
-/// A span as `--max-age` takes it, in the largest unit that leaves no rest.
-pub fn span(us: i64) -> String {
+/// Formats microseconds in the syntax of `--max-age`, using the largest unit that divides them exactly.
+pub fn format_duration(us: i64) -> String {
     const UNITS: [(&str, i64); 5] =
         [("d", DAY_S * SECOND_US), ("h", 3_600 * SECOND_US), ("min", 60 * SECOND_US), ("s", SECOND_US), ("ms", 1_000)];
     match UNITS.iter().find(|(_, unit)| us % unit == 0) {
@@ -15,8 +15,8 @@ pub fn span(us: i64) -> String {
     }
 }
 
-/// A moment, given in microseconds since 1970, to the second.
-pub fn moment(us: i64) -> String {
+/// Formats microseconds since the Unix epoch as a UTC date and time, to the second.
+pub fn format_timestamp(us: i64) -> String {
     let Civil { year, month, day, hour, minute, second } = Civil::of(us);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_in_the_unit_that_fits() {
+    fn durations_use_the_largest_exact_unit() {
         for (us, text) in [
             (2_592_000 * SECOND_US, "30d"),
             (43_200 * SECOND_US, "12h"),
@@ -35,12 +35,12 @@ mod tests {
             (500_000, "500ms"),
             (1_500_001, "1.500001s"),
         ] {
-            assert_eq!(span(us), text);
+            assert_eq!(format_duration(us), text);
         }
     }
 
     #[test]
-    fn moments_are_days_of_the_calendar() {
+    fn timestamps_are_formatted_in_utc() {
         for (seconds, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_399, "2000-02-28 23:59:59 UTC"),
@@ -49,7 +49,7 @@ mod tests {
             (4_107_542_400, "2100-03-01 00:00:00 UTC"),
             (-1, "1969-12-31 23:59:59 UTC"),
         ] {
-            assert_eq!(moment(seconds * SECOND_US), text);
+            assert_eq!(format_timestamp(seconds * SECOND_US), text);
         }
     }
 }

@@ -1,44 +1,43 @@
-//! `undeclare`: the way out of a declaration that the control API can neither fulfil nor take back.
+//! The `undeclare` command: removes a control API declaration, which the API itself cannot delete.
 
 use streamcast_api::registry;
 
-use super::exit::Exit;
-use super::life::{RootArgs, opened, refuse_guarded};
-use super::tell::tell;
+use super::exit::CliExit;
+use super::life::{OfflineArgs, ensure_not_guarded, open_offline_root};
+use super::tell::print_stdout;
 
-/// Take back what was declared for a stream over the control API, with an operation that has failed; its rows stay
+/// Remove a stream's control API declaration, keeping its rows
 ///
-/// The control API takes no declaration back, and after a failed operation nothing but the same again. From the next start on the
-/// stream, if it was ever made, is served as one that `create` has made, also if it was stopped. What a migration or a retirement has
-/// done to it stays. `remote create --open-existing` declares it anew.
+/// Use this to abandon an operation that keeps failing. From the next start, the stream is served as if `create` had
+/// made it, even if it was stopped. A migration or retirement is not undone.
 #[derive(Debug, clap::Args)]
-pub struct Args {
-    /// Name of the stream
+pub struct UndeclareArgs {
+    /// Stream name
     name: String,
     #[command(flatten)]
-    root: RootArgs,
+    root: OfflineArgs,
 }
 
-/// Runs the command.
-pub fn run(args: Args) -> Exit {
+/// Runs `undeclare`.
+pub fn run(args: UndeclareArgs) -> CliExit {
     undeclare(&args).unwrap_or_else(|exit| exit)
 }
 
-fn undeclare(Args { name, root }: &Args) -> Result<Exit, Exit> {
-    let config = root.configured()?;
-    // Undeclared, it would be served without a look at its history.
-    refuse_guarded(&config, name)?;
-    // No broker runs while this is held.
-    let held = opened(&config)?;
-    if !registry::undeclare(&config.root, name).map_err(|error| Exit::File.because(error))? {
-        return Err(Exit::Failed.because(format_args!("no stream {name:?} is declared over the control API")));
+fn undeclare(UndeclareArgs { name, root }: &UndeclareArgs) -> Result<CliExit, CliExit> {
+    let config = root.load_config()?;
+    // Without its declaration, the stream would be served without its history guard being checked.
+    ensure_not_guarded(&config, name)?;
+    // Holding the data root's lock keeps a broker from starting while the registry changes.
+    let locked_root = open_offline_root(&config)?;
+    if !registry::undeclare_stream(&config.root, name).map_err(|error| CliExit::File.with_error(error))? {
+        return Err(CliExit::Failed.with_error(format_args!("no stream {name:?} is declared over the control API")));
     }
-    let left = match held.journal().record(name) {
+    let effect = match locked_root.journal().record(name) {
         Some(_) => {
             "the next start serves it with the usual limits, also if it was stopped, and `remote create --open-existing` \
              declares it anew"
         }
         None => "the data root has no such stream, and the name is free",
     };
-    Ok(tell(format_args!("{name} is no longer declared; {left}")))
+    Ok(print_stdout(format_args!("{name} is no longer declared; {effect}")))
 }

@@ -1,4 +1,4 @@
-//! Who is let in and how: the tables `[auth]` and `[tls]`.
+//! The `[auth]` and `[tls]` sections of the configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -8,73 +8,73 @@ use super::error::ConfigError;
 use super::file::path_in;
 use super::table::{At, Table};
 
-/// Where the policy is; without either everybody is let in.
+/// Paths of the authentication files. With neither file, every client is allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Auth {
-    /// The policy file.
+pub struct AuthConfig {
+    /// Policy file with principals and their grants.
     pub policy: Option<PathBuf>,
-    /// The file of keys that the command `keys` writes.
+    /// API key file, as written by the `keys` command.
     pub keys: Option<PathBuf>,
 }
 
-impl Auth {
-    /// Whether callers have to show who they are.
+impl AuthConfig {
+    /// Whether clients must authenticate.
     #[must_use]
-    pub fn any(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.policy.is_some() || self.keys.is_some()
     }
 }
 
-/// Certificates; without `cert` connections are in clear.
+/// Server-side TLS settings. Without `cert`, connections are not encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Tls {
-    /// The chain of certificates, PEM, the server's own first.
+pub struct TlsFilesConfig {
+    /// PEM file with the certificate chain, leaf certificate first.
     pub cert: Option<PathBuf>,
-    /// Its private key, PEM.
+    /// PEM file with the private key of the leaf certificate.
     pub key: Option<PathBuf>,
-    /// Certificates of those who sign certificates of clients, PEM. With them a client must show one.
+    /// PEM file with the CAs of client certificates. If set, clients must present a certificate.
     pub client_ca: Option<PathBuf>,
-    /// Whether the kernel may make the records of readers.
-    pub kernel: KernelUse,
+    /// Whether to offload encryption for subscribers to the kernel (kTLS).
+    pub kernel: KernelTlsMode,
 }
 
-/// Whether the kernel makes records of TLS.
+/// Whether the kernel encrypts outgoing TLS records (kTLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum KernelUse {
-    /// Where it can.
+pub enum KernelTlsMode {
+    /// Use kernel TLS where the kernel supports it.
     Auto,
-    /// Never: shards make them.
+    /// Always encrypt in user space, on the shard.
     #[default]
     Off,
 }
 
 /// Reads both tables.
-pub(super) fn read(top: &mut Table<'_>, directory: &Path) -> Result<(Auth, Tls), ConfigError> {
-    let mut auth = Auth::default();
+pub(super) fn read(top: &mut Table<'_>, directory: &Path) -> Result<(AuthConfig, TlsFilesConfig), ConfigError> {
+    let mut auth = AuthConfig::default();
     if let Some(mut table) = table(top, "auth", "[auth]")? {
         auth.policy = path(&mut table, "policy", directory)?;
         auth.keys = path(&mut table, "keys", directory)?;
         table.finish()?;
-        if !auth.any() {
+        if !auth.is_enabled() {
             return Err(table.error("[auth] names no file; give `policy`, `keys` or both"));
         }
     }
-    let mut tls = Tls::default();
+    let mut tls = TlsFilesConfig::default();
     if let Some(mut table) = table(top, "tls", "[tls]")? {
         tls.cert = path(&mut table, "cert", directory)?;
         tls.key = path(&mut table, "key", directory)?;
         tls.client_ca = path(&mut table, "client_ca", directory)?;
         let kernel = table.take("kernel");
-        let is_empty = kernel.is_none() && tls == Tls::default();
+        let is_empty = kernel.is_none() && tls == TlsFilesConfig::default();
         if let Some(entry) = kernel {
             tls.kernel = match entry.get_ref() {
-                DeValue::String(text) if text == "auto" => KernelUse::Auto,
-                DeValue::String(text) if text == "off" => KernelUse::Off,
+                DeValue::String(text) if text == "auto" => KernelTlsMode::Auto,
+                DeValue::String(text) if text == "off" => KernelTlsMode::Off,
                 _ => return Err(table.mismatch("kernel", "\"auto\" or \"off\"", &entry)),
             };
         }
         table.finish()?;
-        // The others have no option, so they may stand alone: `Config::check` sees to it that options name the certificate.
+        // The others have no option, so they may stand alone: `BrokerConfig::check` sees to it that options name the certificate.
         if tls.cert.is_some() != tls.key.is_some() || is_empty {
             return Err(table.error("[tls] needs both `cert` and `key`"));
         }

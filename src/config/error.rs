@@ -1,29 +1,29 @@
-//! One configuration error: where it is, what is wrong, and the way out.
+//! Configuration errors, with their file position and a source excerpt.
 
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// Why a configuration was refused. Displays as one line, `streamcast.toml:12:1: …`; [`ConfigError::excerpt`] shows the
-/// place itself.
+/// An invalid configuration. Displays as one line, such as `streamcast.toml:12:1: ...`; [`ConfigError::excerpt`] shows
+/// the source line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{origin}{message}")]
 pub struct ConfigError {
-    origin: Origin,
+    origin: ErrorLocation,
     message: String,
     excerpt: Option<String>,
 }
 
-/// Where the refused value was written.
+/// The file and position that a configuration error refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Origin {
-    /// No single place: the combination of file and command line.
+enum ErrorLocation {
+    /// The error concerns the merged configuration, not a position in a file.
     Whole,
-    /// A file, and the line and column in it where they are known. Both count from 1; columns count characters.
+    /// A file, with the 1-based line and column if known. Columns count characters.
     File { path: PathBuf, at: Option<(usize, usize)> },
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ErrorLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Whole => Ok(()),
@@ -34,47 +34,47 @@ impl fmt::Display for Origin {
 }
 
 impl ConfigError {
-    /// An error about the configuration as a whole.
+    /// An error about the merged configuration, without a file position.
     pub fn whole(message: impl Into<String>) -> Self {
-        Self { origin: Origin::Whole, message: message.into(), excerpt: None }
+        Self { origin: ErrorLocation::Whole, message: message.into(), excerpt: None }
     }
 
-    /// An error about a file that could not be read or has no useful position.
+    /// An error about a whole file, such as a read error.
     pub(super) fn file(path: &Path, message: impl Into<String>) -> Self {
-        let origin = Origin::File { path: path.to_owned(), at: None };
+        let origin = ErrorLocation::File { path: path.to_owned(), at: None };
         Self { origin, message: message.into(), excerpt: None }
     }
 
-    /// The same about a line that may have a secret, which is to be in no log.
+    /// Drops the source excerpt, for a line that may contain a secret and must not reach a log.
     pub(super) fn without_excerpt(self) -> Self {
         Self { excerpt: None, ..self }
     }
 
-    /// Line and column, counted from 1, when the error has a place in a file.
+    /// The 1-based line and column of the error, if it has a position in a file.
     #[must_use]
     pub fn position(&self) -> Option<(usize, usize)> {
         match &self.origin {
-            Origin::File { at, .. } => *at,
-            Origin::Whole => None,
+            ErrorLocation::File { at, .. } => *at,
+            ErrorLocation::Whole => None,
         }
     }
 
-    /// The refused line with a mark under the refused part, two lines of text, for terminals.
+    /// Two lines of text: the offending source line, and carets under the offending part.
     #[must_use]
     pub fn excerpt(&self) -> Option<&str> {
         self.excerpt.as_deref()
     }
 }
 
-/// The text of a file, to turn byte offsets in it into errors people can act on.
+/// Path and text of a file, for turning byte offsets into errors with line and column.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Source<'a> {
+pub(super) struct SourceFile<'a> {
     pub path: &'a Path,
     pub text: &'a str,
 }
 
-impl Source<'_> {
-    /// An error at these bytes of the text. Offsets that are out of range or inside a character are moved to its start.
+impl SourceFile<'_> {
+    /// An error at a byte range of the text. Offsets are clamped to the text and rounded down to a character boundary.
     pub fn error(&self, span: Range<usize>, message: impl Into<String>) -> ConfigError {
         let start = floor_boundary(self.text, span.start);
         let line_start = self.text[..start].rfind('\n').map_or(0, |newline| newline + 1);
@@ -84,11 +84,11 @@ impl Source<'_> {
         let end = floor_boundary(self.text, span.end.min(line_end)).max(start);
         let width = self.text[start..end].trim_end().chars().count().max(1);
         let excerpt = excerpt(&self.text[line_start..line_end], line, column, width);
-        let origin = Origin::File { path: self.path.to_owned(), at: Some((line, column)) };
+        let origin = ErrorLocation::File { path: self.path.to_owned(), at: Some((line, column)) };
         ConfigError { origin, message: message.into(), excerpt: Some(excerpt) }
     }
 
-    /// An error at a line and column as parsers count them: from 1, columns in bytes.
+    /// An error at a 1-based line and byte column, as `serde_json` reports them.
     pub fn error_at(&self, line: usize, column_bytes: usize, message: impl Into<String>) -> ConfigError {
         let line_start = self.text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
         let start = (line_start + column_bytes.saturating_sub(1)).min(self.text.len());
@@ -96,16 +96,16 @@ impl Source<'_> {
     }
 }
 
-/// Longest line an excerpt repeats, in characters; a longer one is cut around the mark.
+/// Maximum width of an excerpt, in characters. Longer lines are cropped around the caret.
 const EXCERPT_WIDTH: usize = 100;
 
 fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
     let skip = if column > EXCERPT_WIDTH { column - EXCERPT_WIDTH / 2 } else { 0 };
     let shown: String = line.trim_end().chars().skip(skip).take(EXCERPT_WIDTH).collect();
     let pad: String = shown.chars().take(column - 1 - skip).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
-    let room = EXCERPT_WIDTH.saturating_sub(column - 1 - skip).max(1);
+    let available = EXCERPT_WIDTH.saturating_sub(column - 1 - skip).max(1);
     let gutter = number.to_string();
-    format!("{gutter} | {shown}\n{:w$} | {pad}{}", "", "^".repeat(width.min(room)), w = gutter.len())
+    format!("{gutter} | {shown}\n{:w$} | {pad}{}", "", "^".repeat(width.min(available)), w = gutter.len())
 }
 
 fn floor_boundary(text: &str, at: usize) -> usize {
@@ -121,11 +121,11 @@ mod tests {
     use super::*;
 
     fn at(text: &str, span: Range<usize>) -> ConfigError {
-        Source { path: Path::new("f.toml"), text }.error(span, "no")
+        SourceFile { path: Path::new("f.toml"), text }.error(span, "no")
     }
 
     #[test]
-    fn names_line_and_column_in_characters() {
+    fn position_counts_characters() {
         let text = "a = 1\né = 22\n";
         for (span, line, column) in [(0..1, 1, 1), (6..8, 2, 1), (11..13, 2, 5), (7..7, 2, 1), (999..1000, 3, 1)] {
             let error = at(text, span.clone());
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_long_lines_around_the_mark() {
+    fn long_lines_are_cropped_around_the_caret() {
         let text = format!("{}bad", "x".repeat(5_000));
         let error = at(&text, 5_000..5_003);
         let lines: Vec<&str> = error.excerpt().into_iter().flat_map(str::lines).collect();
@@ -146,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn turns_line_and_byte_column_into_a_place() {
-        let source = Source { path: Path::new("s.json"), text: "{\n \"é\": x\n}" };
+    fn byte_column_is_converted_to_characters() {
+        let source = SourceFile { path: Path::new("s.json"), text: "{\n \"é\": x\n}" };
         assert_eq!(source.error_at(2, 8, "no").position(), Some((2, 7)));
         assert_eq!(source.error_at(9, 9, "no").position(), Some((3, 2)));
     }

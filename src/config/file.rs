@@ -1,4 +1,4 @@
-//! The file `streamcast.toml`: text to [`Config`].
+//! The file `streamcast.toml`: text to [`BrokerConfig`].
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_sys::cores;
-use streamcast_sys::cores::CoreRequest;
+use streamcast_sys::cores::CoreOptions;
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ConfigError, Source};
-use super::lake::{self, Lake};
-use super::memory::Memory;
-use super::model::{Config, Log, LogLevel, Stats};
+use super::error::{ConfigError, SourceFile};
+use super::lake::{self, LakeMaintenanceConfig};
+use super::memory::MemoryConfig;
+use super::model::{BrokerConfig, LogLevel, LoggingConfig, StatsEndpoint};
 use super::table::{At, Table, describe, nearest, short, whole};
 use super::{access, registry, stream};
 
@@ -39,13 +39,13 @@ pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let text = String::from_utf8_lossy(error.as_bytes()).into_owned();
-        Source { path, text: &text }.error(at..at + 1, "not UTF-8 text; save the file as UTF-8")
+        SourceFile { path, text: &text }.error(at..at + 1, "not UTF-8 text; save the file as UTF-8")
     })
 }
 
 /// Parses the text of the file `path`, which is only opened to read the schema files it names.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Config, ConfigError> {
-    let source = Source { path, text };
+pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError> {
+    let source = SourceFile { path, text };
     let document = DeTable::parse(text).map_err(|error| {
         let span = error.span().unwrap_or(text.len()..text.len());
         match unquoted(text, span.start) {
@@ -97,15 +97,15 @@ fn unquoted(text: &str, at: usize) -> Option<Range<usize>> {
 }
 
 /// Everything but the streams.
-fn server(top: &mut Table<'_>, directory: &Path) -> Result<Config, ConfigError> {
-    let mut config = Config::default();
+fn server(top: &mut Table<'_>, directory: &Path) -> Result<BrokerConfig, ConfigError> {
+    let mut config = BrokerConfig::default();
     if let Some(At { value, span }) = top.text("listen")? {
         config.listen = parse_listen(&value).map_err(|message| top.source.error(span, message))?;
     }
     if let Some(At { value, span }) = top.text("root")? {
         config.root = path_in(directory, &value).map_err(|message| top.source.error(span, message))?;
     }
-    config.cores = CoreRequest {
+    config.cores = CoreOptions {
         cores: core_list(top, "cores")?,
         writer_core: top.whole("writer_core", 0..=MAX_CORE, "")?,
         background_cores: core_list(top, "background_cores")?,
@@ -121,7 +121,7 @@ fn server(top: &mut Table<'_>, directory: &Path) -> Result<Config, ConfigError> 
     set(&mut config.keep_awake, top.boolean("keep_awake")?);
     set(&mut config.compression, top.boolean("compression")?);
     set(&mut config.max_connections, top.whole("max_connections", 1..=16_777_216, "connections")?);
-    config.memory = Memory::read(top)?;
+    config.memory = MemoryConfig::read(top)?;
     set(&mut config.reader_threads, top.whole("reader_threads", 1..=64, "threads")?.map(Some));
     set(&mut config.stop_timeout, top.whole("stop_timeout_s", 1..=3_600, "seconds")?.map(Duration::from_secs));
     set(&mut config.insecure, top.boolean("insecure")?);
@@ -133,7 +133,7 @@ fn server(top: &mut Table<'_>, directory: &Path) -> Result<Config, ConfigError> 
         config.control_listen = Some(address);
     }
     config.s3 = lake::s3(top)?;
-    set(&mut config.lake, lake::lake(top, "[lake]", &Lake::default())?);
+    set(&mut config.lake, lake::lake(top, "[lake]", &LakeMaintenanceConfig::default())?);
     Ok(config)
 }
 
@@ -161,19 +161,19 @@ fn core_list(top: &mut Table<'_>, key: &'static str) -> Result<Option<String>, C
 /// # Errors
 /// The message for somebody who wrote something else.
 pub fn parse_cores(text: &str) -> Result<String, String> {
-    match cores::parse_list(text, &[]) {
+    match cores::parse_core_list(text, &[]) {
         Ok(_) => Ok(text.trim().to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-fn stats(top: &mut Table<'_>) -> Result<Option<Stats>, ConfigError> {
+fn stats(top: &mut Table<'_>) -> Result<Option<StatsEndpoint>, ConfigError> {
     const WANTED: &str = "true, false, or an absolute path other than \"/\", such as \"/stats\"";
     let Some(entry) = top.take("stats") else { return Ok(None) };
     match entry.get_ref() {
-        DeValue::Boolean(true) => Ok(Some(Stats::At("/stats".to_owned()))),
-        DeValue::Boolean(false) => Ok(Some(Stats::Off)),
-        DeValue::String(path) if is_http_path(path) => Ok(Some(Stats::At(path.clone().into_owned()))),
+        DeValue::Boolean(true) => Ok(Some(StatsEndpoint::At("/stats".to_owned()))),
+        DeValue::Boolean(false) => Ok(Some(StatsEndpoint::Off)),
+        DeValue::String(path) if is_http_path(path) => Ok(Some(StatsEndpoint::At(path.clone().into_owned()))),
         _ => Err(top.mismatch("stats", WANTED, &entry)),
     }
 }
@@ -183,18 +183,18 @@ fn is_http_path(path: &str) -> bool {
     path.len() > 1 && path.len() <= 1_024 && path.starts_with('/') && path.bytes().all(plain)
 }
 
-fn log(top: &mut Table<'_>) -> Result<Option<Log>, ConfigError> {
+fn log(top: &mut Table<'_>) -> Result<Option<LoggingConfig>, ConfigError> {
     let Some(entry) = top.take("log") else { return Ok(None) };
     let span = entry.span();
     let source = top.source;
     match entry.into_inner() {
         DeValue::String(name) => {
             let level = parse_level(&name).map_err(|message| source.error(span, message))?;
-            Ok(Some(Log { level, json: None }))
+            Ok(Some(LoggingConfig { level, json: None }))
         }
         DeValue::Table(entries) => {
             let mut table = Table::new(source, "[log]", span, entries);
-            let mut log = Log::default();
+            let mut log = LoggingConfig::default();
             if let Some(At { value, span }) = table.text("level")? {
                 log.level = parse_level(&value).map_err(|message| source.error(span, message))?;
             }

@@ -1,47 +1,47 @@
-//! `[lake]`, `[stream.lake]` and `[s3]` of the configuration file.
+//! The `[lake]`, `[stream.lake]` and `[s3]` sections of the configuration.
 
 use std::time::Duration;
 
-use streamcast_proto::stream::place::{bucket_and_key, check_bucket, check_key};
+use streamcast_proto::stream::place::{check_bucket_name, check_object_key, split_s3_uri};
 use toml::de::DeValue;
 
 use super::error::ConfigError;
 use super::table::{At, Table, describe, short};
 
-/// When rows are moved, how large files get, and how long they are kept (docs/storage.md, "Moving rows").
+/// Schedule, file sizes and retention of maintenance (docs/internals/storage-format.md, "Maintenance").
 #[derive(Debug, Clone, PartialEq)]
-pub struct Lake {
-    /// Whether this process moves rows by itself.
+pub struct LakeMaintenanceConfig {
+    /// Whether the broker runs maintenance itself, rather than leaving it to the `maintain` command.
     pub maintain: bool,
-    /// Every row is sealed and published at least this often; `None` for only when there are enough for a file.
+    /// Maximum time until a row is sealed and published; `None` waits until there are enough rows for a file.
     pub flush_every: Option<Duration>,
-    /// How often is looked whether there are enough rows for a file.
+    /// Interval between checks for enough journal rows to seal a Parquet file.
     pub seal_every: Duration,
-    /// How often sealed files are published.
+    /// Interval between commits of sealed files to the Iceberg table.
     pub publish_every: Duration,
-    /// How often is looked for files to merge.
+    /// Interval between checks for files to compact.
     pub compact_every: Duration,
-    /// How often what is not needed any more is deleted.
+    /// Interval between garbage collection passes.
     pub clean_every: Duration,
-    /// Size of a sealed file, as its rows take in memory.
+    /// Target size of a sealed file, measured as the in-memory size of its rows.
     pub target_seal_bytes: u64,
-    /// Rows of a sealed file, if they come first.
+    /// Row count that seals a file before it reaches `target_seal_bytes`; `None` for no row limit.
     pub target_seal_rows: Option<u64>,
-    /// Size on disk from which a file is not merged any more, and at which a load ends one.
+    /// On-disk size at which a file is no longer compacted, and at which `ingest` starts a new file.
     pub target_compact_bytes: u64,
-    /// Files of about one size that are merged at a time.
+    /// Number of similarly sized files that one compaction merges.
     pub compact_min_files: u32,
-    /// Bytes of sealed files that are kept here when the table is elsewhere; `None` for all.
+    /// Size limit of the local copies of files whose table is remote; `None` for no limit.
     pub local_max_bytes: Option<u64>,
-    /// How long sealed files are kept here when the table is elsewhere; `None` for ever.
+    /// Maximum age of the local copies of files whose table is remote; `None` for no limit.
     pub local_retention: Option<Duration>,
-    /// How long a state of a table that was superseded stays readable.
+    /// Time for which a superseded Iceberg snapshot stays readable.
     pub snapshot_retention: Duration,
-    /// Whether inserts over HTTP are answered only when their rows are in the published table.
-    pub inserts_wait: bool,
+    /// Whether an HTTP insert is acknowledged only after its rows are in the published table.
+    pub acknowledge_after_publish: bool,
 }
 
-impl Default for Lake {
+impl Default for LakeMaintenanceConfig {
     fn default() -> Self {
         Self {
             maintain: true,
@@ -57,36 +57,41 @@ impl Default for Lake {
             local_max_bytes: Some(4 << 30),
             local_retention: None,
             snapshot_retention: Duration::from_secs(3600),
-            inserts_wait: false,
+            acknowledge_after_publish: false,
         }
     }
 }
 
-/// How S3 is reached. Keys are never in here: they come from the environment, a profile or the machine.
+/// S3 connection settings. Credentials are never part of the configuration: they come from the environment, an AWS
+/// profile or instance metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct S3 {
-    /// Such as `https://s3.eu-central-1.amazonaws.com`; `None` for the environment's, else AWS.
+pub struct S3AccessConfig {
+    /// Endpoint URL, such as `https://s3.eu-central-1.amazonaws.com`; `None` uses the environment, then AWS.
     pub endpoint: Option<String>,
-    /// `None` for the environment's.
+    /// AWS region; `None` uses the environment.
     pub region: Option<String>,
-    /// Section of the AWS credentials file.
+    /// Profile name in the AWS credentials file.
     pub profile: Option<String>,
-    /// The bucket in the path instead of the host's name; `None` for only with an endpoint, or a dot in the bucket's name.
+    /// Whether to use path-style addressing; `None` uses it only with a custom endpoint or a dot in the bucket name.
     pub path_style: Option<bool>,
-    /// Whether other machines may be reached without encryption.
+    /// Whether plain HTTP is allowed to a non-loopback endpoint.
     pub allow_http: bool,
-    /// Whether the store knows `If-None-Match: *` on a PUT.
+    /// Whether the object store supports `If-None-Match: *` on a PUT.
     pub conditional_put: bool,
 }
 
-impl Default for S3 {
+impl Default for S3AccessConfig {
     fn default() -> Self {
         Self { endpoint: None, region: None, profile: None, path_style: None, allow_http: false, conditional_put: true }
     }
 }
 
 /// Reads `[lake]` or `[stream.lake]`, if it is there; `default` has what it does not say.
-pub(super) fn lake(outer: &mut Table<'_>, what: &'static str, default: &Lake) -> Result<Option<Lake>, ConfigError> {
+pub(super) fn lake(
+    outer: &mut Table<'_>,
+    what: &'static str,
+    default: &LakeMaintenanceConfig,
+) -> Result<Option<LakeMaintenanceConfig>, ConfigError> {
     let Some(mut table) = table(outer, "lake", what)? else { return Ok(None) };
     let mut lake = default.clone();
     set(&mut lake.maintain, table.boolean("maintain")?);
@@ -113,13 +118,13 @@ pub(super) fn lake(outer: &mut Table<'_>, what: &'static str, default: &Lake) ->
     set(&mut lake.snapshot_retention, seconds(&mut table, "snapshot_retention_s", 1.0, 3_650.0 * day)?);
     let acknowledge = table.take("acknowledge");
     if let Some(entry) = &acknowledge {
-        lake.inserts_wait = match entry.get_ref() {
+        lake.acknowledge_after_publish = match entry.get_ref() {
             DeValue::String(word) if *word == "journal" => false,
             DeValue::String(word) if *word == "table" => true,
             _ => return Err(table.mismatch("acknowledge", "\"journal\" or \"table\"", entry)),
         };
     }
-    if lake.inserts_wait && !lake.maintain {
+    if lake.acknowledge_after_publish && !lake.maintain {
         let span = acknowledge.map_or(table.span.clone(), |entry| entry.span());
         let message = "`acknowledge = \"table\"` needs `maintain = true`: another process does not know who waits";
         return Err(table.source.error(span, message));
@@ -129,8 +134,8 @@ pub(super) fn lake(outer: &mut Table<'_>, what: &'static str, default: &Lake) ->
 }
 
 /// Reads `[s3]`, if it is there.
-pub(super) fn s3(top: &mut Table<'_>) -> Result<S3, ConfigError> {
-    let mut s3 = S3::default();
+pub(super) fn s3(top: &mut Table<'_>) -> Result<S3AccessConfig, ConfigError> {
+    let mut s3 = S3AccessConfig::default();
     let Some(mut table) = table(top, "s3", "[s3]")? else { return Ok(s3) };
     if let Some(At { value, span }) = table.text("endpoint")? {
         let scheme = value.starts_with("http://") || value.starts_with("https://");
@@ -163,14 +168,14 @@ pub(super) fn published(table: &mut Table<'_>) -> Result<Option<String>, ConfigE
     let Some(At { value, span }) = table.text("published")? else { return Ok(None) };
     let trimmed = value.trim_end_matches('/');
     let plain = |rest: &str| !rest.contains(['%', '?', '#', '@', '"']) && !rest.chars().any(char::is_control);
-    let good = match (trimmed.strip_prefix("file://"), bucket_and_key(trimmed)) {
+    let good = match (trimmed.strip_prefix("file://"), split_s3_uri(trimmed)) {
         (Some(path), _) => path.starts_with('/') && plain(path),
         (_, Some((bucket, _))) => !bucket.is_empty() && plain(trimmed),
         _ => false,
     };
     if good {
-        let checked = match bucket_and_key(trimmed) {
-            Some((bucket, key)) => check_bucket(bucket).and_then(|()| check_key(key)),
+        let checked = match split_s3_uri(trimmed) {
+            Some((bucket, key)) => check_bucket_name(bucket).and_then(|()| check_object_key(key)),
             None if trimmed.split('/').any(|part| part == "..") => Err("the path goes up (`..`)"),
             None => Ok(()),
         };

@@ -1,31 +1,32 @@
-//! The bounds on memory. Those that nobody has chosen are fitted into what the broker may have (docs/tuning.md, "Memory").
+//! Memory budgets. A budget that is not configured is derived from the broker's total memory limit
+//! (docs/guides/tuning.md).
 
 use super::error::ConfigError;
 use super::table::Table;
 
-/// With less than this, merging files and what every broker needs may not fit, however small the bounds are.
-const LEAST_MEMORY_BYTES: u64 = 256 << 20;
+/// Minimum memory for compaction and the broker's fixed overhead, however small the budgets are.
+const MIN_MEMORY_BYTES: u64 = 256 << 20;
 
-/// The keys as they are written, in bytes. The methods of the same names tell what holds.
+/// Memory budgets as configured, in bytes. The methods of the same names return the effective values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Memory {
-    /// What the broker may have in all, 0 for any amount. `None`: the limit of its control group.
+pub struct MemoryConfig {
+    /// Total memory limit of the broker; 0 means unlimited, and `None` uses the cgroup limit.
     pub max_memory_bytes: Option<u64>,
-    /// What one feed may hold for subscribers that lag.
+    /// Budget of one feed for frames that slow subscribers have not received yet.
     pub max_backlog_bytes: Option<u64>,
-    /// What all feeds of one shard may hold together.
+    /// Budget for the backlogs of all feeds on one shard.
     pub max_shard_backlog_bytes: Option<u64>,
-    /// For what the connections of one shard have read and not passed on, and again for their replays and replies.
+    /// Budget of one shard for inbound connection buffers; replays and replies get the same amount again.
     pub max_shard_buffer_bytes: Option<u64>,
-    /// For the filters of one shard's subscribers. Beyond it long ones are refused.
+    /// Budget of one shard for subscriber filters. Once it is used up, large filters are rejected.
     pub max_shard_filter_bytes: Option<u64>,
-    /// Rows that may wait for the writer, over all streams. Sockets of publishers are not read meanwhile.
+    /// Budget for rows queued for the writer, across all streams. Once it is used up, publisher sockets are not read.
     pub max_inbound_bytes: Option<u64>,
-    /// Among how many shards it is divided; 0 until that is known.
+    /// Number of shards that divide the memory limit; 0 until the cores are assigned.
     pub shards: usize,
 }
 
-impl Memory {
+impl MemoryConfig {
     pub(super) fn read(top: &mut Table<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
             max_memory_bytes: top.whole("max_memory_bytes", 0..=1 << 50, "bytes")?,
@@ -38,74 +39,78 @@ impl Memory {
         })
     }
 
-    /// The same for a broker of so many shards, whose control group may have `group_bytes`.
+    /// Resolves the budgets for a broker with `shards` shards and a cgroup memory limit of `cgroup_bytes`.
     #[must_use]
-    pub fn within(&self, group_bytes: Option<u64>, shards: usize) -> Self {
-        Self { max_memory_bytes: self.max_memory_bytes.or(group_bytes), shards, ..self.clone() }
+    pub fn within(&self, cgroup_bytes: Option<u64>, shards: usize) -> Self {
+        Self { max_memory_bytes: self.max_memory_bytes.or(cgroup_bytes), shards, ..self.clone() }
     }
 
-    /// What the broker may have, if that is bounded.
+    /// The total memory limit, or `None` if memory is unlimited.
     #[must_use]
     pub fn max_memory_bytes(&self) -> Option<u64> {
         self.max_memory_bytes.filter(|bytes| *bytes > 0)
     }
 
-    /// What is chosen, or a sixteenth for one feed on every shard, but room for two of the largest inserts.
+    /// Backlog budget of one feed. Defaults to 1/16 of the memory limit divided among the shards, within 16 to 256 MiB;
+    /// the minimum holds two of the largest inserts.
     #[must_use]
     pub fn max_backlog_bytes(&self) -> u64 {
         self.max_backlog_bytes.unwrap_or_else(|| self.share(16 * self.shards, 16, 256))
     }
 
-    /// What is chosen, or an eighth for all shards, but room for four feeds of a size that is chosen.
+    /// Backlog budget of one shard. Defaults to 1/8 of the memory limit divided among the shards, and at least four
+    /// times a configured `max_backlog_bytes`.
     #[must_use]
     pub fn max_shard_backlog_bytes(&self) -> u64 {
-        let usual = || self.share(8 * self.shards, 16, 1024).max(4 * self.max_backlog_bytes.unwrap_or(0));
-        self.max_shard_backlog_bytes.unwrap_or_else(usual)
+        let default = || self.share(8 * self.shards, 16, 1024).max(4 * self.max_backlog_bytes.unwrap_or(0));
+        self.max_shard_backlog_bytes.unwrap_or_else(default)
     }
 
-    /// What is chosen, or a sixteenth for all shards.
+    /// Buffer budget of one shard. Defaults to 1/16 of the memory limit divided among the shards, within 4 to 512 MiB.
     #[must_use]
     pub fn max_shard_buffer_bytes(&self) -> u64 {
         self.max_shard_buffer_bytes.unwrap_or_else(|| self.share(16 * self.shards, 4, 512))
     }
 
-    /// What is chosen, or a sixteenth for all shards.
+    /// Filter budget of one shard. Defaults to 1/16 of the memory limit divided among the shards, within 1 MiB to 1
+    /// GiB.
     #[must_use]
     pub fn max_shard_filter_bytes(&self) -> u64 {
         self.max_shard_filter_bytes.unwrap_or_else(|| self.share(16 * self.shards, 1, 1024))
     }
 
-    /// What is chosen, or a thirty-second.
+    /// Budget for rows queued for the writer. Defaults to 1/32 of the memory limit, within 4 to 64 MiB.
     #[must_use]
     pub fn max_inbound_bytes(&self) -> u64 {
         self.max_inbound_bytes.unwrap_or_else(|| self.share(32, 4, 64))
     }
 
-    /// For rows on their way from the writer to a shard that is late. Shards that are late with the same stream share them.
+    /// Budget for committed rows in the inbox of a lagging shard. Shards that lag on the same stream share those rows.
     #[must_use]
     pub fn max_inbox_bytes(&self) -> u64 {
         self.share(8, 16, 256)
     }
 
-    /// For the bodies of HTTP requests, and as much again for the rows that these become, for answers, and for filters.
+    /// Budget for HTTP request bodies. Parsed rows, responses and filters each get the same amount again.
     #[must_use]
     pub fn max_http_bytes(&self) -> u64 {
         self.share(16, 4, 256)
     }
 
-    /// For decoded rows of the files that replays keep open, and twice that for the rows that those keep which have none.
+    /// Budget for decoded rows of the Parquet files that replays hold open. Replays without an open file get twice as
+    /// much for their buffered rows.
     #[must_use]
     pub fn max_replay_file_bytes(&self) -> u64 {
         self.share(32, 4, 512)
     }
 
-    /// For a row group of a file that is written.
+    /// Maximum in-memory size of a Parquet row group that is being written.
     #[must_use]
     pub fn max_row_group_bytes(&self) -> u64 {
         self.share(32, 4, 64)
     }
 
-    /// What the bounds come to together.
+    /// Sum of all budgets across all shards.
     #[must_use]
     pub fn sum_bytes(&self) -> u64 {
         let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
@@ -117,16 +122,16 @@ impl Memory {
             + files
     }
 
-    /// With less than this the broker may run out of memory before its bounds are reached.
+    /// Memory that the broker needs in order to reach its budgets without running out.
     #[must_use]
     pub fn needed_bytes(&self) -> u64 {
-        self.sum_bytes().max(LEAST_MEMORY_BYTES)
+        self.sum_bytes().max(MIN_MEMORY_BYTES)
     }
 
-    /// One of so many `parts` of what the broker may have; `usual_mib` where that is more, or has no bound.
-    fn share(&self, parts: usize, least_mib: u64, usual_mib: u64) -> u64 {
+    /// The memory limit divided by `parts`, clamped to `min_mib..=max_mib`. Without a limit, returns `max_mib`.
+    fn share(&self, parts: usize, min_mib: u64, max_mib: u64) -> u64 {
         let part = self.max_memory_bytes().and_then(|bytes| bytes.checked_div(parts as u64));
-        part.unwrap_or(u64::MAX).clamp(least_mib << 20, usual_mib << 20)
+        part.unwrap_or(u64::MAX).clamp(min_mib << 20, max_mib << 20)
     }
 }
 
@@ -134,47 +139,57 @@ impl Memory {
 mod tests {
     use super::*;
 
-    fn mib(memory: &Memory) -> [u64; 8] {
+    fn mib(memory: &MemoryConfig) -> [u64; 8] {
         let bounds = [
-            Memory::max_backlog_bytes,
-            Memory::max_shard_backlog_bytes,
-            Memory::max_shard_buffer_bytes,
-            Memory::max_shard_filter_bytes,
-            Memory::max_inbound_bytes,
-            Memory::max_http_bytes,
-            Memory::max_replay_file_bytes,
-            Memory::max_row_group_bytes,
+            MemoryConfig::max_backlog_bytes,
+            MemoryConfig::max_shard_backlog_bytes,
+            MemoryConfig::max_shard_buffer_bytes,
+            MemoryConfig::max_shard_filter_bytes,
+            MemoryConfig::max_inbound_bytes,
+            MemoryConfig::max_http_bytes,
+            MemoryConfig::max_replay_file_bytes,
+            MemoryConfig::max_row_group_bytes,
         ];
         bounds.map(|bound| bound(memory) >> 20)
     }
 
     #[test]
-    fn bounds_are_parts_of_the_limit_between_their_least_and_their_usual_size() {
-        let usual = [256, 1024, 512, 1024, 64, 256, 512, 64];
-        for (group_bytes, shards, expected) in [
-            (None, 7, usual),
-            (Some(16 << 30), 1, usual),
+    fn default_budgets_are_clamped_shares_of_the_limit() {
+        let default = [256, 1024, 512, 1024, 64, 256, 512, 64];
+        for (cgroup_bytes, shards, expected) in [
+            (None, 7, default),
+            (Some(16 << 30), 1, default),
             (Some(1 << 30), 1, [64, 128, 64, 64, 32, 64, 32, 32]),
             (Some(1 << 30), 4, [16, 32, 16, 16, 32, 64, 32, 32]),
             (Some(1), 1, [16, 16, 4, 1, 4, 4, 4, 4]),
         ] {
-            assert_eq!(mib(&Memory::default().within(group_bytes, shards)), expected, "{group_bytes:?}, {shards}");
+            assert_eq!(
+                mib(&MemoryConfig::default().within(cgroup_bytes, shards)),
+                expected,
+                "{cgroup_bytes:?}, {shards}"
+            );
         }
     }
 
     #[test]
-    fn bounds_leave_a_part_of_the_limit_unless_there_are_too_many_shards() {
-        let sum_mib = |mib: u64, shards| Memory::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
+    fn budgets_fit_the_limit_unless_there_are_too_many_shards() {
+        let sum_mib = |mib: u64, shards| MemoryConfig::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
         assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [232, 927, 335]);
     }
 
     #[test]
-    fn what_is_chosen_holds_whatever_the_limit_is() {
-        let within = |memory: Memory| mib(&memory.within(Some(256 << 20), 1));
-        let chosen =
-            Memory { max_backlog_bytes: Some(256 << 20), max_inbound_bytes: Some(1 << 30), ..Memory::default() };
-        assert_eq!(within(chosen), [256, 1024, 16, 16, 1024, 16, 8, 8]);
-        assert_eq!(within(Memory { max_memory_bytes: Some(0), ..Memory::default() }), mib(&Memory::default()));
-        assert_eq!(within(Memory { max_memory_bytes: Some(1 << 30), ..Memory::default() })[0], 64);
+    fn explicit_budgets_ignore_the_limit() {
+        let within = |memory: MemoryConfig| mib(&memory.within(Some(256 << 20), 1));
+        let explicit = MemoryConfig {
+            max_backlog_bytes: Some(256 << 20),
+            max_inbound_bytes: Some(1 << 30),
+            ..MemoryConfig::default()
+        };
+        assert_eq!(within(explicit), [256, 1024, 16, 16, 1024, 16, 8, 8]);
+        assert_eq!(
+            within(MemoryConfig { max_memory_bytes: Some(0), ..MemoryConfig::default() }),
+            mib(&MemoryConfig::default())
+        );
+        assert_eq!(within(MemoryConfig { max_memory_bytes: Some(1 << 30), ..MemoryConfig::default() })[0], 64);
     }
 }

@@ -1,4 +1,4 @@
-//! Configuration: the file `streamcast.toml`, the command line over it, and the typed [`Config`] the broker runs on.
+//! Broker configuration: the `streamcast.toml` parser and the typed [`BrokerConfig`] that it produces.
 
 mod access;
 mod check;
@@ -13,16 +13,19 @@ mod setting;
 mod stream;
 mod table;
 
-pub use access::{Auth, KernelUse, Tls};
-pub use check::{EXAMPLE, load_schema};
+pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
+pub use check::{EXAMPLE_CONFIG, load_schema};
 pub use error::ConfigError;
 pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
-pub use lake::{Lake, S3};
-pub use memory::Memory;
-pub use model::{Config, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
-pub use registry::{HistoryGuard, Registry, StorageProfile};
-pub use setting::{ConfigFile, Refusal, Setting};
-pub use streamcast_sys::cores::CoreRequest;
+pub use lake::{LakeMaintenanceConfig, S3AccessConfig};
+pub use memory::MemoryConfig;
+pub use model::{
+    BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, SlowSubscriberMode, StatsEndpoint, StreamConfig,
+    StreamLimitsConfig,
+};
+pub use registry::{HistoryGuard, RegistryConfig, StorageProfile};
+pub use setting::{ConfigFile, ConfigKey, SettingError};
+pub use streamcast_sys::cores::CoreOptions;
 
 #[cfg(test)]
 mod tests;

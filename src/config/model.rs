@@ -1,119 +1,120 @@
-//! The configuration the broker runs on: plain values with the defaults of wire.md (the table before section 1).
+//! The typed configuration and its defaults.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use streamcast_sys::cores::CoreRequest;
+use streamcast_sys::cores::CoreOptions;
 
-use super::access::{Auth, Tls};
-use super::lake::{Lake, S3};
-use super::memory::Memory;
-use super::registry::Registry;
+use super::access::{AuthConfig, TlsFilesConfig};
+use super::lake::{LakeMaintenanceConfig, S3AccessConfig};
+use super::memory::MemoryConfig;
+use super::registry::RegistryConfig;
 
-/// Everything a broker needs to know before it starts. `Config::default()` serves nothing on loopback.
+/// Complete configuration of a broker. The default listens on loopback and declares no streams.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config {
-    /// Address the listener binds; port 0 asks the kernel for a free one.
+pub struct BrokerConfig {
+    /// Listen address; port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Data root: the directory that holds the journal. Created when missing.
+    /// Data root: the directory that holds the journal. Created if missing.
     pub root: PathBuf,
-    /// Which cores do what, as written; resolved against the machine at start.
-    pub cores: CoreRequest,
-    /// Largest inbound frame of any connection, in bytes (wire.md section 4.6).
+    /// Requested core assignment, which is resolved against the available cores at startup.
+    pub cores: CoreOptions,
+    /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
     pub transport_max_bytes: u32,
-    /// When peers are pinged and how long a pong may take.
-    pub keepalive: Keepalive,
-    /// Where the statistics document is served (wire.md section 10).
-    pub stats: Stats,
-    /// Target of one group commit, in rows; a transaction takes queued frames while it holds fewer.
+    /// WebSocket ping interval and pong timeout.
+    pub keepalive: KeepaliveConfig,
+    /// Path of the statistics endpoint (docs/reference/http-api.md, "Statistics").
+    pub stats: StatsEndpoint,
+    /// Target size of a group commit, in rows. A transaction takes more queued frames while it holds fewer rows.
     pub group_rows: u32,
-    /// Whether the writer's core is kept from sleeping while transactions follow each other closely.
+    /// Whether the writer's core is kept from idling between closely spaced transactions.
     pub keep_awake: bool,
-    /// Whether subscribers that offer permessage-deflate get compressed frames.
+    /// Whether subscribers that offer permessage-deflate receive compressed frames.
     pub compression: bool,
-    /// Most connections open at once, over all cores.
+    /// Maximum number of open connections across all shards.
     pub max_connections: u32,
-    /// Bounds on memory.
-    pub memory: Memory,
-    /// Threads that read the journal for replays. `None`: two, or one where background work has a single core.
+    /// Memory limit and the budgets derived from it.
+    pub memory: MemoryConfig,
+    /// Number of threads that read the journal for replays. `None` means two, or one if there is a single background
+    /// core.
     pub reader_threads: Option<u32>,
-    /// How long an orderly stop may take before what is left is cut off.
+    /// Time limit of a graceful shutdown, after which remaining work is aborted.
     pub stop_timeout: Duration,
-    /// Whether an address other than loopback may be served although nobody is asked for a password.
+    /// Whether a non-loopback address may be served without authentication.
     pub insecure: bool,
-    /// Who is let in.
-    pub auth: Auth,
-    /// Certificates.
-    pub tls: Tls,
-    /// What is logged and how.
-    pub log: Log,
-    /// What is declared at run time; `None` for nothing.
-    pub registry: Option<Registry>,
-    /// Where the HTTP side listens as well, and then alone answers the control API.
+    /// Policy and API key files.
+    pub auth: AuthConfig,
+    /// TLS certificate, key and client CAs.
+    pub tls: TlsFilesConfig,
+    /// Log level and format.
+    pub log: LoggingConfig,
+    /// Settings of the control API; `None` disables declaring streams at run time.
+    pub registry: Option<RegistryConfig>,
+    /// Second HTTP listen address. If set, the control API is served only there.
     pub control_listen: Option<SocketAddr>,
-    /// How S3 is reached.
-    pub s3: S3,
-    /// How rows are moved, for streams that do not say otherwise.
-    pub lake: Lake,
-    /// The streams, in the order they were declared. Names are distinct.
+    /// S3 connection settings.
+    pub s3: S3AccessConfig,
+    /// Maintenance settings of the streams that do not override them.
+    pub lake: LakeMaintenanceConfig,
+    /// Statically declared streams, in file order. Names are unique.
     pub streams: Vec<StreamConfig>,
 }
 
-impl Default for Config {
+impl Default for BrokerConfig {
     fn default() -> Self {
         Self {
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
             root: PathBuf::from("data"),
-            cores: CoreRequest::default(),
+            cores: CoreOptions::default(),
             transport_max_bytes: 1 << 20,
-            keepalive: Keepalive::default(),
-            stats: Stats::At("/stats".to_owned()),
+            keepalive: KeepaliveConfig::default(),
+            stats: StatsEndpoint::At("/stats".to_owned()),
             group_rows: 10_000,
             keep_awake: true,
             compression: false,
             max_connections: 65_536,
-            memory: Memory::default(),
+            memory: MemoryConfig::default(),
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),
             insecure: false,
-            auth: Auth::default(),
-            tls: Tls::default(),
-            log: Log::default(),
+            auth: AuthConfig::default(),
+            tls: TlsFilesConfig::default(),
+            log: LoggingConfig::default(),
             registry: None,
             control_listen: None,
-            s3: S3::default(),
-            lake: Lake::default(),
+            s3: S3AccessConfig::default(),
+            lake: LakeMaintenanceConfig::default(),
             streams: Vec::new(),
         }
     }
 }
 
-/// Liveness of peers: a ping comes `ping` after the last one was answered, and the connection ends `timeout` after an
-/// unanswered one.
+/// WebSocket keepalive: a ping is sent `ping` after the last pong, and the connection is closed if the next pong takes
+/// longer than `timeout`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keepalive {
+pub struct KeepaliveConfig {
     pub ping: Duration,
     pub timeout: Duration,
 }
 
-impl Default for Keepalive {
+impl Default for KeepaliveConfig {
     fn default() -> Self {
         Self { ping: Duration::from_secs(20), timeout: Duration::from_secs(20) }
     }
 }
 
-/// Where the statistics document is served.
+/// Whether and where the broker serves its statistics as JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stats {
-    /// Nowhere.
+pub enum StatsEndpoint {
+    /// The statistics endpoint is disabled.
     Off,
-    /// At this absolute path, which is not `/`.
+    /// Statistics are served at this absolute path, which is never `/`.
     At(String),
 }
 
-impl Stats {
-    /// The path, unless statistics are off.
+impl StatsEndpoint {
+    /// The endpoint's path, or `None` if it is disabled.
     #[must_use]
     pub fn path(&self) -> Option<&str> {
         match self {
@@ -123,15 +124,15 @@ impl Stats {
     }
 }
 
-/// What is logged and how.
+/// Log level and format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Log {
+pub struct LoggingConfig {
     pub level: LogLevel,
-    /// One JSON object a line, or text; `None` is text at a terminal and JSON anywhere else.
+    /// Whether to log JSON lines instead of text. `None` logs text on a terminal and JSON otherwise.
     pub json: Option<bool>,
 }
 
-/// Least severe event that is logged.
+/// Minimum severity of logged events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogLevel {
     Error,
@@ -143,7 +144,7 @@ pub enum LogLevel {
 }
 
 impl LogLevel {
-    /// Every level, most severe first, with its name in files and on the command line.
+    /// Every log level with its name, most severe first.
     pub const ALL: [(&'static str, Self); 5] = [
         ("error", Self::Error),
         ("warn", Self::Warn),
@@ -152,7 +153,7 @@ impl LogLevel {
         ("trace", Self::Trace),
     ];
 
-    /// The level's name, which is also a directive of `tracing_subscriber::EnvFilter`.
+    /// The level's name, which is also a valid `tracing_subscriber::EnvFilter` directive.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -165,68 +166,68 @@ impl LogLevel {
     }
 }
 
-/// One stream as declared.
+/// A stream declared in the configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StreamConfig {
-    /// Name, compared exactly (wire.md section 1.3); `""` is the stream at `/`.
+    /// Case-sensitive stream name; `""` is the stream at path `/`.
     pub name: String,
-    /// JSON Schema of a row, key order as written (wire.md section 12). `None` is what the data root records of the stream, and
-    /// any objects for one that it does not know.
+    /// JSON Schema of a row, with keys in their written order. `None` uses the schema in the data root, or accepts any
+    /// JSON object if the data root does not have the stream.
     pub schema: Option<serde_json::Value>,
-    /// Whether rows are logged.
+    /// Whether rows are stored in the journal. Otherwise the stream is live-only.
     pub durable: bool,
-    /// Whether that was left open: a stream that the data root has a log of keeps it.
-    pub open: bool,
-    /// Whether publishers may name themselves (wire.md section 5). Needs `durable`. `None` is what is recorded of a stream that
-    /// declares no schema, and no for others.
+    /// True if neither `durable` nor a schema was given. Such a stream is durable if the data root already has it.
+    pub durable_unspecified: bool,
+    /// Whether publishers may use ids and sequence numbers (docs/reference/protocol.md, "Exactly once"). Requires
+    /// `durable`. `None` keeps the stored setting if no schema is declared, and otherwise means false.
     pub exactly_once: Option<bool>,
-    /// Whether this stream's frames may share a transaction with others (wire.md section 4.5).
+    /// Whether the stream's frames may share a transaction with other frames.
     pub group_commit: bool,
-    /// Columns the tables behind the stream are sorted by; distinct and declared.
+    /// Sort columns of the stream's tables. They are distinct columns of the schema.
     pub sort_by: Vec<String>,
-    /// Whether a stream that has other columns, or another order, is migrated to these when the broker starts.
+    /// Whether the broker migrates the stream at startup if its stored schema or sort order differs.
     pub migrate: bool,
-    /// Most rows a replay may reach back; `None` is unbounded, 0 refuses every replay with rows (wire.md section 7.3).
+    /// Maximum number of rows that a replay may reach back. `None` is unbounded; 0 rejects every non-empty replay.
     pub max_replay: Option<u64>,
-    /// What happens to a subscriber that falls further behind than `limits.max_backlog_frames`.
-    pub slow: Slow,
-    pub limits: Limits,
-    /// URI below which its tables are: `file:///prefix` or `s3://bucket/prefix`. `None` is in the data root.
+    /// Handling of a subscriber that lags by more than `limits.max_backlog_frames`.
+    pub slow: SlowSubscriberMode,
+    pub limits: StreamLimitsConfig,
+    /// URI prefix of the stream's tables, `file:///prefix` or `s3://bucket/prefix`. `None` keeps them in the data root.
     pub published: Option<String>,
-    /// Whether replays read the published table, too (wire.md section 7.2).
+    /// Whether replays also read the published table (docs/reference/protocol.md, "Replay").
     pub replay_published: bool,
-    /// How its rows are moved; `None` as all.
-    pub lake: Option<Lake>,
+    /// Maintenance settings of this stream; `None` uses [`BrokerConfig::lake`].
+    pub lake: Option<LakeMaintenanceConfig>,
 }
 
 impl StreamConfig {
-    /// Whether a start migrates the stream to what is declared. One without columns goes on with those that are recorded.
+    /// Whether startup may migrate the stream. That needs `migrate`, `durable` and a declared schema.
     #[must_use]
     pub fn may_migrate(&self) -> bool {
         self.migrate && self.durable && self.schema.is_some()
     }
 
-    /// The order of its files, if one is declared; otherwise the recorded one stays.
+    /// The declared sort columns, or `None` to keep the stored sort order.
     #[must_use]
-    pub fn order(&self) -> Option<&[String]> {
+    pub fn sort_order(&self) -> Option<&[String]> {
         (!self.sort_by.is_empty()).then_some(&self.sort_by)
     }
 
-    /// A stream with the defaults: durable when it has a schema.
+    /// A stream with default settings. It is durable if it has a schema.
     #[must_use]
     pub fn new(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {
         Self {
             name: name.into(),
             durable: schema.is_some(),
-            open: schema.is_none(),
+            durable_unspecified: schema.is_none(),
             schema,
             exactly_once: None,
             group_commit: true,
             sort_by: Vec::new(),
             migrate: false,
             max_replay: Some(100_000),
-            slow: Slow::default(),
-            limits: Limits::default(),
+            slow: SlowSubscriberMode::default(),
+            limits: StreamLimitsConfig::default(),
             published: None,
             replay_published: false,
             lake: None,
@@ -234,30 +235,30 @@ impl StreamConfig {
     }
 }
 
-/// Policy for a subscriber that lags too far.
+/// Handling of a subscriber that exceeds its backlog limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Slow {
-    /// Close 4429 after the frames accepted so far (wire.md section 8).
+pub enum SlowSubscriberMode {
+    /// Send the frames already queued, then close with code 4429 (docs/reference/protocol.md, "Backpressure").
     #[default]
     Drop,
-    /// Serve it from the log again until it has caught up. Durable streams only.
+    /// Switch the subscriber to replay until it has caught up. Durable streams only.
     Replay,
 }
 
-/// Bounds of one stream (wire.md, the table of defaults).
+/// Per-stream backpressure and size limits (docs/reference/protocol.md, "Limits").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Frames a subscriber may be behind.
+pub struct StreamLimitsConfig {
+    /// Maximum number of frames that a subscriber may lag behind.
     pub max_backlog_frames: u32,
-    /// Rows of all publishers that may wait for the writer.
+    /// Maximum number of rows queued for the writer, across all publishers of the stream.
     pub max_inbound_rows: u32,
-    /// Replies one publisher connection may be owed.
+    /// Maximum number of unacknowledged frames per publisher connection.
     pub max_in_flight_frames: u32,
-    /// Largest publish frame in bytes; `None` leaves the transport's ceiling.
+    /// Maximum size of a publish frame, in bytes; `None` uses [`BrokerConfig::transport_max_bytes`].
     pub max_message_bytes: Option<u32>,
 }
 
-impl Default for Limits {
+impl Default for StreamLimitsConfig {
     fn default() -> Self {
         Self { max_backlog_frames: 8_192, max_inbound_rows: 65_536, max_in_flight_frames: 64, max_message_bytes: None }
     }

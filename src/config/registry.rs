@@ -1,4 +1,5 @@
-//! `[registry]` of the configuration file: streams that are declared at run time (wire.md section 11).
+//! The `[registry]` section of the configuration, which enables the control API (docs/reference/http-api.md, "Control
+//! API").
 
 use serde_json::Value;
 use toml::Spanned;
@@ -8,30 +9,30 @@ use super::error::ConfigError;
 use super::schema::object_from_toml;
 use super::table::{At, Table, short};
 
-/// The host's side of the control API.
+/// Settings of the control API, through which streams are declared at run time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Registry {
-    /// What the broker calls itself. The registry of a data root belongs to one broker.
+pub struct RegistryConfig {
+    /// Identifier of this broker. A data root's registry is bound to one broker id.
     pub broker_id: String,
-    /// The largest body of a control call, in bytes.
+    /// Maximum body size of a control API request, in bytes.
     pub control_max_bytes: u32,
-    /// Control calls under way, and streams with a pending operation.
+    /// Maximum number of concurrent control API requests, and of streams with a pending operation.
     pub max_pending: u32,
-    /// Where streams may lie, by the names that declarations use; never empty.
+    /// Storage profiles that declarations can refer to; never empty.
     pub profiles: Vec<StorageProfile>,
-    /// Streams whose history has to stay whole.
+    /// Streams that may be served only with their complete history.
     pub history_guards: Vec<HistoryGuard>,
 }
 
-impl Registry {
-    /// The profile of a name.
+impl RegistryConfig {
+    /// Looks up a storage profile by name.
     #[must_use]
     pub fn profile(&self, name: &str) -> Option<&StorageProfile> {
         self.profiles.iter().find(|profile| profile.name == name)
     }
 }
 
-impl Default for Registry {
+impl Default for RegistryConfig {
     fn default() -> Self {
         Self {
             broker_id: "primary".to_owned(),
@@ -43,13 +44,13 @@ impl Default for Registry {
     }
 }
 
-/// A place for streams. Callers see its name and its revision.
+/// A named table location for streams declared through the control API. Clients see only its name and revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageProfile {
     pub name: String,
-    /// What this state of the profile is called; streams declared under another one are refused.
+    /// Version label of the profile. Streams declared under a different revision are rejected.
     pub revision: String,
-    /// URI below which tables are published; `None` is in the data root.
+    /// URI prefix of the published tables; `None` keeps them in the data root.
     pub published: Option<String>,
 }
 
@@ -59,15 +60,16 @@ impl Default for StorageProfile {
     }
 }
 
-/// A stream that must be served with its whole history, and a row that proves it.
+/// Requires a stream to keep its complete history. The broker verifies the stream id and one known row before serving
+/// the stream.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistoryGuard {
     pub name: String,
-    /// Its UUID.
+    /// Expected UUID of the stream.
     pub stream_id: String,
-    /// An offset, at least 1.
+    /// Offset of the known row, at least 1.
     pub known_offset: i64,
-    /// The row there.
+    /// Expected content of the row at `known_offset`.
     pub known_row: Value,
 }
 
@@ -75,10 +77,10 @@ pub struct HistoryGuard {
 pub(super) fn read(
     top: &mut Table<'_>,
     published: impl Fn(&mut Table<'_>) -> Result<Option<String>, ConfigError>,
-) -> Result<Option<Registry>, ConfigError> {
+) -> Result<Option<RegistryConfig>, ConfigError> {
     let Some(entry) = top.take("registry") else { return Ok(None) };
     let mut table = inner(top, "registry", "[registry]", entry)?;
-    let mut registry = Registry::default();
+    let mut registry = RegistryConfig::default();
     if let Some(At { value, span }) = table.text("broker_id")? {
         if value.is_empty() || value.len() > 128 || value.chars().any(char::is_control) {
             return Err(table.source.error(span, "`broker_id` must have 1 to 128 bytes and no control characters"));

@@ -1,5 +1,5 @@
-//! A stream's schema as written: an inline TOML table, JSON text, or a JSON file. All become one JSON value whose keys
-//! keep their order, because the order of properties is the order of columns (wire.md section 12.1).
+//! Reads a stream's schema from an inline TOML table, a JSON string or a JSON file. Key order is preserved, because
+//! property order is column order.
 
 use std::fmt;
 use std::path::Path;
@@ -9,26 +9,26 @@ use serde_json::{Map, Number, Value};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ConfigError, Source};
+use super::error::{ConfigError, SourceFile};
 use super::table::describe;
 
-/// Parses JSON text and refuses duplicate keys, which would silently drop a column.
+/// Parses JSON and rejects duplicate keys, which would silently drop a column.
 pub(super) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
     let mut parser = serde_json::Deserializer::from_str(text);
-    let value = Strict.deserialize(&mut parser)?;
+    let value = UniqueKeysVisitor.deserialize(&mut parser)?;
     parser.end()?;
     Ok(value)
 }
 
-/// Parses the JSON text of a file; the error names its line and column.
+/// Parses the JSON text of the file at `path`. An error has the line and column.
 pub(super) fn parse_json_file(path: &Path, text: &str) -> Result<Value, ConfigError> {
     parse_json(text).map_err(|error| {
         let message = without_position(&error);
-        Source { path, text }.error_at(error.line(), error.column(), format!("not valid JSON: {message}"))
+        SourceFile { path, text }.error_at(error.line(), error.column(), format!("not valid JSON: {message}"))
     })
 }
 
-/// serde_json's message without its "at line 1 column 2", for places named in another way.
+/// The message of a `serde_json` error without its trailing "at line 1 column 2".
 pub(super) fn without_position(error: &serde_json::Error) -> String {
     let mut text = error.to_string();
     if let Some(at) = text.rfind(" at line ") {
@@ -37,8 +37,8 @@ pub(super) fn without_position(error: &serde_json::Error) -> String {
     text
 }
 
-/// A TOML table as a JSON object.
-pub(super) fn object_from_toml(source: Source<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
+/// Converts a TOML table to a JSON object. Dates and non-finite floats are errors.
+pub(super) fn object_from_toml(source: SourceFile<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
     let mut object = Map::new();
     for (key, value) in table {
         object.insert(key.get_ref().clone().into_owned(), from_toml(source, value)?);
@@ -46,7 +46,7 @@ pub(super) fn object_from_toml(source: Source<'_>, table: &DeTable<'_>) -> Resul
     Ok(Value::Object(object))
 }
 
-fn from_toml(source: Source<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
+fn from_toml(source: SourceFile<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
     let number = match value.get_ref() {
         DeValue::String(text) => return Ok(Value::String(text.clone().into_owned())),
         DeValue::Boolean(value) => return Ok(Value::Bool(*value)),
@@ -62,11 +62,11 @@ fn from_toml(source: Source<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, 
     number.map(Value::Number).ok_or_else(refused)
 }
 
-/// Builds a [`Value`] and refuses an object that has the same key twice.
+/// Serde visitor that builds a JSON [`CellValue`] and rejects objects with duplicate keys.
 #[derive(Clone, Copy)]
-struct Strict;
+struct UniqueKeysVisitor;
 
-impl<'de> DeserializeSeed<'de> for Strict {
+impl<'de> DeserializeSeed<'de> for UniqueKeysVisitor {
     type Value = Value;
 
     fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -74,7 +74,7 @@ impl<'de> DeserializeSeed<'de> for Strict {
     }
 }
 
-impl<'de> Visitor<'de> for Strict {
+impl<'de> Visitor<'de> for UniqueKeysVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_order_and_refuses_duplicates() {
+    fn keeps_key_order_and_rejects_duplicates() {
         let text = r#"{"z":1,"a":[true,null,-2.5,"x",{"k":18446744073709551615}],"m":{}}"#;
         assert_eq!(parse_json(text).map(|value| value.to_string()).ok().as_deref(), Some(text));
         for bad in [r#"{"a":1,"a":2}"#, r#"[{"b":{"c":1,"c":1}}]"#, "{} {}", "", "{\"a\":}", "[1,]"] {
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_file_is_named_with_its_place() {
+    fn error_has_file_line_and_column() {
         let error = parse_json_file(Path::new("s.json"), "{\n  \"a\": 1,\n  \"a\": 2\n}");
         let text = error.map_or_else(|error| error.to_string(), |_| String::new());
         assert_eq!(text, "s.json:3:5: not valid JSON: the key \"a\" is there twice");
     }
 
     #[test]
-    fn deep_nesting_is_refused_not_followed() {
+    fn deep_nesting_is_rejected() {
         assert!(parse_json(&"[".repeat(100_000)).is_err());
     }
 }

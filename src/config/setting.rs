@@ -1,17 +1,18 @@
-//! What is refused after the file was read, by the machine or the data root, and the way back to the line that asked for it.
+//! Maps an error found after parsing, such as an unusable port or data root, back to the line of the configuration file
+//! that caused it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use toml::de::DeTable;
 
-use super::error::{ConfigError, Source};
+use super::error::{ConfigError, SourceFile};
 use super::file;
-use super::model::Config;
+use super::model::BrokerConfig;
 
-/// A part of a configuration, by the key that it has in the file.
+/// Identifies the configuration key that an error is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Setting {
+pub enum ConfigKey {
     Listen,
     ControlListen,
     Root,
@@ -24,25 +25,25 @@ pub enum Setting {
     Cert,
     Key,
     ClientCa,
-    /// A key of the `[[stream]]` of that name. Its `name` stands for a key that it leaves out.
+    /// A key of the named `[[stream]]`. If the file omits the key, errors point at the stream's `name`.
     Stream {
         name: String,
         key: &'static str,
     },
-    /// `published` of the storage profile of that name.
+    /// The `published` key of the named storage profile.
     Profile(String),
 }
 
-impl Setting {
-    /// A key of a stream.
+impl ConfigKey {
+    /// Identifies `key` in the `[[stream]]` called `name`.
     #[must_use]
     pub fn stream(name: &str, key: &'static str) -> Self {
         Self::Stream { name: name.to_owned(), key }
     }
 
-    /// Its key, after the table that this is in.
+    /// The key as written in the file, such as `tls.cert`. Stream and profile keys have no prefix.
     #[must_use]
-    pub fn key(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Self::Listen => "listen",
             Self::ControlListen => "control_listen",
@@ -61,29 +62,29 @@ impl Setting {
         }
     }
 
-    /// Whether no option of the command line has taken the place of what the file said.
-    fn is_kept(&self, said: &Config, finished: &Config) -> bool {
+    /// Whether the merged configuration still has the file's value, rather than one from the command line.
+    fn is_from_file(&self, from_file: &BrokerConfig, merged: &BrokerConfig) -> bool {
         match self {
-            Self::Listen => said.listen == finished.listen,
-            Self::ControlListen => said.control_listen == finished.control_listen,
-            Self::Root => said.root == finished.root,
-            Self::Cores => said.cores.cores == finished.cores.cores,
-            Self::WriterCore => said.cores.writer_core == finished.cores.writer_core,
-            Self::BackgroundCores => said.cores.background_cores == finished.cores.background_cores,
-            Self::Policy => said.auth.policy == finished.auth.policy,
-            Self::Keys => said.auth.keys == finished.auth.keys,
-            Self::Cert => said.tls.cert == finished.tls.cert,
-            Self::Key => said.tls.key == finished.tls.key,
+            Self::Listen => from_file.listen == merged.listen,
+            Self::ControlListen => from_file.control_listen == merged.control_listen,
+            Self::Root => from_file.root == merged.root,
+            Self::Cores => from_file.cores.cores == merged.cores.cores,
+            Self::WriterCore => from_file.cores.writer_core == merged.cores.writer_core,
+            Self::BackgroundCores => from_file.cores.background_cores == merged.cores.background_cores,
+            Self::Policy => from_file.auth.policy == merged.auth.policy,
+            Self::Keys => from_file.auth.keys == merged.auth.keys,
+            Self::Cert => from_file.tls.cert == merged.tls.cert,
+            Self::Key => from_file.tls.key == merged.tls.key,
             Self::Stats | Self::ClientCa | Self::Stream { .. } | Self::Profile(_) => true,
         }
     }
 
-    /// The bytes of its value.
+    /// Byte range of the key's value in the configuration file.
     fn span(&self, document: &DeTable<'_>) -> Option<Range<usize>> {
         let Self::Stream { name, key } = self else {
             let mut keys = match self {
-                Self::Profile(name) => vec!["registry", "profiles", name, self.key()],
-                _ => self.key().split('.').collect(),
+                Self::Profile(name) => vec!["registry", "profiles", name, self.name()],
+                _ => self.name().split('.').collect(),
             }
             .into_iter();
             let first = document.get(keys.next()?)?;
@@ -92,37 +93,37 @@ impl Setting {
         let streams = document.get("stream")?.get_ref().as_array()?.iter().map(toml::Spanned::get_ref);
         let mut named = streams.filter_map(|stream| Some((stream, stream.get("name")?)));
         let (stream, name) = named.find(|(_, found)| found.get_ref().as_str() == Some(name))?;
-        let in_a_file = || stream.get("schema_file").filter(|_| *key == "schema");
-        Some(stream.get(*key).or_else(in_a_file).unwrap_or(name).span())
+        let schema_file = || stream.get("schema_file").filter(|_| *key == "schema");
+        Some(stream.get(*key).or_else(schema_file).unwrap_or(name).span())
     }
 }
 
-/// Why a setting cannot be used.
+/// A configuration value that is well-formed but unusable, with the key that it came from.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
-    pub setting: Setting,
-    /// What is wrong, and the way out.
+pub struct SettingError {
+    pub key: ConfigKey,
+    /// Description of the problem.
     pub message: String,
 }
 
-/// A configuration file as it was read. What it says is not read again: it may have been a pipe.
+/// A parsed configuration file with its text. The text is kept for error excerpts, because a pipe cannot be read twice.
 #[derive(Debug, Clone)]
 pub struct ConfigFile {
     path: PathBuf,
     text: String,
-    said: Config,
+    from_file: BrokerConfig,
 }
 
 impl ConfigFile {
-    /// Reads a configuration file. Paths in it count from its directory.
+    /// Reads a configuration file. Relative paths in it are resolved against its directory.
     ///
     /// # Errors
-    /// The first thing wrong with the file, with its line and column.
+    /// Returns the first problem in the file, with its line and column.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let text = file::read_text(path)?;
-        let said = file::parse(path, &text)?;
-        Ok(Self { path: path.to_owned(), text, said })
+        let from_file = file::parse(path, &text)?;
+        Ok(Self { path: path.to_owned(), text, from_file })
     }
 
     #[must_use]
@@ -130,23 +131,24 @@ impl ConfigFile {
         &self.path
     }
 
-    /// What it says, without the command line.
+    /// The configuration in the file, without command-line overrides.
     #[must_use]
-    pub fn config(&self) -> &Config {
-        &self.said
+    pub fn config(&self) -> &BrokerConfig {
+        &self.from_file
     }
 
-    /// Whether it has another text by now. False for a pipe, and for a file that cannot be read any more.
+    /// Whether the file on disk differs from the text that was loaded. False for a pipe or an unreadable file.
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.path.is_file() && file::read_text(&self.path).is_ok_and(|text| text != self.text)
     }
 
-    /// A refusal at the line and column of its setting; `None` if the `finished` configuration does not have that from this file.
+    /// Attaches the line and column of its key to `error`. Returns `None` if the value in `merged` does not come from
+    /// this file.
     #[must_use]
-    pub fn place(&self, refusal: &Refusal, finished: &Config) -> Option<ConfigError> {
-        let document = DeTable::parse(&self.text).ok().filter(|_| refusal.setting.is_kept(&self.said, finished))?;
-        let span = refusal.setting.span(document.get_ref())?;
-        Some(Source { path: &self.path, text: &self.text }.error(span, &refusal.message))
+    pub fn locate(&self, error: &SettingError, merged: &BrokerConfig) -> Option<ConfigError> {
+        let document = DeTable::parse(&self.text).ok().filter(|_| error.key.is_from_file(&self.from_file, merged))?;
+        let span = error.key.span(document.get_ref())?;
+        Some(SourceFile { path: &self.path, text: &self.text }.error(span, &error.message))
     }
 }

@@ -11,8 +11,8 @@ use toml::de::DeValue;
 
 use super::error::ConfigError;
 use super::file::{path_in, read_text};
-use super::lake::{self, Lake};
-use super::model::{Limits, Slow, StreamConfig};
+use super::lake::{self, LakeMaintenanceConfig};
+use super::model::{SlowSubscriberMode, StreamConfig, StreamLimitsConfig};
 use super::schema::{object_from_toml, parse_json, parse_json_file, without_position};
 use super::table::{At, Table, describe, short, whole};
 
@@ -33,7 +33,7 @@ pub(super) fn read(
     mut table: Table<'_>,
     directory: &Path,
     transport_max_bytes: u32,
-    lake_default: &Lake,
+    lake_default: &LakeMaintenanceConfig,
 ) -> Result<At<StreamConfig>, ConfigError> {
     let name = table.text("name")?;
     let written = schema(&mut table, directory)?;
@@ -59,7 +59,7 @@ pub(super) fn read(
         Some(entry) => flag(&table, "durable", entry)?,
         None => written.is_some(),
     };
-    stream.open = durable.is_none() && written.is_none();
+    stream.durable_unspecified = durable.is_none() && written.is_none();
     if stream.durable {
         check_durable_name(&stream.name).map_err(|error| table.source.error(name.span.clone(), error.to_string()))?;
     }
@@ -86,11 +86,11 @@ pub(super) fn read(
     }
     if let Some(entry) = &slow {
         stream.slow = match entry.get_ref() {
-            DeValue::String(text) if text == "drop" => Slow::Drop,
-            DeValue::String(text) if text == "replay" => Slow::Replay,
+            DeValue::String(text) if text == "drop" => SlowSubscriberMode::Drop,
+            DeValue::String(text) if text == "replay" => SlowSubscriberMode::Replay,
             _ => return Err(table.mismatch("slow", "\"drop\" or \"replay\"", entry)),
         };
-        needs_log(&table, "slow = \"replay\"", entry, stream.slow == Slow::Replay, stream.durable)?;
+        needs_log(&table, "slow = \"replay\"", entry, stream.slow == SlowSubscriberMode::Replay, stream.durable)?;
     }
     stream.limits = limits;
     if !stream.durable && (published.is_some() || replay_published == Some(true) || lake.is_some()) {
@@ -196,7 +196,7 @@ fn columns(
         let DeValue::String(name) = item.get_ref() else { return Err(table.mismatch("sort_by", WANTED, item)) };
         columns.push(name.clone().into_owned());
         let problem = match schema {
-            Some(schema) => schema.sort_problem(&columns).map(|(_, problem)| problem),
+            Some(schema) => schema.invalid_sort_column(&columns).map(|(_, problem)| problem),
             None => Some("is no column: the stream has no schema"),
         };
         if let Some(problem) = problem {
@@ -220,8 +220,8 @@ fn max_replay(table: &mut Table<'_>) -> Result<Option<Option<u64>>, ConfigError>
     }
 }
 
-fn limits(table: &mut Table<'_>, transport_max_bytes: u32) -> Result<Limits, ConfigError> {
-    let mut limits = Limits::default();
+fn limits(table: &mut Table<'_>, transport_max_bytes: u32) -> Result<StreamLimitsConfig, ConfigError> {
+    let mut limits = StreamLimitsConfig::default();
     let Some(entry) = table.take("limits") else { return Ok(limits) };
     let span = entry.span();
     let entries = match entry.into_inner() {

@@ -6,11 +6,11 @@ use std::ops::{Range, RangeInclusive};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ConfigError, Source};
+use super::error::{ConfigError, SourceFile};
 
 /// A table whose keys are taken one at a time; what is left at the end is unknown.
 pub(super) struct Table<'s> {
-    pub source: Source<'s>,
+    pub source: SourceFile<'s>,
     /// What the table is called in messages, such as "a [[stream]]".
     what: &'static str,
     /// Where it stands.
@@ -28,7 +28,7 @@ pub(super) struct At<T> {
 }
 
 impl<'s> Table<'s> {
-    pub fn new(source: Source<'s>, what: &'static str, span: Range<usize>, entries: DeTable<'s>) -> Self {
+    pub fn new(source: SourceFile<'s>, what: &'static str, span: Range<usize>, entries: DeTable<'s>) -> Self {
         Self { source, what, span, entries, known: Vec::new(), above: Vec::new() }
     }
 

@@ -1,14 +1,14 @@
-//! What the demo says once it runs: where the page is, and lines to copy.
+//! The demo's startup banner: the console URL and example commands.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use super::options::DemoOptions;
-use super::root::Root;
+use super::root::DemoRoot;
 use super::streams::{HOST, TRADES, table as table_of};
 
-/// The text, for a broker that listens on `address`.
-pub fn banner(options: &DemoOptions, address: SocketAddr, root: &Root) -> String {
+/// Renders the banner for a broker that listens on `address`.
+pub fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
     let kept = if root.is_temporary() { "removed at the end" } else { "kept" };
@@ -44,7 +44,7 @@ pub fn banner(options: &DemoOptions, address: SocketAddr, root: &Root) -> String
     text
 }
 
-/// How a shell finds this program: by its name, if that leads here, and by its path otherwise.
+/// The shell word that runs this executable: its name if `PATH` resolves to it, otherwise its path.
 fn program() -> String {
     let name = env!("CARGO_PKG_NAME");
     let Ok(here) = std::env::current_exe() else { return name.to_owned() };
@@ -54,15 +54,15 @@ fn program() -> String {
         return name.to_owned();
     }
     let from = std::env::current_dir().ok();
-    let near = from.and_then(|from| here.strip_prefix(from).ok().map(|path| format!("./{}", path.display())));
-    let text = near.unwrap_or_else(|| here.display().to_string());
+    let relative = from.and_then(|from| here.strip_prefix(from).ok().map(|path| format!("./{}", path.display())));
+    let text = relative.unwrap_or_else(|| here.display().to_string());
     if text.contains(|character: char| character.is_whitespace() || "'\"$`\\".contains(character)) {
         return format!("'{}'", text.replace('\'', r"'\''"));
     }
     text
 }
 
-/// An address that a client on this machine can use, also for a listener on all addresses.
+/// Replaces a wildcard listen address with loopback, so that a local client can connect.
 pub fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_names_an_address_that_can_be_reached() {
-        let root = Root::new(None).expect("a folder");
+    fn banner_shows_reachable_addresses() {
+        let root = DemoRoot::new(None).expect("a folder");
         let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), &root);
         assert!(!text.contains("0.0.0.0"));
         for line in [

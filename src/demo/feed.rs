@@ -1,100 +1,103 @@
-//! Publishes a source of rows for as long as the runtime lives: each row when it is due, a few frames in flight,
-//! a new connection when one is lost.
+//! Publishes generated rows at their scheduled times, with pipelining and reconnects.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use streamcast_client::{Address, ClientError, Options, Publisher, Reply};
+use streamcast_client::{ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress};
 
-/// Frames that may wait for their reply.
+/// Maximum number of unacknowledged frames.
 const MAX_IN_FLIGHT_FRAMES: usize = 16;
-/// Rows in one frame.
+/// Maximum number of rows per frame.
 const MAX_FRAME_ROWS: usize = 1_000;
-/// How late a row may be before those up to now are left out: the broker does not keep up with the rate.
+/// Lag, in microseconds, beyond which overdue rows are skipped because the broker cannot keep up.
 const MAX_LATE_US: i64 = 1_000_000;
-/// Between two looks at what is due; rows that fall due together share a frame.
-const LOOK: Duration = Duration::from_millis(4);
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LAST_PAUSE: Duration = Duration::from_secs(2);
+/// Minimum sleep between frames; rows that become due meanwhile share a frame.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(4);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Rows with the times they are due at.
-pub trait Source: Send {
-    /// When the next row is due, in microseconds since 1970.
+/// A generator of rows, each with a scheduled time.
+pub trait RowSource: Send {
+    /// Scheduled time of the next row, in Unix microseconds.
     fn due_us(&self) -> i64;
-    /// Appends the next row as a JSON object; the one after it becomes the next.
+    /// Appends the next row to `out` as a JSON object and advances.
     fn write_row(&mut self, out: &mut String);
-    /// Leaves out the rows that were due before `now_us`.
+    /// Skips the rows scheduled before `now_us`.
     fn skip_to(&mut self, now_us: i64);
 }
 
-/// Wall clock at its start, monotonic from there on.
+/// A clock that starts at the wall-clock time and then advances monotonically.
 #[derive(Clone, Copy)]
-pub struct FeedClock {
+pub struct DemoClock {
     wall_us: i64,
     began: Instant,
 }
 
-impl FeedClock {
-    /// A clock that begins now.
+impl DemoClock {
+    /// Starts the clock at the current time.
     pub fn start() -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self { wall_us: i64::try_from(since.as_micros()).unwrap_or(i64::MAX), began: Instant::now() }
     }
 
-    /// Microseconds since 1970.
+    /// The current time in Unix microseconds.
     pub fn now_us(self) -> i64 {
         self.wall_us.saturating_add(i64::try_from(self.began.elapsed().as_micros()).unwrap_or(i64::MAX))
     }
 }
 
-/// Publishes the source to a stream.
-pub async fn publish(address: Address, mut source: impl Source, clock: FeedClock) {
-    let mut pause = FIRST_PAUSE;
+/// Publishes `source` to a stream forever, reconnecting with exponential backoff.
+pub async fn publish(address: StreamAddress, mut source: impl RowSource, clock: DemoClock) {
+    let mut backoff = MIN_BACKOFF;
     loop {
-        match Publisher::open(&address, &Options::default(), None).await {
+        match PublisherConnection::open(&address, &ConnectionOptions::default(), None).await {
             Ok(publisher) => {
-                pause = FIRST_PAUSE;
-                let error = feed(publisher, &mut source, clock).await;
+                backoff = MIN_BACKOFF;
+                let error = publish_until_closed(publisher, &mut source, clock).await;
                 tracing::debug!(%error, stream = address.stream(), "the demo's feed was cut off");
             }
             Err(error) => tracing::debug!(%error, stream = address.stream(), "the demo's feed is not let in"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LAST_PAUSE);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-/// Publishes over one connection until it ends, and tells why it did.
-async fn feed(mut publisher: Publisher, source: &mut impl Source, clock: FeedClock) -> ClientError {
-    let mut owed_frames = 0;
+/// Publishes over one connection and returns the error that ended it.
+async fn publish_until_closed(
+    mut publisher: PublisherConnection,
+    source: &mut impl RowSource,
+    clock: DemoClock,
+) -> ClientError {
+    let mut in_flight = 0;
     loop {
         let now_us = clock.now_us();
         if now_us.saturating_sub(source.due_us()) > MAX_LATE_US {
             source.skip_to(now_us);
         }
-        while owed_frames < MAX_IN_FLIGHT_FRAMES
+        while in_flight < MAX_IN_FLIGHT_FRAMES
             && let Some(frame) = next_frame(source, now_us)
         {
             publisher.send(frame);
-            owed_frames += 1;
+            in_flight += 1;
         }
         let due_in = Duration::from_micros(u64::try_from(source.due_us() - now_us).unwrap_or(0));
         tokio::select! {
             reply = publisher.reply() => match reply {
                 Ok(reply) => {
-                    owed_frames = owed_frames.saturating_sub(1);
-                    if !matches!(reply, Reply::Ok { .. }) {
+                    in_flight = in_flight.saturating_sub(1);
+                    if !matches!(reply, PublishReply::Ok { .. }) {
                         tracing::warn!(?reply, "the broker did not take rows of the demo");
                     }
                 }
                 Err(error) => return error,
             },
-            () = tokio::time::sleep(due_in.max(LOOK)), if owed_frames < MAX_IN_FLIGHT_FRAMES => {}
+            () = tokio::time::sleep(due_in.max(MIN_POLL_INTERVAL)), if in_flight < MAX_IN_FLIGHT_FRAMES => {}
         }
     }
 }
 
-/// A frame of the rows that are due: an array, or the bare object if it is one.
-fn next_frame(source: &mut impl Source, now_us: i64) -> Option<String> {
+/// Builds a frame from the rows that are due: a JSON array, or a bare object for a single row.
+fn next_frame(source: &mut impl RowSource, now_us: i64) -> Option<String> {
     if source.due_us() > now_us {
         return None;
     }
@@ -119,10 +122,10 @@ fn next_frame(source: &mut impl Source, now_us: i64) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// A row every 10 µs that tells its number.
-    struct Numbers(i64);
+    /// Yields one numbered row every 10 µs.
+    struct CountingSource(i64);
 
-    impl Source for Numbers {
+    impl RowSource for CountingSource {
         fn due_us(&self) -> i64 {
             self.0 * 10
         }
@@ -138,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_goes_into_frames_of_bounded_size() {
-        let mut source = Numbers(1);
+    fn due_rows_are_batched_into_bounded_frames() {
+        let mut source = CountingSource(1);
         assert_eq!(next_frame(&mut source, 9), None);
         assert_eq!(next_frame(&mut source, 10).as_deref(), Some(r#"{"n":1}"#));
         assert_eq!(next_frame(&mut source, 39).as_deref(), Some(r#"[{"n":2},{"n":3}]"#));

@@ -1,36 +1,36 @@
-//! This machine's own telemetry, four times a second: what the kernel counts, as rates.
+//! The demo's `host` stream: this machine's kernel counters as rates, four times a second.
 
 mod reading;
 mod row;
 
 use std::time::Instant;
 
-use self::reading::Reading;
-use super::feed::Source;
+use self::reading::HostSample;
+use super::feed::RowSource;
 
-/// Between two rows.
+/// Interval between rows, in microseconds.
 const PERIOD_US: i64 = 250_000;
 
-/// Readings of this machine.
+/// Generates rows from successive samples of the kernel's counters.
 pub struct HostSource {
     due_us: i64,
-    before: (Instant, Reading),
+    before: (Instant, HostSample),
 }
 
 impl HostSource {
-    /// Takes a first reading, to which the first row compares.
+    /// Takes the baseline sample for the first row.
     pub fn new(now_us: i64) -> Self {
-        Self { due_us: now_us.saturating_add(PERIOD_US), before: (Instant::now(), Reading::take()) }
+        Self { due_us: now_us.saturating_add(PERIOD_US), before: (Instant::now(), HostSample::take()) }
     }
 }
 
-impl Source for HostSource {
+impl RowSource for HostSource {
     fn due_us(&self) -> i64 {
         self.due_us
     }
 
     fn write_row(&mut self, out: &mut String) {
-        let (at, reading) = (Instant::now(), Reading::take());
+        let (at, reading) = (Instant::now(), HostSample::take());
         let elapsed_s = at.saturating_duration_since(self.before.0).as_secs_f64();
         out.push_str(&row::row(self.due_us, elapsed_s, &self.before.1, &reading).to_string());
         self.before = (at, reading);

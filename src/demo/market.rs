@@ -1,7 +1,7 @@
-//! A made-up market: several instruments on several venues, with the habits of real ones. Trades come in bursts,
-//! volatility clusters, the signs of trades persist, sizes have a heavy tail, prices keep to their tick.
+//! A simulated market with realistic statistics: bursty arrivals, volatility clustering, persistent trade signs,
+//! heavy-tailed sizes and tick-aligned prices.
 //!
-//! The same seed, starting time and rate make the same trades, one after the other.
+//! The same seed, start time and rate produce the same sequence of trades.
 
 mod arrivals;
 mod instruments;
@@ -10,75 +10,75 @@ mod random;
 
 use std::fmt::Write as _;
 
-use self::arrivals::Arrivals;
+use self::arrivals::TradeArrivalProcess;
 use self::instruments::{INSTRUMENTS, Instrument, VENUES};
 use self::price::PricePath;
-use self::random::Random;
-use super::feed::Source;
+use self::random::MarketRng;
+use super::feed::RowSource;
 
-/// Chance that a trade has the sign of the instrument's trade before it.
+/// Probability that a trade repeats the side of the instrument's previous trade; otherwise the side is random.
 const SIGN_PERSISTENCE: f64 = 0.72;
-/// Exponent of the tail of sizes: with 1.6 the mean exists and the variance does not.
+/// Pareto exponent of trade sizes. At 1.6 the mean is finite and the variance is not.
 const SIZE_TAIL: f64 = 1.6;
-/// The largest size in medians.
+/// Largest trade size, as a multiple of the median.
 const MAX_SIZE_MEDIANS: f64 = 5_000.0;
 
-/// One trade.
+/// One trade of the simulated market.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Trade {
-    /// When it happened, in microseconds since 1970.
+pub struct SimulatedTrade {
+    /// Time of the trade, in Unix microseconds.
     pub event_us: i64,
-    /// What was traded.
+    /// Symbol of the instrument, such as `BTC-USD`.
     pub symbol: &'static str,
-    /// Where.
+    /// Name of the fictional exchange.
     pub venue: &'static str,
-    /// At what price, a multiple of the instrument's tick.
+    /// Price, a multiple of the instrument's tick size.
     pub price: f64,
-    /// How much, a multiple of the instrument's lot.
+    /// Quantity, a multiple of the instrument's lot size.
     pub amount: f64,
-    /// 1 if the buyer took the offer, -1 if the seller took the bid.
+    /// 1 if the buyer was the aggressor, -1 if the seller was.
     pub side: i32,
 }
 
-/// The market, at some moment.
-pub struct Market {
-    random: Random,
-    arrivals: Arrivals,
-    books: Vec<Book>,
-    /// A Brownian path that all instruments follow in part.
+/// Deterministic generator of trades for several instruments.
+pub struct MarketSimulator {
+    random: MarketRng,
+    arrivals: TradeArrivalProcess,
+    books: Vec<InstrumentState>,
+    /// Market-wide Brownian factor with which all instruments correlate.
     common: f64,
     common_at_s: f64,
     start_us: i64,
     next_at_s: f64,
 }
 
-/// The state of one instrument.
-struct Book {
+/// Price path and last trade side of one instrument.
+struct InstrumentState {
     instrument: &'static Instrument,
     path: PricePath,
     common_before: f64,
     last_side: i32,
 }
 
-impl Market {
-    /// A market that opens at `start_us` (microseconds since 1970) with `rate_rows_per_s` trades a second on average.
+impl MarketSimulator {
+    /// Creates a market that opens at `start_us` (Unix microseconds) and averages `rate_rows_per_s` trades per second.
     #[must_use]
     pub fn new(seed: u64, start_us: i64, rate_rows_per_s: f64) -> Self {
-        let mut random = Random::new(seed ^ start_us.unsigned_abs());
-        let books = INSTRUMENTS.iter().map(|instrument| Book::new(instrument, &mut random)).collect();
-        let mut arrivals = Arrivals::new(rate_rows_per_s);
+        let mut random = MarketRng::new(seed ^ start_us.unsigned_abs());
+        let books = INSTRUMENTS.iter().map(|instrument| InstrumentState::new(instrument, &mut random)).collect();
+        let mut arrivals = TradeArrivalProcess::new(rate_rows_per_s);
         let next_at_s = arrivals.next(&mut random);
         Self { random, arrivals, books, common: 0.0, common_at_s: 0.0, start_us, next_at_s }
     }
 
-    /// When the next trade happens, in microseconds since 1970.
+    /// Time of the next trade, in Unix microseconds.
     #[must_use]
     pub fn next_at_us(&self) -> i64 {
         self.start_us.saturating_add((self.next_at_s * 1e6) as i64)
     }
 
-    /// The next trade.
-    pub fn next_trade(&mut self) -> Trade {
+    /// Generates the next trade.
+    pub fn next_trade(&mut self) -> SimulatedTrade {
         let (at_s, event_us) = (self.next_at_s, self.next_at_us());
         let random = &mut self.random;
         self.common += (at_s - self.common_at_s).max(0.0).sqrt() * random.normal();
@@ -90,13 +90,13 @@ impl Market {
     }
 }
 
-impl Book {
-    fn new(instrument: &'static Instrument, random: &mut Random) -> Self {
+impl InstrumentState {
+    fn new(instrument: &'static Instrument, random: &mut MarketRng) -> Self {
         let path = PricePath::new(instrument.price, instrument.daily_volatility, random);
         Self { instrument, path, common_before: 0.0, last_side: random.sign() }
     }
 
-    fn trade(&mut self, random: &mut Random, at_s: f64, event_us: i64, common: f64, stress: f64) -> Trade {
+    fn trade(&mut self, random: &mut MarketRng, at_s: f64, event_us: i64, common: f64, stress: f64) -> SimulatedTrade {
         let moved = common - std::mem::replace(&mut self.common_before, common);
         self.path.advance(random, at_s, moved * self.instrument.common_share, self.instrument.common_share, stress);
         if random.uniform() > SIGN_PERSISTENCE {
@@ -106,8 +106,8 @@ impl Book {
         let tick = self.instrument.tick();
         let half_spread = self.path.half_spread(tick);
         let price = self.path.price() + f64::from(self.last_side) * half_spread;
-        self.path.push(f64::from(self.last_side), amount / self.instrument.median_amount);
-        Trade {
+        self.path.apply_impact(f64::from(self.last_side), amount / self.instrument.median_amount);
+        SimulatedTrade {
             event_us,
             symbol: self.instrument.symbol,
             venue: random.weighted_index(&self.instrument.venue_weights).map_or(VENUES[0], |index| VENUES[index]),
@@ -117,8 +117,8 @@ impl Book {
         }
     }
 
-    /// A size with a heavy tail; people like round ones.
-    fn amount(&self, random: &mut Random) -> f64 {
+    /// Draws a trade size from a mix of round lots, a Pareto tail and a log-normal body.
+    fn amount(&self, random: &mut MarketRng) -> f64 {
         let instrument = self.instrument;
         let medians = if random.uniform() < 0.2 {
             [0.5, 1.0, 2.0, 5.0, 10.0, 20.0][random.below(6)]
@@ -131,14 +131,15 @@ impl Book {
     }
 }
 
-impl Source for Market {
+impl RowSource for MarketSimulator {
     fn due_us(&self) -> i64 {
         self.next_at_us()
     }
 
     fn write_row(&mut self, out: &mut String) {
         let trade = self.next_trade();
-        // Symbols and venues are our own words and need no escaping; Debug prints a double with a point, shortest.
+        // Symbols and venues are constants that need no JSON escaping. `{:?}` prints the shortest form of a float, with
+        // a decimal point.
         let _ = write!(
             out,
             r#"{{"event_ts":{},"symbol":"{}","venue":"{}","price":{:?},"amount":{:?},"side":{}}}"#,

@@ -1,5 +1,5 @@
-//! `streamcast-uring demo`: a broker with two streams that never stand still. `trades` is a made-up market, `host` is this
-//! machine's own telemetry. Both come in the way any publisher's rows do: over a WebSocket.
+//! `streamcast-uring demo`: a broker with two continuously fed streams. `trades` is a simulated market and `host` is
+//! this machine's telemetry. Both are published over WebSockets, like any client's rows.
 
 mod banner;
 mod feed;
@@ -10,7 +10,7 @@ mod root;
 mod run;
 mod streams;
 
-pub use market::{Market, Trade};
+pub use market::{MarketSimulator, SimulatedTrade};
 pub use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
-pub use root::Root;
-pub use run::{DemoError, Serving, run};
+pub use root::DemoRoot;
+pub use run::{DemoError, RunningBrokerInfo, run};

@@ -1,34 +1,34 @@
-//! What the demo can be told.
+//! Options of the demo.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::config::{CoreRequest, Log};
+use crate::config::{CoreOptions, LoggingConfig};
 
-/// Fewest trades a second.
+/// Lowest allowed trade rate, in rows per second.
 pub const MIN_RATE_ROWS_PER_S: f64 = 1.0;
-/// Most trades a second.
+/// Highest allowed trade rate, in rows per second.
 pub const MAX_RATE_ROWS_PER_S: f64 = 100_000.0;
-/// Trades a second unless told otherwise; their log grows by about 2 MB a minute.
+/// Default trade rate, in rows per second. The log then grows by about 2 MB per minute.
 pub const DEFAULT_RATE_ROWS_PER_S: f64 = 200.0;
 
-/// How the demo is run.
+/// Options of the `demo` command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DemoOptions {
-    /// Data root, kept at the end; without one a temporary folder, removed at the end.
+    /// Data root to use and keep. `None` uses a temporary directory that is removed on exit.
     pub root: Option<PathBuf>,
-    /// Where the broker listens; port 0 is a free one.
+    /// Listen address; port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Trades a second on average, from [`MIN_RATE_ROWS_PER_S`] to [`MAX_RATE_ROWS_PER_S`].
+    /// Mean trades per second, from [`MIN_RATE_ROWS_PER_S`] to [`MAX_RATE_ROWS_PER_S`].
     pub rate_rows_per_s: f64,
-    /// Seed of the market: the same seed and starting time make the same trades. Without one, a new market every time.
+    /// Seed of the market simulation. `None` picks a new seed on every run.
     pub seed: Option<u64>,
-    /// Cores of the broker, as for the command that serves.
-    pub cores: CoreRequest,
-    /// Whether an address other than loopback may be served although nobody is asked for a password.
+    /// CPU cores of the broker.
+    pub cores: CoreOptions,
+    /// Allows listening on a non-loopback address without authentication.
     pub insecure: bool,
-    /// What is logged and how.
-    pub log: Log,
+    /// Log level and format.
+    pub log: LoggingConfig,
 }
 
 impl Default for DemoOptions {
@@ -38,9 +38,9 @@ impl Default for DemoOptions {
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
             rate_rows_per_s: DEFAULT_RATE_ROWS_PER_S,
             seed: None,
-            cores: CoreRequest::default(),
+            cores: CoreOptions::default(),
             insecure: false,
-            log: Log::default(),
+            log: LoggingConfig::default(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The folder of a demo: the one it was given, or one of its own that goes with it.
+//! The demo's data root: a given directory, or a temporary one that is removed on exit.
 
 use std::fs::{DirBuilder, File, ReadDir};
 use std::io;
@@ -6,25 +6,24 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Names tried before giving up.
+/// Number of temporary directory names to try before giving up.
 const MAX_TRIES: u32 = 16;
 
-/// The file by which a demo knows a data root that one has made. No stream is called like it.
-const MARK: &str = ".demo";
+/// Marker file that identifies a data root created by the demo. It is not a valid stream name.
+const MARKER_FILE: &str = ".demo";
 
-/// A folder; a temporary one is removed with everything in it when this is dropped.
-pub struct Root {
+/// The demo's data root. A temporary one is removed recursively on drop.
+pub struct DemoRoot {
     path: PathBuf,
-    /// The folder that was made, kept open so that no other gets its number.
+    /// The temporary directory, kept open so that its inode number cannot be reused.
     temporary: Option<File>,
 }
 
-impl Root {
-    /// The given folder (made when it is first used), or a new one below the system's temporary folder that only
-    /// this user can enter.
+impl DemoRoot {
+    /// Uses the `given` path, or creates a private directory (mode 0700) in the system's temporary directory.
     ///
     /// # Errors
-    /// If no folder can be made.
+    /// Fails if the temporary directory cannot be created.
     pub fn new(given: Option<PathBuf>) -> io::Result<Self> {
         if let Some(path) = given {
             return Ok(Self { path, temporary: None });
@@ -42,37 +41,38 @@ impl Root {
         }
     }
 
-    /// Where it is.
+    /// Path of the data root.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether it is removed at the end.
+    /// Whether the directory is removed on drop.
     pub fn is_temporary(&self) -> bool {
         self.temporary.is_some()
     }
 
-    /// Whether made-up rows may go into it: it has nothing in it, or is a demo's. A broker says why one cannot be read.
-    pub(super) fn is_for_a_demo(&self) -> bool {
+    /// Whether the directory is empty or was created by a demo. An unreadable directory passes, so that the broker
+    /// reports the error.
+    pub(super) fn is_empty_or_demo(&self) -> bool {
         let is_used = |mut entries: ReadDir| entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == "lost+found"));
-        self.path.join(MARK).exists() || !self.path.read_dir().is_ok_and(is_used)
+        self.path.join(MARKER_FILE).exists() || !self.path.read_dir().is_ok_and(is_used)
     }
 
-    /// Notes that it is a demo's.
+    /// Writes the marker file, so that a later demo may reuse the directory.
     pub(super) fn mark(&self) {
-        if let Err(error) = File::create(self.path.join(MARK)) {
+        if let Err(error) = File::create(self.path.join(MARKER_FILE)) {
             tracing::warn!(%error, root = %self.path.display(), "the next demo will not take this folder");
         }
     }
 
-    /// Removes it now, if it is temporary.
+    /// Removes the directory now if it is temporary.
     pub fn remove(&self) {
-        // Somebody may have moved it away, and put another in its place.
-        let number = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
-        let made = self.temporary.as_ref().and_then(|made| number(made.metadata()));
+        // Compare inodes: the directory may have been moved and replaced by another.
+        let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
+        let made = self.temporary.as_ref().and_then(|made| inode(made.metadata()));
         if made.is_some()
-            && made == number(self.path.symlink_metadata())
-            // A broker that is ended at once may be making a file.
+            && made == inode(self.path.symlink_metadata())
+            // Retry once: a broker that is being killed may still be creating a file.
             && let Err(error) = std::fs::remove_dir_all(&self.path).or_else(|_| std::fs::remove_dir_all(&self.path))
         {
             tracing::warn!(%error, root = %self.path.display(), "the demo's folder stays behind");
@@ -80,7 +80,7 @@ impl Root {
     }
 }
 
-impl Drop for Root {
+impl Drop for DemoRoot {
     fn drop(&mut self) {
         self.remove();
     }
@@ -91,22 +91,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_own_folder_goes_and_a_given_one_stays() {
-        let own = Root::new(None).expect("a folder");
-        let (path, other) = (own.path().to_owned(), Root::new(None).expect("another folder"));
+    fn only_a_temporary_directory_is_removed() {
+        let own = DemoRoot::new(None).expect("a folder");
+        let (path, other) = (own.path().to_owned(), DemoRoot::new(None).expect("another folder"));
         assert!(own.is_temporary() && path.is_dir() && other.path() != path);
         std::fs::write(path.join("journal"), "rows").expect("written");
         drop(own);
         assert!(!path.exists());
-        let given = Root::new(Some(other.path().to_owned())).expect("given");
+        let given = DemoRoot::new(Some(other.path().to_owned())).expect("given");
         assert!(!given.is_temporary());
         drop(given);
         assert!(other.path().is_dir());
     }
 
     #[test]
-    fn a_folder_in_the_place_of_its_own_stays() {
-        let own = Root::new(None).expect("a folder");
+    fn replaced_directory_is_not_removed() {
+        let own = DemoRoot::new(None).expect("a folder");
         let path = own.path().to_owned();
         std::fs::remove_dir(&path).expect("removed");
         std::fs::create_dir(&path).expect("another");

@@ -1,4 +1,4 @@
-//! The two streams of the demo as the broker is told of them.
+//! Schemas and broker configuration of the demo's two streams.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,44 +6,48 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::options::DemoOptions;
-use crate::config::{Config, Lake, Slow, StreamConfig};
+use crate::config::{BrokerConfig, LakeMaintenanceConfig, SlowSubscriberMode, StreamConfig};
 
-/// The made-up market.
+/// Name of the stream of simulated trades.
 pub const TRADES: &str = "trades";
-/// This machine.
+/// Name of the stream of this machine's telemetry.
 pub const HOST: &str = "host";
 
-/// How often everything is brought into the tables: who looks at a demo's table wants to see it grow.
+/// Flush interval; short, so that the demo's Iceberg tables grow visibly.
 const FLUSH_EVERY: Duration = Duration::from_secs(10);
-/// How often files are looked for that are not in the tables yet.
+/// Interval at which sealed files are committed to the Iceberg tables.
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
-/// The table of a stream below a data root (docs/storage.md).
+/// Default path of a stream's Iceberg table (docs/internals/storage-format.md#data-root-layout).
 pub fn table(root: &Path, stream: &str) -> PathBuf {
     root.join(format!("{stream}/{stream}/published/{stream}"))
 }
 
 /// The broker's configuration for a demo in `root`.
-pub fn config(options: &DemoOptions, root: PathBuf) -> Config {
-    Config {
+pub fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
+    BrokerConfig {
         listen: options.listen,
         root,
         cores: options.cores.clone(),
         insecure: options.insecure,
         log: options.log,
-        lake: Lake { flush_every: Some(FLUSH_EVERY), publish_every: PUBLISH_EVERY, ..Lake::default() },
+        lake: LakeMaintenanceConfig {
+            flush_every: Some(FLUSH_EVERY),
+            publish_every: PUBLISH_EVERY,
+            ..LakeMaintenanceConfig::default()
+        },
         streams: vec![stream(TRADES, trades_schema(), true), stream(HOST, host_schema(), false)],
-        ..Config::default()
+        ..BrokerConfig::default()
     }
 }
 
-/// A stream that can be replayed from its first row however long the demo runs, by readers of any speed.
+/// Configures a stream with unlimited replay, whose slow subscribers fall back to replay instead of being disconnected.
 fn stream(name: &str, schema: Value, exactly_once: bool) -> StreamConfig {
     StreamConfig {
         exactly_once: Some(exactly_once),
         sort_by: vec!["event_ts".to_owned()],
         max_replay: None,
-        slow: Slow::Replay,
+        slow: SlowSubscriberMode::Replay,
         ..StreamConfig::new(name, Some(schema))
     }
 }
@@ -64,27 +68,27 @@ fn trades_schema() -> Value {
 }
 
 fn host_schema() -> Value {
-    let share = json!({"type": "number"});
-    let known = json!({"type": ["number", "null"]});
+    let number = json!({"type": "number"});
+    let nullable = json!({"type": ["number", "null"]});
     let bytes = json!({"type": "integer"});
     json!({
         "type": "object",
         "properties": {
             "event_ts": {"type": "integer"},
-            "busy": share,
+            "busy": number,
             "busy_per_core": {"type": "array", "items": {"type": "number"}},
-            "run_queue_us": known,
-            "waiting_tasks": known,
-            "switches_per_s": share,
-            "rx_bytes_per_s": share,
-            "tx_bytes_per_s": share,
-            "rx_packets_per_s": share,
-            "tx_packets_per_s": share,
-            "loopback_bytes_per_s": share,
+            "run_queue_us": nullable,
+            "waiting_tasks": nullable,
+            "switches_per_s": number,
+            "rx_bytes_per_s": number,
+            "tx_bytes_per_s": number,
+            "rx_packets_per_s": number,
+            "tx_packets_per_s": number,
+            "loopback_bytes_per_s": number,
             "memory_used_bytes": bytes,
-            "pressure_cpu": known,
-            "pressure_io": known,
-            "pressure_memory": known,
+            "pressure_cpu": nullable,
+            "pressure_io": nullable,
+            "pressure_memory": nullable,
         },
         "required": [
             "event_ts", "busy", "busy_per_core", "switches_per_s", "rx_bytes_per_s", "tx_bytes_per_s",
@@ -98,12 +102,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_schemas_are_schemas_of_the_wire_and_both_streams_are_replayable_for_ever() {
+    fn demo_streams_are_valid_and_fully_replayable() {
         let config = config(&DemoOptions::default(), PathBuf::from("somewhere"));
         let names: Vec<&str> = config.streams.iter().map(|stream| &*stream.name).collect();
         assert_eq!(names, [TRADES, HOST]);
         for stream in &config.streams {
-            assert!(stream.durable && stream.max_replay.is_none() && stream.slow == Slow::Replay);
+            assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberMode::Replay);
             let schema = stream.schema.as_ref().expect("a schema");
             streamcast_proto::schema::Schema::compile(schema, true).expect("a schema of the wire");
             assert!(schema["properties"].get(&*stream.sort_by[0]).is_some());

@@ -1,27 +1,27 @@
-//! What a caller can want to do, and to what (wire.md section 11.1).
+//! Actions and resources that grants refer to (docs/reference/policy-file.md#actions).
 
 use std::fmt;
 
-/// What a caller wants to do.
+/// A class of operations that a principal can be authorized for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Action {
-    /// Subscribe, replay, read batches.
+pub enum AuthAction {
+    /// `data.read`: subscribe, replay and read rows over HTTP.
     DataRead,
-    /// Publish, insert batches.
+    /// `data.publish`: publish rows and insert batches.
     DataPublish,
-    /// See counters.
+    /// `stats.read`: read statistics.
     StatsRead,
-    /// See declarations and operations.
+    /// `control.read`: read stream declarations and operations.
     ControlRead,
-    /// Declare, serve, stop, retire; create and delete.
+    /// `control.mutate`: declare, serve, stop, retire, create and delete streams.
     ControlMutate,
-    /// Migrate.
+    /// `control.migrate`: migrate a stream to a new schema.
     ControlMigrate,
 }
 
-impl Action {
-    /// Every action, in the order of the contract.
-    pub const ALL: [Self; 6] = [
+impl AuthAction {
+    /// All actions, in discriminant order.
+    pub(crate) const ALL: [Self; 6] = [
         Self::DataRead,
         Self::DataPublish,
         Self::StatsRead,
@@ -30,9 +30,9 @@ impl Action {
         Self::ControlMigrate,
     ];
 
-    /// The contract's word.
+    /// Returns the action's name as written in a policy, such as `data.read`.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::DataRead => "data.read",
             Self::DataPublish => "data.publish",
@@ -43,25 +43,25 @@ impl Action {
         }
     }
 
-    /// The action of a word, if it is one.
+    /// Parses an action name such as `data.read`. Case-sensitive.
     #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|action| action.as_str() == word)
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|action| action.as_str() == name)
     }
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for AuthAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
 
-/// What a caller wants to do it to.
+/// The object of an authorization check: one stream, or the collection of streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resource<'a> {
-    /// A call that is about no single stream: the contract's `*`.
+pub enum AuthResource<'a> {
+    /// The collection of streams, for requests that do not address a single stream.
     Collection,
-    /// The stream of this name, whether there is one or not.
+    /// The stream with this name, whether or not it exists.
     Stream(&'a str),
 }
 
@@ -70,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_and_actions_are_one_to_one() {
-        for action in Action::ALL {
-            assert_eq!(Action::parse(action.as_str()), Some(action));
+    fn action_names_round_trip() {
+        for action in AuthAction::ALL {
+            assert_eq!(AuthAction::parse(action.as_str()), Some(action));
             assert_eq!(action.to_string(), action.as_str());
         }
-        for word in ["", "data", "data.*", "DATA.READ", "data.read "] {
-            assert_eq!(Action::parse(word), None, "{word:?}");
+        for name in ["", "data", "data.*", "DATA.READ", "data.read "] {
+            assert_eq!(AuthAction::parse(name), None, "{name:?}");
         }
     }
 }

@@ -1,63 +1,74 @@
-//! What was found out about credentials lately, so that a password is hashed once and not for every connection.
+//! Cache of credential verification results, so that a password is not hashed for every connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::credential::Fingerprint;
+use super::credential::CredentialFingerprint;
 use super::principal::Principal;
-use super::token::Unfit;
+use super::token::CredentialError;
 
-/// Right credentials that are remembered, and as many others; the oldest go.
-const MAX_REMEMBERED: usize = 16_384;
-/// How long a wrong credential is remembered.
-const WRONG_FOR: Duration = Duration::from_secs(10);
-/// The same for a token whose key is unknown: the issuer may show it any moment. It is only for whoever waits for the check
-/// to be told.
-const UNKNOWN_FOR: Duration = Duration::from_secs(1);
+/// Capacity of each cache partition (valid and invalid credentials). The oldest entry is evicted first.
+const MAX_ENTRIES: usize = 16_384;
+/// Time to live of a cached rejection.
+const INVALID_TTL: Duration = Duration::from_secs(10);
+/// Time to live of a rejection caused by an unknown signing key. Short, because the issuer may publish the key at any
+/// moment; the entry only has to last until the waiting requests have read it.
+const UNKNOWN_KEY_TTL: Duration = Duration::from_secs(1);
 
-/// What is known of credentials, by fingerprint. It belongs to one policy and goes with it.
-pub struct Cache {
-    /// The right ones and the others, apart: anybody can show any number of those.
-    known: Mutex<[Known; 2]>,
-    right_for: Duration,
+/// Verification results by credential fingerprint. Each loaded policy has its own cache, so a reload clears it.
+pub struct CredentialCache {
+    /// Valid and invalid credentials are cached separately, so that a flood of invalid ones cannot evict valid ones.
+    partitions: Mutex<[CachePartition; 2]>,
+    valid_ttl: Duration,
 }
 
 #[derive(Default)]
-struct Known {
-    entries: HashMap<Fingerprint, (Result<Principal, Unfit>, Instant)>,
-    order: VecDeque<Fingerprint>,
+struct CachePartition {
+    entries: HashMap<CredentialFingerprint, (Result<Principal, CredentialError>, Instant)>,
+    order: VecDeque<CredentialFingerprint>,
 }
 
-impl Cache {
-    /// Remembers right credentials for this long.
-    pub fn new(right_for: Duration) -> Self {
-        Self { known: Mutex::default(), right_for }
+impl CredentialCache {
+    /// Creates a cache that keeps valid credentials for `valid_ttl`.
+    pub(crate) fn new(valid_ttl: Duration) -> Self {
+        Self { partitions: Mutex::default(), valid_ttl }
     }
 
-    /// The principal of a credential, or why it has none; `None` for one that must be checked.
-    pub fn get(&self, fingerprint: &Fingerprint, now: Instant) -> Option<Result<Principal, Unfit>> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let (found, until) = known.iter().find_map(|known| known.entries.get(fingerprint))?;
-        (now < *until).then(|| found.clone())
+    /// Returns the cached verification result, or `None` if it is missing or expired.
+    pub(crate) fn get(
+        &self,
+        fingerprint: &CredentialFingerprint,
+        now: Instant,
+    ) -> Option<Result<Principal, CredentialError>> {
+        let partition = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let (result, expires_at) = partition.iter().find_map(|partition| partition.entries.get(fingerprint))?;
+        (now < *expires_at).then(|| result.clone())
     }
 
-    /// Remembers what was found out.
-    pub fn put(&self, fingerprint: Fingerprint, found: Result<Principal, Unfit>, now: Instant) {
-        let keep = match &found {
-            Ok(_) => self.right_for,
-            Err(Unfit::Wrong | Unfit::Stale) => WRONG_FOR,
-            Err(Unfit::KeyUnknown | Unfit::KeysAwaited | Unfit::KeysAway) => UNKNOWN_FOR,
+    /// Caches a verification result, with a time to live that depends on the result.
+    pub(crate) fn insert(
+        &self,
+        fingerprint: CredentialFingerprint,
+        result: Result<Principal, CredentialError>,
+        now: Instant,
+    ) {
+        let ttl = match &result {
+            Ok(_) => self.valid_ttl,
+            Err(CredentialError::Invalid | CredentialError::Expired) => INVALID_TTL,
+            Err(CredentialError::UnknownKey | CredentialError::JwksPending | CredentialError::JwksUnavailable) => {
+                UNKNOWN_KEY_TTL
+            }
         };
-        let [right, wrong] = &mut *self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let (known, other) = if found.is_ok() { (right, wrong) } else { (wrong, right) };
+        let [valid, invalid] = &mut *self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let (partition, other) = if result.is_ok() { (valid, invalid) } else { (invalid, valid) };
         other.entries.remove(&fingerprint);
-        if known.entries.insert(fingerprint, (found, now + keep)).is_none() {
-            known.order.push_back(fingerprint);
+        if partition.entries.insert(fingerprint, (result, now + ttl)).is_none() {
+            partition.order.push_back(fingerprint);
         }
-        while known.order.len() > MAX_REMEMBERED {
-            if let Some(oldest) = known.order.pop_front() {
-                known.entries.remove(&oldest);
+        while partition.order.len() > MAX_ENTRIES {
+            if let Some(oldest) = partition.order.pop_front() {
+                partition.entries.remove(&oldest);
             }
         }
     }
@@ -68,33 +79,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn right_and_wrong_are_remembered_for_their_time() {
-        let (cache, now) = (Cache::new(Duration::from_secs(300)), Instant::now());
-        cache.put([1; 32], Ok(Principal::public()), now);
-        cache.put([2; 32], Err(Unfit::Wrong), now);
-        cache.put([4; 32], Err(Unfit::KeyUnknown), now);
+    fn entries_expire_after_their_ttl() {
+        let (cache, now) = (CredentialCache::new(Duration::from_secs(300)), Instant::now());
+        cache.insert([1; 32], Ok(Principal::public()), now);
+        cache.insert([2; 32], Err(CredentialError::Invalid), now);
+        cache.insert([4; 32], Err(CredentialError::UnknownKey), now);
         assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(299)), Some(Ok(Principal::public())));
         assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(300)), None);
-        assert_eq!(cache.get(&[2; 32], now), Some(Err(Unfit::Wrong)));
-        assert_eq!(cache.get(&[2; 32], now + WRONG_FOR), None);
+        assert_eq!(cache.get(&[2; 32], now), Some(Err(CredentialError::Invalid)));
+        assert_eq!(cache.get(&[2; 32], now + INVALID_TTL), None);
         assert_eq!(cache.get(&[3; 32], now), None);
-        assert_eq!(cache.get(&[4; 32], now), Some(Err(Unfit::KeyUnknown)));
-        assert_eq!(cache.get(&[4; 32], now + UNKNOWN_FOR), None);
+        assert_eq!(cache.get(&[4; 32], now), Some(Err(CredentialError::UnknownKey)));
+        assert_eq!(cache.get(&[4; 32], now + UNKNOWN_KEY_TTL), None);
     }
 
     #[test]
-    fn it_does_not_grow_without_end() {
-        let (cache, now) = (Cache::new(Duration::from_secs(300)), Instant::now());
-        cache.put([1; 32], Err(Unfit::KeyUnknown), now);
-        cache.put([1; 32], Ok(Principal::public()), now);
-        for number in 0..MAX_REMEMBERED as u64 + 10 {
+    fn cache_size_is_bounded() {
+        let (cache, now) = (CredentialCache::new(Duration::from_secs(300)), Instant::now());
+        cache.insert([1; 32], Err(CredentialError::UnknownKey), now);
+        cache.insert([1; 32], Ok(Principal::public()), now);
+        for number in 0..MAX_ENTRIES as u64 + 10 {
             let mut fingerprint = [0; 32];
             fingerprint[..8].copy_from_slice(&number.to_le_bytes());
-            cache.put(fingerprint, Err(Unfit::Wrong), now);
-            cache.put(fingerprint, Err(Unfit::Wrong), now);
+            cache.insert(fingerprint, Err(CredentialError::Invalid), now);
+            cache.insert(fingerprint, Err(CredentialError::Invalid), now);
         }
         assert_eq!(cache.get(&[1; 32], now), Some(Ok(Principal::public())));
-        let [_, known] = &*cache.known.lock().unwrap();
-        assert_eq!((known.entries.len(), known.order.len()), (MAX_REMEMBERED, MAX_REMEMBERED));
+        let [_, partition] = &*cache.partitions.lock().unwrap();
+        assert_eq!((partition.entries.len(), partition.order.len()), (MAX_ENTRIES, MAX_ENTRIES));
     }
 }

@@ -1,74 +1,75 @@
-//! What a caller shows: a name and a password, a key, a token, or a ticket.
+//! Extraction of credentials from a request: a password, an API key, a JWT or a ticket.
 
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 
-use super::head::RequestHead;
+use super::head::AuthRequestHead;
 use super::keys;
 
-/// The longest `Authorization` field that is looked at, in bytes.
-const MAX_FIELD_BYTES: usize = 16 * 1024;
-/// The longest password, in bytes: hashing takes time for each of them.
+/// Maximum accepted length of the `Authorization` header, in bytes.
+const MAX_HEADER_BYTES: usize = 16 * 1024;
+/// Maximum password length in bytes, which bounds the hashing time.
 const MAX_PASSWORD_BYTES: usize = 1024;
-/// The longest token, in bytes. One that names 200 groups, as Entra ID's may, has some 12 KiB.
+/// Maximum bearer token length in bytes. An Entra ID token with 200 groups has about 12 KiB.
 const MAX_TOKEN_BYTES: usize = 15 * 1024;
 
-/// What a caller shows. It holds secrets and has no text form.
+/// An unverified credential. Implements neither `Debug` nor `Display`, because it holds secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credential {
-    /// A name and a password (RFC 7617).
+    /// User name and password from HTTP Basic authentication (RFC 7617).
     Password {
-        /// The name.
+        /// User name, matched against the policy's principals.
         user: String,
-        /// The password.
+        /// Plaintext password.
         password: String,
     },
-    /// A key of ours; from `Bearer`, or as a password for clients that only know `Basic`.
+    /// An API key issued by the broker, sent as a bearer token or as the Basic password.
     Key(String),
-    /// A token of somebody else (RFC 7519).
+    /// A JSON Web Token from an external issuer (RFC 7519).
     Token(String),
-    /// A ticket of ours, from the query.
+    /// A single-use ticket from the `ticket=` query parameter.
     Ticket(String),
 }
 
-/// What is in a request.
+/// Result of extracting the credential from a request.
 #[derive(PartialEq, Eq)]
-pub enum Shown {
-    /// Nothing.
-    Nothing,
-    /// Something that is no credential at all.
+pub enum PresentedCredential {
+    /// The request has no credential.
+    Missing,
+    /// The `Authorization` header cannot be parsed, or a header that must be unique is repeated.
     Malformed,
-    /// This.
+    /// A well-formed credential, not yet verified.
     Credential(Credential),
 }
 
-/// Finds out what a request shows. The field goes before a ticket: browsers send both.
-pub fn shown(head: &RequestHead<'_>) -> Shown {
-    if head.ambiguous {
-        return Shown::Malformed;
+/// Extracts a request's credential. The `Authorization` header takes precedence over a ticket, because browsers may
+/// send both.
+pub fn presented_credential(head: &AuthRequestHead<'_>) -> PresentedCredential {
+    if head.has_duplicate_header {
+        return PresentedCredential::Malformed;
     }
     match head.authorization {
-        Some(field) => parse(field).map_or(Shown::Malformed, Shown::Credential),
+        Some(header) => parse(header).map_or(PresentedCredential::Malformed, PresentedCredential::Credential),
         None => match ticket(head.target) {
-            Some(ticket) => Shown::Credential(Credential::Ticket(ticket)),
-            None => Shown::Nothing,
+            Some(ticket) => PresentedCredential::Credential(Credential::Ticket(ticket)),
+            None => PresentedCredential::Missing,
         },
     }
 }
 
-fn parse(field: &[u8]) -> Option<Credential> {
-    if field.len() > MAX_FIELD_BYTES {
+fn parse(header: &[u8]) -> Option<Credential> {
+    if header.len() > MAX_HEADER_BYTES {
         return None;
     }
-    let field = std::str::from_utf8(field).ok()?;
-    let (scheme, rest) = field.split_once(' ')?;
+    let header = std::str::from_utf8(header).ok()?;
+    let (scheme, rest) = header.split_once(' ')?;
     let value = rest.trim_start_matches(' ');
     if scheme.eq_ignore_ascii_case("bearer") {
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
+        let is_token_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
         return match value {
             "" => None,
-            _ if value.len() > MAX_TOKEN_BYTES || !value.bytes().all(plain) => None,
-            _ if keys::is_key(value) => Some(Credential::Key(value.to_owned())),
+            _ if value.len() > MAX_TOKEN_BYTES || !value.bytes().all(is_token_char) => None,
+            _ if keys::is_api_key(value) => Some(Credential::Key(value.to_owned())),
             _ => Some(Credential::Token(value.to_owned())),
         };
     }
@@ -77,27 +78,27 @@ fn parse(field: &[u8]) -> Option<Credential> {
     }
     let decoded = String::from_utf8(BASE64.decode(value.as_bytes()).ok()?).ok()?;
     let (user, password) = decoded.split_once(':')?;
-    if check_signs(password).is_err() || user.chars().any(char::is_control) {
+    if check_password_characters(password).is_err() || user.chars().any(char::is_control) {
         return None;
     }
-    if keys::is_key(password) {
+    if keys::is_api_key(password) {
         return Some(Credential::Key(password.to_owned()));
     }
     Some(Credential::Password { user: user.to_owned(), password: password.to_owned() })
 }
 
-/// Whether a password can be shown at all.
+/// Checks that a new password can be used with HTTP Basic authentication.
 ///
 /// # Errors
-/// Why it would let nobody in.
+/// If the password is too long, contains control characters or looks like an API key.
 pub fn check_password(password: &str) -> Result<(), String> {
-    if keys::is_key(password) {
+    if keys::is_api_key(password) {
         return Err("a password of the form sck_ID_SECRET would be taken for a key; choose another".to_owned());
     }
-    check_signs(password)
+    check_password_characters(password)
 }
 
-fn check_signs(password: &str) -> Result<(), String> {
+fn check_password_characters(password: &str) -> Result<(), String> {
     if password.len() > MAX_PASSWORD_BYTES {
         return Err(format!("a password has {MAX_PASSWORD_BYTES} bytes at most"));
     }
@@ -107,40 +108,41 @@ fn check_signs(password: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The key of the query that carries a ticket.
-const TICKET: &[u8] = b"ticket";
+/// Name of the query parameter that carries a ticket.
+const TICKET_PARAMETER: &[u8] = b"ticket";
 
-/// The ticket in a target, if exactly one is there.
+/// Returns the ticket in a request target, provided there is exactly one and it is well-formed.
 fn ticket(target: &[u8]) -> Option<String> {
     let query = target.splitn(2, |byte| *byte == b'?').nth(1)?;
-    let mut found = query.split(|byte| *byte == b'&').filter_map(|segment| value_of_ticket(segment));
+    let mut found = query.split(|byte| *byte == b'&').filter_map(|segment| ticket_value(segment));
     let ticket = found.next()?;
-    let sound = ticket.len() <= 128 && ticket.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
-    (sound && found.next().is_none()).then(|| String::from_utf8_lossy(ticket).into_owned())
+    let is_well_formed =
+        ticket.len() <= 128 && ticket.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
+    (is_well_formed && found.next().is_none()).then(|| String::from_utf8_lossy(ticket).into_owned())
 }
 
-fn value_of_ticket(segment: &[u8]) -> Option<&[u8]> {
-    segment.strip_prefix(TICKET)?.strip_prefix(b"=")
+fn ticket_value(segment: &[u8]) -> Option<&[u8]> {
+    segment.strip_prefix(TICKET_PARAMETER)?.strip_prefix(b"=")
 }
 
-/// A target without its tickets: what the rest of the program gets to see.
+/// Removes all `ticket=` parameters from a request target, so that later parsing and logging never see them.
 #[must_use]
 pub fn without_ticket(target: &[u8]) -> Vec<u8> {
     let mut parts = target.splitn(2, |byte| *byte == b'?');
     let path = parts.next().unwrap_or_default();
     let Some(query) = parts.next() else { return target.to_vec() };
     let kept: Vec<&[u8]> =
-        query.split(|byte| *byte == b'&').filter(|segment| value_of_ticket(segment).is_none()).collect();
+        query.split(|byte| *byte == b'&').filter(|segment| ticket_value(segment).is_none()).collect();
     if kept.is_empty() { path.to_vec() } else { [path, &kept.join(&b'&')].join(&b'?') }
 }
 
-/// Names a credential where the credential itself should not be kept; useless without the process's own `salt`.
-pub type Fingerprint = [u8; 32];
+/// Salted SHA-256 of a credential, used as a cache key in place of the secret. The salt is random per process.
+pub type CredentialFingerprint = [u8; 32];
 
 impl Credential {
-    /// Its fingerprint.
+    /// Computes the credential's salted fingerprint.
     #[must_use]
-    pub fn fingerprint(&self, salt: &[u8; 32]) -> Fingerprint {
+    pub(crate) fn fingerprint(&self, salt: &[u8; 32]) -> CredentialFingerprint {
         let (kind, first, second) = match self {
             Self::Password { user, password } => (0u8, user.as_str(), password.as_str()),
             Self::Key(key) => (1, key.as_str(), ""),
@@ -161,10 +163,10 @@ impl Credential {
 mod tests {
     use super::*;
 
-    fn of(field: &str, target: &str) -> Shown {
-        let fields = [("authorization", field.as_bytes())];
+    fn presented(header: &str, target: &str) -> PresentedCredential {
+        let fields = [("authorization", header.as_bytes())];
         let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
-        shown(&RequestHead::new("GET", target.as_bytes(), fields, None))
+        presented_credential(&AuthRequestHead::new("GET", target.as_bytes(), fields, None))
     }
 
     fn basic(text: &str) -> String {
@@ -172,38 +174,54 @@ mod tests {
     }
 
     #[test]
-    fn passwords_tokens_keys_and_tickets_are_told_apart() {
+    fn classifies_passwords_tokens_keys_and_tickets() {
         let password = |user: &str, password: &str| {
-            Shown::Credential(Credential::Password { user: user.to_owned(), password: password.to_owned() })
+            PresentedCredential::Credential(Credential::Password {
+                user: user.to_owned(),
+                password: password.to_owned(),
+            })
         };
-        let key = format!("{}abcd_{}", keys::PREFIX, "x".repeat(43));
-        assert!(of(&basic("u:p:q"), "/") == password("u", "p:q"));
-        assert!(of(&basic("é:ü"), "/") == password("é", "ü"));
-        assert!(of("bAsIc  dTpw", "/") == password("u", "p"));
-        assert!(of(&basic(&format!("any:{key}")), "/") == Shown::Credential(Credential::Key(key.clone())));
-        assert!(of(&format!("Bearer {key}"), "/") == Shown::Credential(Credential::Key(key.clone())));
-        assert!(of("bearer a.b.c", "/") == Shown::Credential(Credential::Token("a.b.c".to_owned())));
-        assert!(of("", "/r?publish&ticket=abc") == Shown::Credential(Credential::Ticket("abc".to_owned())));
-        assert!(of(&basic("u:p"), "/r?ticket=abc") == password("u", "p"));
-        assert!(of("", "/r") == Shown::Nothing && of("", "/r?tickets=1") == Shown::Nothing);
+        let key = format!("{}abcd_{}", keys::API_KEY_PREFIX, "x".repeat(43));
+        assert!(presented(&basic("u:p:q"), "/") == password("u", "p:q"));
+        assert!(presented(&basic("é:ü"), "/") == password("é", "ü"));
+        assert!(presented("bAsIc  dTpw", "/") == password("u", "p"));
+        assert!(
+            presented(&basic(&format!("any:{key}")), "/")
+                == PresentedCredential::Credential(Credential::Key(key.clone()))
+        );
+        assert!(
+            presented(&format!("Bearer {key}"), "/") == PresentedCredential::Credential(Credential::Key(key.clone()))
+        );
+        assert!(
+            presented("bearer a.b.c", "/") == PresentedCredential::Credential(Credential::Token("a.b.c".to_owned()))
+        );
+        assert!(
+            presented("", "/r?publish&ticket=abc")
+                == PresentedCredential::Credential(Credential::Ticket("abc".to_owned()))
+        );
+        assert!(presented(&basic("u:p"), "/r?ticket=abc") == password("u", "p"));
+        assert!(
+            presented("", "/r") == PresentedCredential::Missing
+                && presented("", "/r?tickets=1") == PresentedCredential::Missing
+        );
     }
 
     #[test]
-    fn what_is_no_credential_is_not_taken_for_nothing() {
-        for field in ["Basic", "Basic !", "Basic dTpw=", "Basic dQ==", "Digest x", "Bearer ", "Bearer a b", "x"] {
-            assert!(of(field, "/") == Shown::Malformed, "{field}");
+    fn malformed_credentials_are_not_treated_as_missing() {
+        for header in ["Basic", "Basic !", "Basic dTpw=", "Basic dQ==", "Digest x", "Bearer ", "Bearer a b", "x"] {
+            assert!(presented(header, "/") == PresentedCredential::Malformed, "{header}");
         }
         let long = "p".repeat(MAX_PASSWORD_BYTES + 1);
-        for field in
+        for header in
             [basic(&format!("u:{long}")), basic("u:\np"), format!("Bearer {}", "t".repeat(MAX_TOKEN_BYTES + 1))]
         {
-            assert!(of(&field, "/") == Shown::Malformed);
+            assert!(presented(&header, "/") == PresentedCredential::Malformed);
         }
     }
 
     #[test]
-    fn a_target_loses_its_tickets_and_nothing_else() {
-        for (target, left) in [
+    fn without_ticket_strips_only_ticket_parameters() {
+        for (target, expected) in [
             ("/r", "/r"),
             ("/r?", "/r?"),
             ("/r?ticket=a", "/r"),
@@ -211,13 +229,13 @@ mod tests {
             ("/r?ticket=a&ticket=b&x?ticket=c", "/r?x?ticket=c"),
             ("/ticket=a", "/ticket=a"),
         ] {
-            assert_eq!(String::from_utf8_lossy(&without_ticket(target.as_bytes())), left, "{target}");
+            assert_eq!(String::from_utf8_lossy(&without_ticket(target.as_bytes())), expected, "{target}");
         }
-        assert!(of("", "/r?ticket=a&ticket=b") == Shown::Nothing);
+        assert!(presented("", "/r?ticket=a&ticket=b") == PresentedCredential::Missing);
     }
 
     #[test]
-    fn fingerprints_tell_credentials_apart() {
+    fn fingerprints_are_distinct_and_salted() {
         let password =
             |user: &str, password: &str| Credential::Password { user: user.to_owned(), password: password.to_owned() };
         let salt = [7; 32];

@@ -1,63 +1,64 @@
-//! What a policy or a key may say, and what hardly does what was meant. It only lets in less, so it is told and not refused.
+//! Policy lints: settings that are valid but probably mistakes. They can only deny access, so they are warnings rather
+//! than errors.
 
 use std::collections::HashSet;
 
-use super::file::{GrantsText, OneOrMore, PolicyFile};
-use super::keys::{KeyFile, unix_s};
+use super::file::{GrantsConfig, PolicyFile, StringOrList};
+use super::keys::{ApiKeyFile, unix_seconds};
 
-/// Most doubts that are told at a time: thousands of keys may have the same mistake.
-const MAX_TOLD: usize = 20;
+/// Maximum number of lint warnings logged per load. Thousands of keys can share one mistake.
+const MAX_WARNINGS: usize = 20;
 
-impl GrantsText {
-    /// What is to be said of a resource that looks like a pattern or a list and is none, if there is one.
+impl GrantsConfig {
+    /// Returns a warning for the first resource that looks like a glob, regex or list but is matched literally.
     #[must_use]
-    pub fn doubt(&self) -> Option<String> {
+    pub fn lint(&self) -> Option<String> {
         let Self::Some(allowed) = self else { return None };
-        let is_odd = |text: &str| {
+        let is_suspicious = |text: &str| {
             text == ".*" || text != text.trim() || text.strip_suffix('*').unwrap_or(text).contains(['*', ','])
         };
-        let text = allowed.values().flat_map(OneOrMore::texts).find(|text| is_odd(text))?;
+        let text = allowed.values().flat_map(StringOrList::as_slice).find(|text| is_suspicious(text))?;
         Some(format!(
             "{text:?} is taken letter by letter, with dots, commas and blanks; only a * at the end stands for more"
         ))
     }
 }
 
-/// Warns of what will not match.
-pub(super) fn report(policy: &PolicyFile, keys: &KeyFile) {
-    let mut doubts = Vec::new();
+/// Logs a warning for each origin, grant or API key that probably does not match as intended.
+pub(super) fn log_warnings(policy: &PolicyFile, keys: &ApiKeyFile) {
+    let mut warnings = Vec::new();
     for origin in &policy.origins {
         let port = if origin.starts_with("https://") { ":443" } else { ":80" };
         if origin.ends_with(port) {
-            doubts.push(format!("origin {origin:?}: browsers write it without {port}"));
+            warnings.push(format!("origin {origin:?}: browsers write it without {port}"));
         }
     }
-    let mut look = |kind: &str, name: &str, grants: &GrantsText| {
-        doubts.extend(grants.doubt().map(|doubt| format!("{kind} {name:?}: {doubt}")));
+    let mut lint_grants = |kind: &str, name: &str, grants: &GrantsConfig| {
+        warnings.extend(grants.lint().map(|warning| format!("{kind} {name:?}: {warning}")));
     };
     if let Some(anonymous) = &policy.anonymous {
-        look("table", "anonymous", &anonymous.grants);
+        lint_grants("table", "anonymous", &anonymous.grants);
     }
     for principal in &policy.principals {
-        look("principal", &principal.name, &principal.grants);
+        lint_grants("principal", &principal.name, &principal.grants);
     }
     for issuer in &policy.issuers {
-        look("issuer", &issuer.issuer, &issuer.grants);
+        lint_grants("issuer", &issuer.issuer, &issuer.grants);
         for role in &issuer.roles {
-            look("role", &role.value, &role.grants);
+            lint_grants("role", &role.value, &role.grants);
         }
     }
     let names: HashSet<&str> = policy.principals.iter().map(|principal| principal.name.as_str()).collect();
-    let now_s = unix_s(std::time::SystemTime::now());
+    let now_s = unix_seconds(std::time::SystemTime::now());
     for key in keys.keys.iter().filter(|key| key.expires.is_none_or(|expires| now_s < expires)) {
-        let doubt = match &key.grants {
-            Some(grants) => grants.doubt(),
+        let warning = match &key.grants {
+            Some(grants) => grants.lint(),
             None if names.contains(key.name.as_str()) => None,
             None => Some(format!("it may do nothing, for it has no grants and there is no principal {:?}", key.name)),
         };
-        doubts.extend(doubt.map(|doubt| format!("key {}: {doubt}", key.id)));
+        warnings.extend(warning.map(|warning| format!("key {}: {warning}", key.id)));
     }
-    for doubt in doubts.iter().take(MAX_TOLD) {
-        tracing::warn!(%doubt, "a part of the policy may not do what was meant");
+    for warning in warnings.iter().take(MAX_WARNINGS) {
+        tracing::warn!(%warning, "a part of the policy may not do what was meant");
     }
 }

@@ -1,61 +1,61 @@
-//! Why a policy cannot be used.
+//! Errors from loading and saving the policy and key files.
 
 use std::path::{Path, PathBuf};
 
-use super::keys::is_key;
+use super::keys::is_api_key;
 
-/// What is wrong with a policy or its files; no message repeats a secret.
+/// Error from loading or saving a policy file or key file. Messages never include secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
-    /// A file cannot be read or written.
+    /// Reading or writing a policy or key file failed.
     #[error("{path}: {source}", path = path.display())]
-    File {
-        /// The file.
+    Io {
+        /// Path of the file.
         path: PathBuf,
-        /// The system's words.
+        /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// A file was replaced, and that may not last.
+    /// The key file was replaced, but syncing its directory failed, so the change may not survive a power loss.
     #[error(
         "{path} is changed, but may be as before after a loss of power: {source}. `keys list` shows what it has; send SIGHUP to a \
          running broker",
         path = path.display()
     )]
     Unsynced {
-        /// The file.
+        /// Path of the key file.
         path: PathBuf,
-        /// The system's words.
+        /// Error from syncing the directory.
         source: std::io::Error,
     },
-    /// A file says something that is not understood.
+    /// A policy or key file has invalid contents.
     #[error("{path}: {detail}", path = path.display())]
-    Content {
-        /// The file.
+    InvalidFile {
+        /// Path of the file.
         path: PathBuf,
-        /// What, and where.
+        /// Description of the problem, with secrets redacted.
         detail: String,
     },
-    /// A thread did not start.
+    /// A credential verification thread could not be spawned.
     #[error("the threads that check passwords do not start: {0}; raise the limit on processes (`ulimit -u`)")]
     Thread(std::io::Error),
 }
 
 impl AuthError {
-    pub(super) fn file(path: &Path, source: std::io::Error) -> Self {
-        Self::File { path: path.to_owned(), source }
+    pub(super) fn io(path: &Path, source: std::io::Error) -> Self {
+        Self::Io { path: path.to_owned(), source }
     }
 
-    pub(super) fn content(path: &Path, detail: impl Into<String>) -> Self {
-        Self::Content { path: path.to_owned(), detail: without_secrets(&detail.into()) }
+    pub(super) fn invalid_file(path: &Path, detail: impl Into<String>) -> Self {
+        Self::InvalidFile { path: path.to_owned(), detail: redact_secrets(&detail.into()) }
     }
 }
 
-/// A message without the hashes of passwords and the keys that it quotes: a value in a wrong place is quoted, whatever it is.
-fn without_secrets(detail: &str) -> String {
-    let shown = |text: &str| match text.split_once("$argon2") {
+/// Redacts Argon2 hashes and API keys from a message. Parse errors quote misplaced values, which may be secrets.
+fn redact_secrets(detail: &str) -> String {
+    let redact = |text: &str| match text.split_once("$argon2") {
         Some((before, _)) => format!("{before}…"),
-        None if is_key(text) => "…".to_owned(),
+        None if is_api_key(text) => "…".to_owned(),
         None => text.to_owned(),
     };
-    detail.split('"').map(shown).collect::<Vec<_>>().join("\"")
+    detail.split('"').map(redact).collect::<Vec<_>>().join("\"")
 }

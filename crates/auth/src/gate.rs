@@ -1,4 +1,4 @@
-//! The gate: every request passes it before anything else happens to the request.
+//! Request authentication. Every request goes through the [`Authenticator`] before any stream is looked up.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,146 +6,146 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use argon2::password_hash::rand_core::{OsRng, RngCore};
-use streamcast_sys::telemetry::Vitals;
+use streamcast_sys::telemetry::PanicMonitor;
 
-use super::action::{Action, Resource};
-use super::credential::{Credential, Fingerprint, Shown, shown};
+use super::action::{AuthAction, AuthResource};
+use super::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
 use super::error::AuthError;
-use super::grants::Grants;
-use super::head::RequestHead;
-use super::limiter::Limiter;
+use super::grants::GrantSet;
+use super::head::AuthRequestHead;
+use super::limiter::FailureLimiter;
 use super::origin;
-use super::overview::Overview;
-use super::policy::{Policy, PolicySources};
-use super::pool::{Checked, Done, Pool};
+use super::overview::PolicyOverview;
+use super::policy::{LoadedPolicy, PolicySources};
+use super::pool::{VerificationCallback, VerificationOutcome, VerificationPool};
 use super::principal::Principal;
-use super::tickets::Tickets;
+use super::tickets::TicketStore;
 
-/// How long a request waits for a thread that checks its password or token.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time that a request waits for its password or token to be verified.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the gate found out about a request.
+/// Result of authenticating a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// The caller has shown who it is, or nobody is asked.
+pub enum AuthOutcome {
+    /// The request acts as this principal: it is authenticated, or the broker allows access without credentials.
     Principal(Principal),
-    /// The caller has shown nothing.
+    /// The request has no credentials, and the policy has no `[anonymous]` table.
     Anonymous,
-    /// The caller is turned away, whatever it wants.
-    Refused(Refusal),
+    /// The request is rejected, regardless of the action it asks for.
+    Refused(AuthRejection),
 }
 
-/// Why a caller is turned away.
+/// Reason why authentication rejected a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// What it showed is wrong, unknown, revoked or expired.
+pub enum AuthRejection {
+    /// The credential is malformed, wrong, unknown, revoked or expired.
     Credentials,
-    /// It comes from a page of a site that is not on the list.
+    /// The request's `Origin` header is not allowed by the policy.
     Origin,
-    /// Its address has failed too often.
+    /// The client address is rate-limited after too many failed attempts.
     TooManyFailures,
-    /// Too many others are being checked: there was no room to wait, or it took too long. Or the keys of a token's issuer
-    /// cannot be read.
+    /// The credential cannot be verified right now: the verification queue is full, the wait timed out, or the token
+    /// issuer's keys are unavailable.
     Busy,
 }
 
-/// What can be said of a request at once, on a thread that must not wait.
-pub enum Glance {
-    /// This is who asks.
-    Known(Principal),
-    /// It takes a while to say.
-    Check(Check),
-    /// It is turned away, or it has a ticket: somebody with more time should see to it.
-    Elsewhere,
+/// Result of a non-blocking authentication attempt, as made on a shard thread.
+pub enum FastAuthResult {
+    /// The request is authenticated as this principal.
+    Authenticated(Principal),
+    /// The credential is not cached and must be verified with [`Authenticator::verify`].
+    NeedsVerification(VerificationRequest),
+    /// The request is rejected, lacks credentials or uses a ticket. Pass it to [`Authenticator::authenticate`].
+    NeedsSlowPath,
 }
 
-/// A credential to check.
-pub struct Check {
-    policy: Arc<Policy>,
+/// A password or token to be verified on the verification thread pool.
+pub struct VerificationRequest {
+    policy: Arc<LoadedPolicy>,
     credential: Credential,
-    fingerprint: Fingerprint,
+    fingerprint: CredentialFingerprint,
     peer: Option<IpAddr>,
 }
 
-/// A permission that a WebSocket was opened with.
+/// The authorization under which a WebSocket was opened, kept for revalidation after a policy reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pass {
-    /// Who.
+pub struct SessionGrant {
+    /// Principal that opened the connection.
     pub principal: Principal,
-    /// What for.
-    pub action: Action,
-    /// The stream.
+    /// Action that the connection performs: reading or publishing.
+    pub action: AuthAction,
+    /// Name of the stream that the connection was authorized for.
     pub stream: String,
 }
 
-/// Turns requests into principals. Clones are the same gate; cheap, and usable on every thread.
+/// Authenticates requests against the current policy. Clones share their state and can be used on any thread.
 #[derive(Clone)]
-pub struct Gate(Arc<Inner>);
+pub struct Authenticator(Arc<AuthenticatorState>);
 
-struct Inner {
+struct AuthenticatorState {
     sources: PolicySources,
-    policy: RwLock<Option<Arc<Policy>>>,
-    pool: Option<Pool>,
-    limiter: Arc<Limiter>,
-    tickets: Tickets,
+    policy: RwLock<Option<Arc<LoadedPolicy>>>,
+    pool: Option<VerificationPool>,
+    limiter: Arc<FailureLimiter>,
+    tickets: TicketStore,
     salt: [u8; 32],
-    /// Counts policies.
+    /// Incremented whenever a reload installs a new policy.
     generation: AtomicU64,
     public: Principal,
-    /// Who callers from this very host are, where no policy is.
+    /// Principal for loopback clients when no policy is configured.
     local: Principal,
 }
 
-impl std::fmt::Debug for Gate {
+impl std::fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Gate").field("generation", &self.generation()).finish_non_exhaustive()
     }
 }
 
-enum Look {
-    Done(Outcome),
-    /// Wrong, and not counted yet.
-    Wrong,
+enum CredentialLookup {
+    Done(AuthOutcome),
+    /// A malformed credential whose failure has not been counted against the client address yet.
+    Malformed,
     Ticket(String),
-    Check(Check),
+    NeedsVerification(VerificationRequest),
 }
 
-impl Gate {
-    /// The gate of a broker without a policy: everybody is `public`.
+impl Authenticator {
+    /// Creates an authenticator without a policy, which treats every request as the principal `public`.
     #[must_use]
     pub fn public() -> Self {
-        Self(Arc::new(Inner::new(PolicySources::default(), None, Principal::public())))
+        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, Principal::public())))
     }
 
-    /// The same, but callers from this host itself may also manage streams: what a broker on loopback needs that has a
-    /// registry and no policy.
+    /// Creates an authenticator without a policy that additionally gives local clients control access. Used by a broker
+    /// that listens on loopback and has a registry.
     #[must_use]
     pub fn public_with_local_control() -> Self {
-        let local = Principal::new("public", Grants::all(), None);
-        Self(Arc::new(Inner::new(PolicySources::default(), None, local)))
+        let local = Principal::new("public", GrantSet::all(), None);
+        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, local)))
     }
 
-    /// The gate of a policy; [`Gate::public`] if there is no source for one. Credentials are checked on threads that
-    /// call `settle` first.
+    /// Loads the policy and starts the verification threads, each of which calls `init_thread` first. Without any
+    /// source, returns [`Authenticator::public`].
     ///
     /// # Errors
-    /// When the policy cannot be read, or its threads do not start.
+    /// [`AuthError`] if the policy or key file is unreadable or invalid, or a thread cannot be spawned.
     pub fn open(
         sources: &PolicySources,
-        settle: impl Fn() + Send + Clone + 'static,
-        vitals: &Vitals,
+        init_thread: impl Fn() + Send + Clone + 'static,
+        vitals: &PanicMonitor,
     ) -> Result<Self, AuthError> {
-        if !sources.any() {
+        if !sources.is_configured() {
             return Ok(Self::public());
         }
-        let policy = Policy::load(sources)?;
+        let policy = LoadedPolicy::load(sources)?;
         let threads = policy.limits.threads;
         let mut failed = None;
-        let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
-            let mut inner = Inner::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
+        let inner = Arc::new_cyclic(|weak: &Weak<AuthenticatorState>| {
+            let mut inner = AuthenticatorState::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
             let current = move || weak.upgrade().and_then(|inner| inner.policy());
-            match Pool::start(threads, settle, vitals, Arc::clone(&inner.limiter), current) {
+            match VerificationPool::start(threads, init_thread, vitals, Arc::clone(&inner.limiter), current) {
                 Ok(pool) => inner.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }
@@ -154,148 +154,157 @@ impl Gate {
         failed.map_or(Ok(Self(inner)), Err)
     }
 
-    /// Whether callers have to show who they are.
+    /// Returns whether a policy file or key file is configured.
     #[must_use]
     pub fn has_policy(&self) -> bool {
-        self.0.sources.any()
+        self.0.sources.is_configured()
     }
 
-    /// What the policy says, without anything that lets anybody in; `None` if there is none.
+    /// Returns a summary of the current policy without secrets; `None` if there is no policy.
     #[must_use]
-    pub fn overview(&self) -> Option<Overview> {
+    pub fn overview(&self) -> Option<PolicyOverview> {
         self.0.policy().map(|policy| policy.overview(SystemTime::now()))
     }
 
-    /// Reads the policy again. What was found out about credentials is forgotten.
+    /// Reloads the policy and key files, which clears the credential cache.
     ///
     /// # Errors
-    /// When a file cannot be read; what that one said before stays in force.
+    /// [`AuthError`] if a file is unreadable or invalid. That file's previous contents stay in force, and changes to
+    /// the other file still apply.
     pub fn reload(&self) -> Result<(), AuthError> {
-        let Some(before) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
-        let (files, outcome) = before.files.again(&self.0.sources);
-        if outcome.is_ok() || files != before.files {
-            let policy = Policy::of(files, &self.0.sources, Some(&before))?;
+        let Some(previous) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
+        let (files, outcome) = previous.files.reload(&self.0.sources);
+        if outcome.is_ok() || files != previous.files {
+            let policy = LoadedPolicy::from_files(files, &self.0.sources, Some(&previous))?;
             *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
             self.0.generation.fetch_add(1, Ordering::Release);
         }
         outcome
     }
 
-    /// Of how many issuers the keys could not be read when that was last tried.
+    /// Returns the number of token issuers whose last JWKS refresh failed.
     #[must_use]
     pub fn failing_issuers(&self) -> usize {
         self.0.policy().map_or(0, |policy| policy.failing_issuers())
     }
 
-    /// A number that changes when another policy comes into force.
+    /// Returns a counter that changes whenever a new policy takes effect.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.0.generation.load(Ordering::Acquire)
     }
 
-    /// Who has a pass under the present policy; `None` if it does not hold any more.
+    /// Revalidates a connection's grant against the current policy. Returns the updated principal, or `None` if access
+    /// has been revoked.
     #[must_use]
-    pub fn renewed(&self, pass: &Pass) -> Option<Principal> {
-        let Some(policy) = self.0.policy() else { return Some(pass.principal.clone()) };
-        let renewed = policy.renewed(&pass.principal, SystemTime::now());
-        renewed.filter(|renewed| renewed.allows(pass.action, Resource::Stream(&pass.stream)))
+    pub fn revalidate(&self, grant: &SessionGrant) -> Option<Principal> {
+        let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
+        let renewed = policy.revalidate(&grant.principal, SystemTime::now());
+        renewed.filter(|renewed| renewed.allows(grant.action, AuthResource::Stream(&grant.stream)))
     }
 
-    /// Whether the policy lists an origin among those whose pages may call.
+    /// Returns whether `origin` is in the policy's `origins` list.
     #[must_use]
-    pub fn lists_origin(&self, origin: &[u8]) -> bool {
+    pub fn is_origin_listed(&self, origin: &[u8]) -> bool {
         self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
     }
 
-    /// Where a request came from: the peer, or what a proxy that is believed says of its own.
+    /// Returns the client's IP address: the TCP peer, or the last `X-Forwarded-For` entry if the peer is a trusted
+    /// proxy.
     #[must_use]
-    pub fn client(&self, head: &RequestHead<'_>) -> Option<IpAddr> {
+    pub fn client_address(&self, head: &AuthRequestHead<'_>) -> Option<IpAddr> {
         match self.0.policy() {
-            Some(policy) => client(head, &policy),
+            Some(policy) => client_address(head, &policy),
             None => head.peer.map(|peer| peer.to_canonical()),
         }
     }
 
-    /// Says what can be said without waiting; nothing is used up.
+    /// Authenticates a request if that is possible without blocking. Redeems no ticket and counts no failure.
     #[must_use]
-    pub fn glance(&self, head: &RequestHead<'_>) -> Glance {
-        match self.0.look(head) {
-            Look::Done(Outcome::Principal(principal)) => Glance::Known(principal),
-            Look::Check(check) => Glance::Check(check),
-            Look::Done(Outcome::Anonymous | Outcome::Refused(_)) | Look::Wrong | Look::Ticket(_) => Glance::Elsewhere,
+    pub fn try_authenticate(&self, head: &AuthRequestHead<'_>) -> FastAuthResult {
+        match self.0.lookup(head) {
+            CredentialLookup::Done(AuthOutcome::Principal(principal)) => FastAuthResult::Authenticated(principal),
+            CredentialLookup::NeedsVerification(request) => FastAuthResult::NeedsVerification(request),
+            CredentialLookup::Done(AuthOutcome::Anonymous | AuthOutcome::Refused(_))
+            | CredentialLookup::Malformed
+            | CredentialLookup::Ticket(_) => FastAuthResult::NeedsSlowPath,
         }
     }
 
-    /// Has a credential checked on another thread; `done` is told there, and then [`Gate::glance`] knows more. False
-    /// if too many wait.
+    /// Queues a credential for verification. `done` runs on the verification thread once
+    /// [`Authenticator::try_authenticate`] can be retried.
+    ///
+    /// Returns false, without calling `done`, if the queue is full.
     #[must_use]
-    pub fn check(&self, check: Check, done: impl FnOnce() + Send + 'static) -> bool {
-        self.0.check(check, Box::new(|_| done()))
+    pub fn verify(&self, request: VerificationRequest, done: impl FnOnce() + Send + 'static) -> bool {
+        self.0.verify(request, Box::new(|_| done()))
     }
 
-    /// Finds out who asks. It may wait for a thread that checks a password, but not for long, and never looks anything up
-    /// that the request is about.
-    pub async fn authenticate(&self, head: &RequestHead<'_>) -> Outcome {
-        self.authenticate_within(head, PATIENCE).await
+    /// Authenticates a request, waiting up to 10 seconds for a password or token to be verified. Does not authorize the
+    /// request or look up any stream.
+    pub async fn authenticate(&self, head: &AuthRequestHead<'_>) -> AuthOutcome {
+        self.authenticate_within(head, VERIFICATION_TIMEOUT).await
     }
 
-    async fn authenticate_within(&self, head: &RequestHead<'_>, patience: Duration) -> Outcome {
-        let wrong = Outcome::Refused(Refusal::Credentials);
-        let until = tokio::time::Instant::now() + patience;
+    async fn authenticate_within(&self, head: &AuthRequestHead<'_>, timeout: Duration) -> AuthOutcome {
+        let rejected = AuthOutcome::Refused(AuthRejection::Credentials);
+        let deadline = tokio::time::Instant::now() + timeout;
         loop {
-            let check = match self.0.look(head) {
-                Look::Done(outcome) => return outcome,
-                Look::Wrong => {
+            let request = match self.0.lookup(head) {
+                CredentialLookup::Done(outcome) => return outcome,
+                CredentialLookup::Malformed => {
                     self.0.count_failure(head);
-                    return wrong;
+                    return rejected;
                 }
-                // Wrong ones are not counted. Nobody can guess a ticket, but any page can have its visitors show some.
-                Look::Ticket(ticket) => {
+                // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
+                // get its visitors blocked.
+                CredentialLookup::Ticket(ticket) => {
                     let found = head.for_websocket.then_some(ticket).and_then(|ticket| self.0.redeem(&ticket));
-                    return found.map_or(wrong, Outcome::Principal);
+                    return found.map_or(rejected, AuthOutcome::Principal);
                 }
-                Look::Check(check) => check,
+                CredentialLookup::NeedsVerification(request) => request,
             };
-            let policy = Arc::clone(&check.policy);
-            let (tell, told) = tokio::sync::oneshot::channel();
-            let done: Done = Box::new(move |checked| drop(tell.send(checked.clone())));
-            if !self.0.check(check, done) {
-                return Outcome::Refused(Refusal::Busy);
+            let policy = Arc::clone(&request.policy);
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            let done: VerificationCallback = Box::new(move |result| drop(sender.send(result.clone())));
+            if !self.0.verify(request, done) {
+                return AuthOutcome::Refused(AuthRejection::Busy);
             }
-            // The check goes on, and is remembered for whoever comes back.
-            let Ok(Ok(checked)) = tokio::time::timeout_at(until, told).await else {
-                return Outcome::Refused(Refusal::Busy);
+            // On timeout the verification continues, and its result is cached for the client's retry.
+            let Ok(Ok(result)) = tokio::time::timeout_at(deadline, receiver).await else {
+                return AuthOutcome::Refused(AuthRejection::Busy);
             };
-            // What another policy said, from before this one came into force, counts no more.
+            // The policy was reloaded during verification, so the result is stale.
             if !self.0.policy().is_some_and(|current| Arc::ptr_eq(&current, &policy)) {
                 continue;
             }
-            return match checked {
-                Checked::Right(principal) => Outcome::Principal(principal),
-                Checked::Wrong => wrong,
-                Checked::Undecided => Outcome::Refused(Refusal::Busy),
-                Checked::Blocked => Outcome::Refused(Refusal::TooManyFailures),
+            return match result {
+                VerificationOutcome::Valid(principal) => AuthOutcome::Principal(principal),
+                VerificationOutcome::Invalid => rejected,
+                VerificationOutcome::Undecided => AuthOutcome::Refused(AuthRejection::Busy),
+                VerificationOutcome::Blocked => AuthOutcome::Refused(AuthRejection::TooManyFailures),
             };
         }
     }
 
-    /// A ticket for a principal: good once, for [`super::TICKET_LIFETIME`]. `None` if too many are out.
+    /// Issues a single-use ticket for `principal`, valid for [`TICKET_LIFETIME`](crate::TICKET_LIFETIME). Returns
+    /// `None` if the ticket limit is reached.
     #[must_use]
-    pub fn ticket(&self, principal: &Principal) -> Option<String> {
+    pub fn issue_ticket(&self, principal: &Principal) -> Option<String> {
         self.0.tickets.issue(principal, Instant::now())
     }
 }
 
-impl Inner {
-    fn new(sources: PolicySources, policy: Option<Arc<Policy>>, local: Principal) -> Self {
+impl AuthenticatorState {
+    fn new(sources: PolicySources, policy: Option<Arc<LoadedPolicy>>, local: Principal) -> Self {
         let mut salt = [0; 32];
         OsRng.fill_bytes(&mut salt);
         Self {
             sources,
             policy: RwLock::new(policy),
             pool: None,
-            limiter: Arc::new(Limiter::new()),
-            tickets: Tickets::default(),
+            limiter: Arc::new(FailureLimiter::new()),
+            tickets: TicketStore::default(),
             salt,
             generation: AtomicU64::new(0),
             public: Principal::public(),
@@ -303,87 +312,98 @@ impl Inner {
         }
     }
 
-    fn policy(&self) -> Option<Arc<Policy>> {
+    fn policy(&self) -> Option<Arc<LoadedPolicy>> {
         self.policy.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn look(&self, head: &RequestHead<'_>) -> Look {
+    fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialLookup {
         let Some(policy) = self.policy() else {
-            let local = self.local != self.public && origin::is_local(head);
-            return Look::Done(Outcome::Principal(if local { self.local.clone() } else { self.public.clone() }));
+            let local = self.local != self.public && origin::is_local_request(head);
+            return CredentialLookup::Done(AuthOutcome::Principal(if local {
+                self.local.clone()
+            } else {
+                self.public.clone()
+            }));
         };
         if !origin::is_allowed(head, &policy.origins) {
-            return Look::Done(Outcome::Refused(Refusal::Origin));
+            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Origin));
         }
-        let credential = match shown(head) {
-            Shown::Nothing => {
-                let everybody = policy.anonymous().cloned();
-                return Look::Done(everybody.map_or(Outcome::Anonymous, Outcome::Principal));
+        let credential = match presented_credential(head) {
+            PresentedCredential::Missing => {
+                let anonymous = policy.anonymous().cloned();
+                return CredentialLookup::Done(anonymous.map_or(AuthOutcome::Anonymous, AuthOutcome::Principal));
             }
-            Shown::Malformed => return Look::Wrong,
-            Shown::Credential(Credential::Ticket(ticket)) => return Look::Ticket(ticket),
-            Shown::Credential(Credential::Key(key)) => {
-                // Nobody can guess a key either. One that was revoked may be shown for ever by a program that knows no other.
-                let found = policy.key(&key, SystemTime::now());
-                return Look::Done(found.map_or(Outcome::Refused(Refusal::Credentials), Outcome::Principal));
+            PresentedCredential::Malformed => return CredentialLookup::Malformed,
+            PresentedCredential::Credential(Credential::Ticket(ticket)) => return CredentialLookup::Ticket(ticket),
+            PresentedCredential::Credential(Credential::Key(key)) => {
+                // Invalid API keys do not count as failures: keys cannot be guessed, and a client may retry a revoked
+                // key forever.
+                let found = policy.verify_api_key(&key, SystemTime::now());
+                return CredentialLookup::Done(
+                    found.map_or(AuthOutcome::Refused(AuthRejection::Credentials), AuthOutcome::Principal),
+                );
             }
-            Shown::Credential(credential) => credential,
+            PresentedCredential::Credential(credential) => credential,
         };
         let now = Instant::now();
-        let peer = client(head, &policy);
+        let peer = client_address(head, &policy);
         let fingerprint = credential.fingerprint(&self.salt);
-        let known = match policy.cache.get(&fingerprint, now) {
+        let cached = match policy.cache.get(&fingerprint, now) {
             Some(Ok(found)) if found.expires().is_none_or(|expires| SystemTime::now() < expires) => Some(found),
-            Some(Err(unfit)) if unfit.is_undecided() => return Look::Done(Outcome::Refused(Refusal::Busy)),
-            // It was counted when it was checked, and the same one again is no new guess.
-            Some(_) => return Look::Done(Outcome::Refused(Refusal::Credentials)),
+            Some(Err(error)) if error.is_undecided() => {
+                return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Busy));
+            }
+            // The failure was counted at verification; repeating the same credential is not a new guess.
+            Some(_) => return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Credentials)),
             None => None,
         };
-        // Passwords can be guessed: whoever has to wait does not learn whether this one is right.
+        // Passwords can be guessed, so a blocked address must not learn that a cached password is correct.
         let is_password = matches!(credential, Credential::Password { .. });
-        // Nor does one that is remembered overtake guesses that may block it. Read first: these are counted before they leave.
-        let pool = self.pool.as_ref().filter(|_| is_password && !head.has_waited);
-        let guesses = peer.zip(pool).map_or(0.0, |(peer, pool)| pool.guesses(peer, policy.pace(), now));
-        let waits = known.is_none() || is_password;
-        if waits && peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now)) {
-            return Look::Done(Outcome::Refused(Refusal::TooManyFailures));
+        // A cached password must also queue behind pending attempts that could block the address. Read the pending
+        // count before the failure count: an attempt is counted as a failure before it stops being pending.
+        let pool = self.pool.as_ref().filter(|_| is_password && !head.is_reattempt);
+        let pending_attempts =
+            peer.zip(pool).map_or(0.0, |(peer, pool)| pool.pending_attempts(peer, policy.failure_rate(), now));
+        let is_rate_limited = cached.is_none() || is_password;
+        if is_rate_limited && peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now)) {
+            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::TooManyFailures));
         }
-        let is_held =
-            guesses > 0.0 && peer.is_some_and(|peer| self.limiter.would_block(peer, guesses, policy.pace(), now));
-        match known.filter(|_| !is_held) {
-            Some(principal) => Look::Done(Outcome::Principal(principal)),
-            None => Look::Check(Check { policy, credential, fingerprint, peer }),
+        let must_queue = pending_attempts > 0.0
+            && peer.is_some_and(|peer| self.limiter.would_block(peer, pending_attempts, policy.failure_rate(), now));
+        match cached.filter(|_| !must_queue) {
+            Some(principal) => CredentialLookup::Done(AuthOutcome::Principal(principal)),
+            None => CredentialLookup::NeedsVerification(VerificationRequest { policy, credential, fingerprint, peer }),
         }
     }
 
-    fn check(&self, check: Check, done: Done) -> bool {
-        let Check { policy, credential, fingerprint, peer } = check;
-        self.pool.as_ref().is_some_and(|pool| pool.check(&policy, credential, fingerprint, peer, done))
+    fn verify(&self, request: VerificationRequest, done: VerificationCallback) -> bool {
+        let VerificationRequest { policy, credential, fingerprint, peer } = request;
+        self.pool.as_ref().is_some_and(|pool| pool.submit(&policy, credential, fingerprint, peer, done))
     }
 
     fn redeem(&self, ticket: &str) -> Option<Principal> {
         let principal = self.tickets.redeem(ticket, Instant::now())?;
-        self.policy()?.renewed(&principal, SystemTime::now())
+        self.policy()?.revalidate(&principal, SystemTime::now())
     }
 
-    fn count_failure(&self, head: &RequestHead<'_>) {
+    fn count_failure(&self, head: &AuthRequestHead<'_>) {
         let Some(policy) = self.policy() else { return };
-        if let Some(peer) = client(head, &policy) {
-            self.limiter.count(peer, policy.pace(), Instant::now());
+        if let Some(peer) = client_address(head, &policy) {
+            self.limiter.record_and_log(peer, policy.failure_rate(), Instant::now());
         }
     }
 }
 
-fn client(head: &RequestHead<'_>, policy: &Policy) -> Option<IpAddr> {
+fn client_address(head: &AuthRequestHead<'_>, policy: &LoadedPolicy) -> Option<IpAddr> {
     let peer = head.peer?.to_canonical();
     if !policy.trusted_proxies.iter().any(|proxy| proxy.contains(peer)) {
         return Some(peer);
     }
-    let told = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
-    // Some proxies name the port, too.
+    let forwarded = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
+    // Some proxies append the client's port.
     let parse = |text: &str| text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok();
-    let told = told.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
-    Some(told.map_or(peer, |address: IpAddr| address.to_canonical()))
+    let forwarded = forwarded.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
+    Some(forwarded.map_or(peer, |address: IpAddr| address.to_canonical()))
 }
 
 #[cfg(test)]

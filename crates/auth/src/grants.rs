@@ -1,22 +1,22 @@
-//! What somebody may do: for each action, the resources it covers.
+//! Grants: the resources on which a principal may perform each action (docs/reference/policy-file.md#grants).
 
-use super::action::{Action, Resource};
+use super::action::{AuthAction, AuthResource};
 
-/// Resources, as they are written in a policy.
+/// A pattern in a grant that selects resources.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Pattern {
-    /// `*`: every stream, and the calls about none.
+pub enum ResourcePattern {
+    /// `*`: every stream, and the collection of streams.
     Everything,
-    /// `/`: only the calls that are about no single stream. No stream's name begins with a slash.
+    /// `/`: only the collection of streams. No stream name starts with a slash.
     Collection,
-    /// `trades.*`: every stream whose name begins so.
+    /// `trades.*`: every stream whose name starts with the prefix.
     Prefix(String),
-    /// A stream's exact name.
+    /// The stream with exactly this name.
     Exact(String),
 }
 
-impl Pattern {
-    /// Reads one as it is written. A `*` anywhere but at the end is part of a name.
+impl ResourcePattern {
+    /// Parses a resource pattern. Only a trailing `*` is a wildcard; elsewhere it is literal.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         match text {
@@ -29,20 +29,21 @@ impl Pattern {
         }
     }
 
-    /// Whether it covers a resource.
+    /// Returns whether the pattern matches `resource`.
     #[must_use]
-    pub fn covers(&self, resource: Resource<'_>) -> bool {
+    pub(crate) fn covers(&self, resource: AuthResource<'_>) -> bool {
         match (self, resource) {
-            (Self::Everything, _) | (Self::Collection, Resource::Collection) => true,
-            (Self::Prefix(prefix), Resource::Stream(name)) => name.starts_with(prefix.as_str()),
-            (Self::Exact(exact), Resource::Stream(name)) => name == exact,
-            (Self::Collection, Resource::Stream(_)) | (Self::Prefix(_) | Self::Exact(_), Resource::Collection) => false,
+            (Self::Everything, _) | (Self::Collection, AuthResource::Collection) => true,
+            (Self::Prefix(prefix), AuthResource::Stream(name)) => name.starts_with(prefix.as_str()),
+            (Self::Exact(exact), AuthResource::Stream(name)) => name == exact,
+            (Self::Collection, AuthResource::Stream(_))
+            | (Self::Prefix(_) | Self::Exact(_), AuthResource::Collection) => false,
         }
     }
 
-    /// As it is written in a policy.
+    /// Formats the pattern as written in a policy file.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         match self {
             Self::Everything => "*".to_owned(),
             Self::Collection => "/".to_owned(),
@@ -52,55 +53,55 @@ impl Pattern {
     }
 }
 
-/// What somebody may do. Nothing, to begin with.
+/// A principal's permissions: a list of resource patterns per action. The default allows nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Grants {
-    allowed: [Vec<Pattern>; Action::ALL.len()],
+pub struct GrantSet {
+    allowed: [Vec<ResourcePattern>; AuthAction::ALL.len()],
 }
 
-impl Grants {
-    /// Every action on everything.
+impl GrantSet {
+    /// Returns grants for every action on every resource.
     #[must_use]
     pub fn all() -> Self {
-        Self::of(&Action::ALL)
+        Self::for_actions(&AuthAction::ALL)
     }
 
-    /// These actions on everything.
+    /// Returns grants for `actions` on every resource.
     #[must_use]
-    pub fn of(actions: &[Action]) -> Self {
+    pub fn for_actions(actions: &[AuthAction]) -> Self {
         let mut grants = Self::default();
         for action in actions {
-            grants.add(*action, Pattern::Everything);
+            grants.add(*action, ResourcePattern::Everything);
         }
         grants
     }
 
-    /// Allows one more thing.
-    pub fn add(&mut self, action: Action, pattern: Pattern) {
+    /// Grants `action` on the resources that match `pattern`.
+    pub fn add(&mut self, action: AuthAction, pattern: ResourcePattern) {
         let patterns = &mut self.allowed[action as usize];
         if !patterns.contains(&pattern) {
             patterns.push(pattern);
         }
     }
 
-    /// Allows everything that `other` allows as well.
-    pub fn merge(&mut self, other: &Self) {
-        for action in Action::ALL {
+    /// Adds all grants of `other`.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        for action in AuthAction::ALL {
             for pattern in other.patterns(action) {
                 self.add(action, pattern.clone());
             }
         }
     }
 
-    /// The resources of an action.
+    /// Returns the resource patterns granted for `action`.
     #[must_use]
-    pub fn patterns(&self, action: Action) -> &[Pattern] {
+    pub fn patterns(&self, action: AuthAction) -> &[ResourcePattern] {
         &self.allowed[action as usize]
     }
 
-    /// Whether `action` on `resource` is covered.
+    /// Returns whether `action` on `resource` is granted.
     #[must_use]
-    pub fn allow(&self, action: Action, resource: Resource<'_>) -> bool {
+    pub(crate) fn allows(&self, action: AuthAction, resource: AuthResource<'_>) -> bool {
         self.patterns(action).iter().any(|pattern| pattern.covers(resource))
     }
 }
@@ -110,48 +111,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_cover_what_they_say() {
-        let stream = Resource::Stream;
+    fn patterns_match_resources() {
+        let stream = AuthResource::Stream;
         for (pattern, resource, covered) in [
             ("*", stream("trades"), true),
             ("*", stream(""), true),
-            ("*", Resource::Collection, true),
-            ("/", Resource::Collection, true),
+            ("*", AuthResource::Collection, true),
+            ("/", AuthResource::Collection, true),
             ("/", stream("trades"), false),
             ("/", stream(""), false),
             ("trades", stream("trades"), true),
             ("trades", stream("Trades"), false),
             ("trades", stream("trades/"), false),
             ("trades", stream("trades.eu"), false),
-            ("trades", Resource::Collection, false),
+            ("trades", AuthResource::Collection, false),
             ("trades.*", stream("trades.eu"), true),
             ("trades.*", stream("trades."), true),
             ("trades.*", stream("trades"), false),
-            ("trades.*", Resource::Collection, false),
+            ("trades.*", AuthResource::Collection, false),
             ("", stream(""), true),
-            ("", Resource::Collection, false),
+            ("", AuthResource::Collection, false),
             ("a*b", stream("a*b"), true),
             ("a*b", stream("axb"), false),
         ] {
-            assert_eq!(Pattern::parse(pattern).covers(resource), covered, "{pattern} {resource:?}");
-            assert_eq!(Pattern::parse(pattern).text(), pattern);
+            assert_eq!(ResourcePattern::parse(pattern).covers(resource), covered, "{pattern} {resource:?}");
+            assert_eq!(ResourcePattern::parse(pattern).to_text(), pattern);
         }
     }
 
     #[test]
-    fn a_grant_is_for_its_action_alone() {
-        let mut grants = Grants::default();
-        assert!(!grants.allow(Action::DataRead, Resource::Stream("r")));
-        grants.add(Action::DataRead, Pattern::parse("r"));
-        for action in Action::ALL {
-            assert_eq!(grants.allow(action, Resource::Stream("r")), action == Action::DataRead);
-            assert!(!grants.allow(action, Resource::Collection));
-            assert!(Grants::all().allow(action, Resource::Collection));
+    fn grant_applies_only_to_its_action() {
+        let mut grants = GrantSet::default();
+        assert!(!grants.allows(AuthAction::DataRead, AuthResource::Stream("r")));
+        grants.add(AuthAction::DataRead, ResourcePattern::parse("r"));
+        for action in AuthAction::ALL {
+            assert_eq!(grants.allows(action, AuthResource::Stream("r")), action == AuthAction::DataRead);
+            assert!(!grants.allows(action, AuthResource::Collection));
+            assert!(GrantSet::all().allows(action, AuthResource::Collection));
         }
-        let mut merged = Grants::of(&[Action::StatsRead]);
+        let mut merged = GrantSet::for_actions(&[AuthAction::StatsRead]);
         merged.merge(&grants);
         merged.merge(&grants);
-        assert_eq!(merged.patterns(Action::DataRead).len(), 1);
-        assert!(merged.allow(Action::StatsRead, Resource::Stream("x")));
+        assert_eq!(merged.patterns(AuthAction::DataRead).len(), 1);
+        assert!(merged.allows(AuthAction::StatsRead, AuthResource::Stream("x")));
     }
 }

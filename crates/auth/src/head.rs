@@ -1,67 +1,68 @@
-//! The parts of a request that say who asks.
+//! The parts of an HTTP request that authentication uses.
 
 use std::net::IpAddr;
 
-/// A request as the gate sees it. It borrows what was sent; nothing in it has been checked.
+/// Borrowed, unvalidated view of the request line and the headers relevant to authentication.
 #[derive(Clone, Copy, Default)]
-pub struct RequestHead<'a> {
-    /// The method.
+pub struct AuthRequestHead<'a> {
+    /// HTTP method of the request.
     pub method: &'a str,
-    /// The target as sent: path and query, still percent-encoded.
+    /// Raw request target: path and query, still percent-encoded.
     pub target: &'a [u8],
-    /// The field `Authorization`.
+    /// Value of the `Authorization` header.
     pub authorization: Option<&'a [u8]>,
-    /// The field `Origin`: where a browser's page came from.
+    /// Value of the `Origin` header, which browsers send.
     pub origin: Option<&'a [u8]>,
-    /// The field `Host`.
+    /// Value of the `Host` header.
     pub host: Option<&'a [u8]>,
-    /// The last of the fields `X-Forwarded-For`.
+    /// Value of the last `X-Forwarded-For` header.
     pub forwarded_for: Option<&'a [u8]>,
-    /// Whether a field says that a proxy sent it on.
+    /// Whether a header such as `Forwarded` or `Via` shows that the request passed through a proxy.
     pub proxied: bool,
-    /// Whether it asks for a WebSocket, and nothing else comes of it: what tickets are for. Whoever answers it says so.
+    /// Whether the request is handled as a WebSocket upgrade. Tickets are accepted only then. Set by the caller.
     pub for_websocket: bool,
-    /// Whether it is looked at again because its credential has been checked: it does not wait once more.
-    pub has_waited: bool,
-    /// Whether a field that must be there once at most is there twice.
-    pub ambiguous: bool,
-    /// Where the request came from, if that is known.
+    /// Whether this is the retry after the request's credential was verified. A retry does not queue behind pending
+    /// attempts again.
+    pub is_reattempt: bool,
+    /// Whether `Authorization`, `Origin` or `Host` occurs more than once.
+    pub has_duplicate_header: bool,
+    /// IP address of the TCP peer, if known.
     pub peer: Option<IpAddr>,
 }
 
-impl<'a> RequestHead<'a> {
-    /// A request with its fields in the order sent.
+impl<'a> AuthRequestHead<'a> {
+    /// Collects the relevant headers of a request. `headers` must be in the order received.
     #[must_use]
     pub fn new(
         method: &'a str,
         target: &'a [u8],
-        fields: impl Iterator<Item = (&'a str, &'a [u8])>,
+        headers: impl Iterator<Item = (&'a str, &'a [u8])>,
         peer: Option<IpAddr>,
     ) -> Self {
         let mut head = Self { method, target, peer, ..Self::default() };
-        for (name, value) in fields {
+        for (name, value) in headers {
             let value = value.trim_ascii();
             let slot = match name.len() {
                 13 if name.eq_ignore_ascii_case("authorization") => &mut head.authorization,
                 6 if name.eq_ignore_ascii_case("origin") => &mut head.origin,
                 4 if name.eq_ignore_ascii_case("host") => &mut head.host,
                 _ => {
-                    head.proxied |= is_of_proxy(name);
+                    head.proxied |= is_proxy_header(name);
                     if name.eq_ignore_ascii_case("x-forwarded-for") {
                         head.forwarded_for = Some(value);
                     }
                     continue;
                 }
             };
-            head.ambiguous |= slot.replace(value).is_some();
+            head.has_duplicate_header |= slot.replace(value).is_some();
         }
         head
     }
 }
 
-/// Whether proxies add a field of this name.
-fn is_of_proxy(name: &str) -> bool {
-    name.get(..12).is_some_and(|begin| begin.eq_ignore_ascii_case("x-forwarded-"))
+/// Returns whether `name` is a header that proxies add.
+fn is_proxy_header(name: &str) -> bool {
+    name.get(..12).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-forwarded-"))
         || ["forwarded", "via", "x-real-ip"].iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
@@ -70,23 +71,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_in_any_case_and_doubles_noticed() {
-        let fields =
+    fn headers_are_case_insensitive_and_duplicates_detected() {
+        let headers =
             [("AUTHORIZATION", &b" Basic eA== "[..]), ("Host", b"h"), ("X-Forwarded-For", b"1"), ("other", b"")];
-        let head = RequestHead::new("GET", b"/r", fields.into_iter(), None);
+        let head = AuthRequestHead::new("GET", b"/r", headers.into_iter(), None);
         assert_eq!(
             (head.authorization, head.host, head.forwarded_for),
             (Some(&b"Basic eA=="[..]), Some(&b"h"[..]), Some(&b"1"[..]))
         );
-        assert!(!head.ambiguous && head.origin.is_none());
-        let twice = fields.into_iter().chain([("authorization", &b"Basic eQ=="[..])]);
-        assert!(RequestHead::new("GET", b"/r", twice, None).ambiguous);
+        assert!(!head.has_duplicate_header && head.origin.is_none());
+        let twice = headers.into_iter().chain([("authorization", &b"Basic eQ=="[..])]);
+        assert!(AuthRequestHead::new("GET", b"/r", twice, None).has_duplicate_header);
         let forwarded = [("x-forwarded-for", &b"1"[..]), ("x-forwarded-for", b"2")];
-        assert_eq!(RequestHead::new("GET", b"/", forwarded.into_iter(), None).forwarded_for, Some(&b"2"[..]));
+        assert_eq!(AuthRequestHead::new("GET", b"/", forwarded.into_iter(), None).forwarded_for, Some(&b"2"[..]));
     }
 
     #[test]
-    fn proxies_are_known_by_their_fields() {
+    fn proxy_headers_are_detected() {
         for (name, proxied) in [
             ("X-Forwarded-For", true),
             ("x-forwarded-host", true),
@@ -97,7 +98,7 @@ mod tests {
             ("X-Forwarded", false),
             ("Viable", false),
         ] {
-            let head = RequestHead::new("GET", b"/", [(name, &b"x"[..])].into_iter(), None);
+            let head = AuthRequestHead::new("GET", b"/", [(name, &b"x"[..])].into_iter(), None);
             assert_eq!(head.proxied, proxied, "{name}");
         }
     }

@@ -1,4 +1,5 @@
-//! Keys of ours: random, shown once, kept as hashes in a file that the `keys` command writes.
+//! API keys: random secrets that are displayed once and stored as hashes in the key file
+//! (docs/reference/policy-file.md#keys).
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -14,83 +15,83 @@ use streamcast_proto::schema::json;
 use subtle::ConstantTimeEq;
 
 use super::error::AuthError;
-use super::file::{GrantsText, MAX_FILE_BYTES, read};
+use super::file::{GrantsConfig, MAX_FILE_BYTES, read_limited};
 
-/// How every key begins, so that people and scanners recognise one that has leaked.
-pub const PREFIX: &str = "sck_";
+/// Prefix of every API key, so that people and secret scanners can recognize a leaked key.
+pub const API_KEY_PREFIX: &str = "sck_";
 
-/// Digits of a key's id.
+/// Length of an API key's id, in hex digits.
 const ID_DIGITS: usize = 12;
-/// Random bytes of a key's secret part.
+/// Number of random bytes in an API key's secret.
 const SECRET_BYTES: usize = 32;
 
-/// A key as it is kept: it cannot be turned back into the key.
+/// Stored record of an API key. It holds only a hash, from which the key cannot be recovered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Key {
-    /// Names the key; it is part of it and no secret.
+pub struct ApiKeyRecord {
+    /// Public identifier of the key, which is also embedded in the key itself.
     pub id: String,
-    /// The principal that whoever shows it is.
+    /// Name of the principal that the key authenticates as.
     pub name: String,
-    /// SHA-256 of the whole key, in hexadecimal digits.
+    /// SHA-256 of the complete key, in lower-case hex.
     pub sha256: String,
-    /// Seconds since 1970.
+    /// Creation time, in seconds since the Unix epoch.
     pub created: u64,
-    /// Seconds since 1970 from which it is no longer accepted.
+    /// Expiry time, in seconds since the Unix epoch; `None` if the key never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
-    /// Its grants. Without any it has those of the policy's principal of the same name.
+    /// The key's own grants. If `None`, the key has the grants of the policy's principal with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub grants: Option<GrantsText>,
+    pub grants: Option<GrantsConfig>,
 }
 
-/// The file of keys.
+/// Contents of the JSON file that stores API key records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct KeyFile {
-    /// In the order they were added.
-    pub keys: Vec<Key>,
+pub struct ApiKeyFile {
+    /// API key records in creation order.
+    pub keys: Vec<ApiKeyRecord>,
 }
 
-/// Whether a text has the form of a key.
+/// Returns whether `text` has the API key format, `sck_ID_SECRET`.
 #[must_use]
-pub fn is_key(text: &str) -> bool {
-    id_of(text).is_some()
+pub fn is_api_key(text: &str) -> bool {
+    api_key_id(text).is_some()
 }
 
-/// The id in a key.
+/// Extracts the id from an API key; `None` if `key` is not of the form `sck_ID_SECRET`.
 #[must_use]
-pub fn id_of(key: &str) -> Option<&str> {
-    let (id, secret) = key.strip_prefix(PREFIX)?.split_once('_')?;
+pub fn api_key_id(key: &str) -> Option<&str> {
+    let (id, secret) = key.strip_prefix(API_KEY_PREFIX)?.split_once('_')?;
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     (!id.is_empty() && id.len() <= 32 && digits(id) && digits(secret)).then_some(id)
 }
 
-impl Key {
-    /// A new key: what is kept of it, and the key itself, which is to be shown once.
+impl ApiKeyRecord {
+    /// Generates an API key. Returns the record to store and the plaintext key to display once.
     #[must_use]
-    pub fn generate(name: &str, lifetime: Option<Duration>, grants: Option<GrantsText>) -> (Self, String) {
+    pub fn generate(name: &str, lifetime: Option<Duration>, grants: Option<GrantsConfig>) -> (Self, String) {
         let mut id = [0; ID_DIGITS / 2];
         OsRng.fill_bytes(&mut id);
         let id = HEXLOWER.encode(&id);
         let mut secret = [0; SECRET_BYTES];
         OsRng.fill_bytes(&mut secret);
-        let key = format!("{PREFIX}{id}_{}", BASE64URL_NOPAD.encode(&secret));
-        let created = unix_s(SystemTime::now());
+        let key = format!("{API_KEY_PREFIX}{id}_{}", BASE64URL_NOPAD.encode(&secret));
+        let created = unix_seconds(SystemTime::now());
         let expires = lifetime.map(|lifetime| created.saturating_add(lifetime.as_secs()));
         (Self { id, name: name.to_owned(), sha256: hash(&key), created, expires, grants }, key)
     }
 
-    /// Whether this is `key`, in constant time, and not expired.
+    /// Returns whether `key` matches this record and has not expired. The hashes are compared in constant time.
     #[must_use]
-    pub fn matches(&self, key: &str, now: SystemTime) -> bool {
+    pub(crate) fn matches(&self, key: &str, now: SystemTime) -> bool {
         let same: bool = self.sha256.as_bytes().ct_eq(hash(key).as_bytes()).into();
-        same && self.expires.is_none_or(|expires| unix_s(now) < expires)
+        same && self.expires.is_none_or(|expires| unix_seconds(now) < expires)
     }
 
-    /// When it expires.
+    /// Returns the key's expiry time, if it has one.
     #[must_use]
-    pub fn expires_at(&self) -> Option<SystemTime> {
+    pub(crate) fn expires_at(&self) -> Option<SystemTime> {
         self.expires.and_then(|expires| UNIX_EPOCH.checked_add(Duration::from_secs(expires)))
     }
 }
@@ -99,89 +100,86 @@ fn hash(key: &str) -> String {
     HEXLOWER.encode(&Sha256::digest(key.as_bytes()))
 }
 
-/// Seconds since 1970.
+/// Converts `time` to whole seconds since the Unix epoch; 0 for earlier times.
 #[must_use]
-pub fn unix_s(time: SystemTime) -> u64 {
+pub fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-impl KeyFile {
-    /// Reads the file.
+impl ApiKeyFile {
+    /// Reads and validates a key file.
     ///
     /// # Errors
-    /// When it cannot be read or understood.
+    /// [`AuthError`] if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, AuthError> {
         if matches!(path.try_exists(), Ok(false)) {
-            let way_out = format!("`streamcast-uring keys add NAME --file {}` makes it", path.display());
-            return Err(AuthError::file(
-                path,
-                std::io::Error::other(format!("there is no such file of keys; {way_out}")),
-            ));
+            let advice = format!("`streamcast-uring keys add NAME --file {}` makes it", path.display());
+            return Err(AuthError::io(path, std::io::Error::other(format!("there is no such file of keys; {advice}"))));
         }
-        let text = read(path)?;
-        let file: Self = json::deserialize(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
+        let text = read_limited(path)?;
+        let file: Self = json::deserialize(&text).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         let mut ids = HashSet::new();
         for key in &file.keys {
             if !ids.insert(&key.id) {
-                return Err(AuthError::content(
+                return Err(AuthError::invalid_file(
                     path,
                     format!("the key {} is there twice; take one out of the file", key.id),
                 ));
             }
             if key.sha256.len() != 64 || HEXLOWER.decode(key.sha256.as_bytes()).is_err() {
-                return Err(AuthError::content(path, format!("the hash of key {} is not a SHA-256", key.id)));
+                return Err(AuthError::invalid_file(path, format!("the hash of key {} is not a SHA-256", key.id)));
             }
         }
         Ok(file)
     }
 
-    /// Keeps other commands from changing the keys until it is dropped, by `FILE.lock` beside them. Not by their directory: a
-    /// broker has the lock on that, if it is the data root.
+    /// Takes an exclusive lock on `PATH.lock` to serialize changes to the key file. Dropping the returned file releases
+    /// the lock. The directory is not locked, because it may be the data root, which the broker locks.
     ///
     /// # Errors
-    /// When that file cannot be made, and for a link: it would be replaced, and the file behind it would keep a revoked key. Nor is it
-    /// followed, for it could lead root to any file.
+    /// [`AuthError`] if the lock file cannot be created, or `path` is a symlink. Replacing a symlink would leave
+    /// revoked keys in its target, and following it could make root overwrite an arbitrary file.
     pub fn lock(path: &Path) -> Result<std::fs::File, AuthError> {
         if let Ok(target) = path.read_link() {
             let target = path.parent().unwrap_or(path).join(target);
-            return Err(AuthError::content(
+            return Err(AuthError::invalid_file(
                 path,
                 format!("it is a link; name the file itself: --file {}", target.display()),
             ));
         }
         let lock = path.with_added_extension("lock");
-        // It is empty, and whoever can read it can lock it: root may have made it, under any umask.
+        // Read access suffices for `flock`. Make the empty lock file world-readable, since root may create it under any
+        // umask.
         let opened = std::fs::File::open(&lock).or_else(|_| {
             let file =
                 std::fs::OpenOptions::new().append(true).create(true).custom_flags(libc::O_NOFOLLOW).open(&lock)?;
             file.set_permissions(std::fs::Permissions::from_mode(0o644)).map(|()| file)
         });
-        opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| AuthError::file(&lock, error))
+        opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| AuthError::io(&lock, error))
     }
 
-    /// Reads the file, or starts one that is not there yet.
+    /// Reads a key file, or returns an empty one if the file does not exist.
     ///
     /// # Errors
-    /// As [`KeyFile::load`].
+    /// [`AuthError`] if the file is unreadable or invalid.
     pub fn load_or_new(path: &Path) -> Result<Self, AuthError> {
         if matches!(path.try_exists(), Ok(false)) { Ok(Self::default()) } else { Self::load(path) }
     }
 
-    /// Writes the file so that a reader sees the old or the new one. Who may read it stays as it was; a new one is for its owner
-    /// only.
+    /// Replaces the key file atomically. An existing file keeps its owner and mode; a new file gets mode 0600.
     ///
     /// # Errors
-    /// When it cannot be written, or would be too large to be read.
+    /// [`AuthError`] if writing fails, or the file would exceed the size limit for loading.
     pub fn save(&self, path: &Path) -> Result<(), AuthError> {
-        let failed = |error| AuthError::file(path, error);
+        let failed = |error| AuthError::io(path, error);
         let mut text =
-            serde_json::to_string_pretty(self).map_err(|error| AuthError::content(path, error.to_string()))?;
+            serde_json::to_string_pretty(self).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         text.push('\n');
         if text.len() as u64 > MAX_FILE_BYTES {
-            let what = format!(
+            let detail = format!(
                 "it would be larger than {MAX_FILE_BYTES} bytes; revoke keys that have expired or are not needed"
             );
-            return Err(AuthError::content(path, what));
+            return Err(AuthError::invalid_file(path, detail));
         }
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}.new", std::process::id()));
@@ -190,13 +188,14 @@ impl KeyFile {
         let before = std::fs::metadata(path);
         let mode = before.as_ref().map_or(0o600, |found| found.permissions().mode() & 0o777);
         let written = (|| {
-            // Whoever reads it goes on reading it. A new one is for whoever has the directory.
+            // Preserve the owner, so that the broker can still read the file. A new file belongs to the directory's
+            // owner.
             let owner = before.or_else(|_| std::fs::metadata(directory))?;
-            // What is there is left by a crash, or a link that is to lead root somewhere else.
+            // An existing temporary file is left over from a crash, or is a symlink planted to redirect root's write.
             let _ = std::fs::remove_file(&temporary);
             let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-            let made = file.metadata()?;
-            if (made.uid(), made.gid()) != (owner.uid(), owner.gid()) && (path.exists() || made.uid() == 0) {
+            let created = file.metadata()?;
+            if (created.uid(), created.gid()) != (owner.uid(), owner.gid()) && (path.exists() || created.uid() == 0) {
                 std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
             }
             file.set_permissions(std::fs::Permissions::from_mode(mode))?;
@@ -213,7 +212,7 @@ impl KeyFile {
     }
 }
 
-/// The directory that a file is in.
+/// Returns the parent directory of `path`, or `.` for a bare file name.
 fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
@@ -223,45 +222,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_recognised_and_nothing_else_is() {
+    fn record_matches_only_its_own_key() {
         let now = SystemTime::now();
-        let (kept, key) = Key::generate("etl", None, None);
-        assert_eq!(id_of(&key), Some(kept.id.as_str()));
-        assert!(kept.matches(&key, now));
-        let (_, other) = Key::generate("etl", None, None);
-        assert!(!kept.matches(&other, now) && !kept.matches(&key[..key.len() - 1], now) && !kept.matches("", now));
-        assert!(!serde_json::to_string(&kept).unwrap().contains(&key[PREFIX.len() + ID_DIGITS + 1..]));
+        let (record, key) = ApiKeyRecord::generate("etl", None, None);
+        assert_eq!(api_key_id(&key), Some(record.id.as_str()));
+        assert!(record.matches(&key, now));
+        let (_, other) = ApiKeyRecord::generate("etl", None, None);
+        assert!(
+            !record.matches(&other, now) && !record.matches(&key[..key.len() - 1], now) && !record.matches("", now)
+        );
+        assert!(!serde_json::to_string(&record).unwrap().contains(&key[API_KEY_PREFIX.len() + ID_DIGITS + 1..]));
         for text in ["", "sck_", "sck_a", "sk_a_b", "sck__b", "sck_a b_c"] {
-            assert!(!is_key(text), "{text}");
+            assert!(!is_api_key(text), "{text}");
         }
     }
 
     #[test]
     fn an_expired_key_is_not_accepted() {
-        let (kept, key) = Key::generate("etl", Some(Duration::from_secs(60)), None);
-        let created = UNIX_EPOCH + Duration::from_secs(kept.created);
-        assert!(kept.matches(&key, created + Duration::from_secs(59)));
-        assert!(!kept.matches(&key, created + Duration::from_secs(60)));
+        let (record, key) = ApiKeyRecord::generate("etl", Some(Duration::from_secs(60)), None);
+        let created = UNIX_EPOCH + Duration::from_secs(record.created);
+        assert!(record.matches(&key, created + Duration::from_secs(59)));
+        assert!(!record.matches(&key, created + Duration::from_secs(60)));
     }
 
     #[test]
-    fn the_file_survives_being_written_and_is_private() {
+    fn key_file_round_trips_with_private_permissions() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keys.json");
-        assert_eq!(KeyFile::load_or_new(&path).unwrap(), KeyFile::default());
-        assert!(KeyFile::load(&path).unwrap_err().to_string().contains("keys add NAME --file"));
-        let file = KeyFile { keys: vec![Key::generate("a", None, None).0, Key::generate("b", None, None).0] };
+        assert_eq!(ApiKeyFile::load_or_new(&path).unwrap(), ApiKeyFile::default());
+        assert!(ApiKeyFile::load(&path).unwrap_err().to_string().contains("keys add NAME --file"));
+        let file = ApiKeyFile {
+            keys: vec![ApiKeyRecord::generate("a", None, None).0, ApiKeyRecord::generate("b", None, None).0],
+        };
         file.save(&path).unwrap();
-        assert_eq!(KeyFile::load(&path).unwrap(), file);
+        assert_eq!(ApiKeyFile::load(&path).unwrap(), file);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
-        let many = KeyFile { keys: vec![Key::generate(&"a".repeat(1_000), None, None).0; 4_000] };
+        let many = ApiKeyFile { keys: vec![ApiKeyRecord::generate(&"a".repeat(1_000), None, None).0; 4_000] };
         assert!(many.save(&path).unwrap_err().to_string().contains("revoke keys"));
-        assert_eq!(KeyFile::load(&path).unwrap(), file);
-        let twice = KeyFile { keys: vec![file.keys[0].clone(), file.keys[0].clone()] };
+        assert_eq!(ApiKeyFile::load(&path).unwrap(), file);
+        let twice = ApiKeyFile { keys: vec![file.keys[0].clone(), file.keys[0].clone()] };
         twice.save(&path).unwrap();
-        assert!(KeyFile::load(&path).unwrap_err().to_string().contains("twice"));
+        assert!(ApiKeyFile::load(&path).unwrap_err().to_string().contains("twice"));
         std::fs::write(&path, "{").unwrap();
-        assert!(KeyFile::load(&path).is_err());
+        assert!(ApiKeyFile::load(&path).is_err());
     }
 }

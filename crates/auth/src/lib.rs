@@ -1,7 +1,4 @@
-//! Who a caller is and what it may do (wire.md section 11.1).
-//!
-//! A [`Gate`] is asked once for every request, before anything of it is looked up: it turns a [`RequestHead`] into an
-//! [`Outcome`]. From then on the [`Principal`] answers for itself: [`Principal::allows`].
+//! Authentication and authorization of requests.
 
 mod action;
 mod cache;
@@ -24,17 +21,17 @@ mod tickets;
 mod token;
 mod unverified;
 
-pub use action::{Action, Resource};
+pub use action::{AuthAction, AuthResource};
 pub use credential::{check_password, without_ticket};
 pub use error::AuthError;
-pub use file::{GrantsText, OneOrMore, PolicyFile};
-pub use gate::{Check, Gate, Glance, Outcome, Pass, Refusal};
-pub use grants::{Grants, Pattern};
-pub use head::RequestHead;
-pub use keys::{Key, KeyFile, id_of, unix_s};
-pub use limiter::network;
-pub use origin::is_local;
-pub use overview::{GrantsView, IssuerView, KeyView, Overview, PrincipalView, grants_view};
+pub use file::{GrantsConfig, PolicyFile, StringOrList};
+pub use gate::{AuthOutcome, AuthRejection, Authenticator, FastAuthResult, SessionGrant, VerificationRequest};
+pub use grants::{GrantSet, ResourcePattern};
+pub use head::AuthRequestHead;
+pub use keys::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
+pub use limiter::rate_limit_key;
+pub use origin::is_local_request;
+pub use overview::{ApiKeyView, GrantsView, IssuerView, PolicyOverview, PrincipalView, grants_view};
 pub use policy::{PolicySources, hash_password};
-pub use principal::{ANONYMOUS, Origin, Principal};
+pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 pub use tickets::TICKET_LIFETIME;

@@ -1,65 +1,66 @@
-//! Failures by address: who guesses has to wait.
+//! Leaky-bucket rate limiting of failed authentication attempts, per client address
+//! (docs/reference/policy-file.md#limits).
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Addresses that are kept; the ones without recent failures go first.
+/// Maximum number of tracked addresses. Addresses whose failures have fully decayed are evicted first.
 const MAX_ADDRESSES: usize = 65_536;
 
-/// Counts failures of addresses.
-pub struct Limiter {
+/// Leaky-bucket counter of authentication failures per client address.
+pub struct FailureLimiter {
     table: Mutex<HashMap<IpAddr, (f64, Instant)>>,
 }
 
-/// How many failures are too many.
+/// Leaky-bucket parameters for authentication failures.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
-    /// Failures at once.
-    pub failures: u32,
-    /// After this time one is forgotten.
-    pub each: Duration,
+pub struct FailureRate {
+    /// Number of failures allowed in a burst.
+    pub burst: u32,
+    /// Time after which one failure is no longer counted.
+    pub decay_interval: Duration,
 }
 
-impl Limiter {
-    /// Nobody has failed yet.
-    pub fn new() -> Self {
+impl FailureLimiter {
+    /// Creates a limiter with no recorded failures.
+    pub(crate) fn new() -> Self {
         Self { table: Mutex::default() }
     }
 
-    /// Whether an address has failed so often that it is not listened to now.
-    pub fn blocks(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
-        self.would_block(address, 0.0, pace, now)
+    /// Returns whether `address` is currently blocked for too many failures.
+    pub(crate) fn is_blocked(&self, address: IpAddr, rate: FailureRate, now: Instant) -> bool {
+        self.would_block(address, 0.0, rate, now)
     }
 
-    /// The same after so many `more` failures.
-    pub fn would_block(&self, address: IpAddr, more: f64, pace: Pace, now: Instant) -> bool {
-        // Forgetting is gradual: an address that waited for one failure to be forgotten may try once.
-        self.counted(address, pace, now) + more + 1.0 > f64::from(pace.failures)
+    /// Returns whether `address` would be blocked after `additional` more failures.
+    pub(crate) fn would_block(&self, address: IpAddr, additional: f64, rate: FailureRate, now: Instant) -> bool {
+        // Failures decay continuously, so an address may try again once a whole failure has decayed.
+        self.failure_count(address, rate, now) + additional + 1.0 > f64::from(rate.burst)
     }
 
-    /// The failures of an address that are not forgotten yet.
-    pub fn counted(&self, address: IpAddr, pace: Pace, now: Instant) -> f64 {
+    /// Returns the current, decayed failure count of `address`.
+    pub(crate) fn failure_count(&self, address: IpAddr, rate: FailureRate, now: Instant) -> f64 {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        table.get(&network(address)).map_or(0.0, |(failures, at)| left(*failures, *at, pace, now))
+        table.get(&rate_limit_key(address)).map_or(0.0, |(failures, at)| decayed(*failures, *at, rate, now))
     }
 
-    /// Counts a wrong credential that an address has shown, and tells the log.
-    pub fn count(&self, peer: IpAddr, pace: Pace, now: Instant) {
-        if self.failed(peer, pace, now) {
+    /// Records a failed attempt by `peer` and writes an audit log line.
+    pub(crate) fn record_and_log(&self, peer: IpAddr, rate: FailureRate, now: Instant) {
+        if self.record_failure(peer, rate, now) {
             tracing::warn!(target: "audit", %peer, "too many wrong credentials; this address has to wait");
         } else {
             tracing::debug!(target: "audit", %peer, "wrong credentials");
         }
     }
 
-    /// Counts a failure; true if the address is blocked from now on and was not before.
-    pub fn failed(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
+    /// Records a failed attempt. Returns true if this failure newly blocks the address.
+    pub(crate) fn record_failure(&self, address: IpAddr, rate: FailureRate, now: Instant) -> bool {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        let address = network(address);
+        let address = rate_limit_key(address);
         if table.len() >= MAX_ADDRESSES && !table.contains_key(&address) {
-            table.retain(|_, (failures, at)| left(*failures, *at, pace, now) > 0.0);
+            table.retain(|_, (failures, at)| decayed(*failures, *at, rate, now) > 0.0);
             if table.len() >= MAX_ADDRESSES
                 && let Some(any) = table.keys().next().copied()
             {
@@ -67,22 +68,25 @@ impl Limiter {
             }
         }
         let (failures, at) = table.entry(address).or_insert((0.0, now));
-        let before = left(*failures, *at, pace, now);
-        let limit = f64::from(pace.failures);
+        let before = decayed(*failures, *at, rate, now);
+        let limit = f64::from(rate.burst);
         (*failures, *at) = ((before + 1.0).min(limit), now);
         before + 1.0 <= limit && before + 2.0 > limit
     }
 }
 
-fn left(failures: f64, at: Instant, pace: Pace, now: Instant) -> f64 {
-    let forgotten = now.saturating_duration_since(at).as_secs_f64() / pace.each.as_secs_f64().max(1e-3);
-    (failures - forgotten).max(0.0)
+fn decayed(failures: f64, at: Instant, rate: FailureRate, now: Instant) -> f64 {
+    let leaked = now.saturating_duration_since(at).as_secs_f64() / rate.decay_interval.as_secs_f64().max(1e-3);
+    (failures - leaked).max(0.0)
 }
 
-/// What an address counts with: itself, or the whole /64 of IPv6, which one host may have for itself. Behind NAT64 all of
-/// IPv4 comes from one of those (RFC 6052).
+/// Maps a client address to the key by which it is rate-limited: an IPv4 address itself, or the /64 prefix of an IPv6
+/// address, since one host may own a whole /64.
+///
+/// Addresses in the NAT64 prefix `64:ff9b::/96` (RFC 6052) are kept whole, because all translated IPv4 clients share
+/// that prefix.
 #[must_use]
-pub fn network(address: IpAddr) -> IpAddr {
+pub fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => match address.segments() {
             [0x64, 0xff9b, 0, 0, 0, 0, ..] => IpAddr::V6(address),
@@ -96,48 +100,50 @@ pub fn network(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    const PACE: Pace = Pace { failures: 3, each: Duration::from_secs(10) };
+    const RATE: FailureRate = FailureRate { burst: 3, decay_interval: Duration::from_secs(10) };
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
     #[test]
-    fn after_some_failures_an_address_waits_for_each_to_be_forgotten() {
-        let (limiter, now) = (Limiter::new(), Instant::now());
+    fn address_is_blocked_until_a_failure_decays() {
+        let (limiter, now) = (FailureLimiter::new(), Instant::now());
         let me = ip("10.0.0.1");
-        assert_eq!([(); 3].map(|()| limiter.failed(me, PACE, now)), [false, false, true]);
-        assert!(limiter.blocks(me, PACE, now) && limiter.blocks(me, PACE, now + Duration::from_secs(9)));
-        assert!(!limiter.blocks(me, PACE, now + Duration::from_secs(10)));
-        assert!(limiter.failed(me, PACE, now + Duration::from_secs(10)));
-        assert!(limiter.blocks(me, PACE, now + Duration::from_secs(19)));
-        assert!(!limiter.blocks(me, PACE, now + Duration::from_secs(60)));
-        assert!(!limiter.blocks(ip("10.0.0.2"), PACE, now));
+        assert_eq!([(); 3].map(|()| limiter.record_failure(me, RATE, now)), [false, false, true]);
+        assert!(limiter.is_blocked(me, RATE, now) && limiter.is_blocked(me, RATE, now + Duration::from_secs(9)));
+        assert!(!limiter.is_blocked(me, RATE, now + Duration::from_secs(10)));
+        assert!(limiter.record_failure(me, RATE, now + Duration::from_secs(10)));
+        assert!(limiter.is_blocked(me, RATE, now + Duration::from_secs(19)));
+        assert!(!limiter.is_blocked(me, RATE, now + Duration::from_secs(60)));
+        assert!(!limiter.is_blocked(ip("10.0.0.2"), RATE, now));
     }
 
     #[test]
-    fn an_address_is_the_same_in_both_notations_and_a_network_of_version_6_is_one() {
-        let (limiter, now) = (Limiter::new(), Instant::now());
+    fn ipv4_mapped_addresses_and_ipv6_subnets_share_a_bucket() {
+        let (limiter, now) = (FailureLimiter::new(), Instant::now());
         for address in ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"] {
-            limiter.failed(ip(address), PACE, now);
+            limiter.record_failure(ip(address), RATE, now);
         }
-        assert!(limiter.blocks(ip("::ffff:10.0.0.1"), PACE, now));
+        assert!(limiter.is_blocked(ip("::ffff:10.0.0.1"), RATE, now));
         for address in ["2001:db8::1", "2001:db8::2", "2001:db8::ffff:0:0:3"] {
-            limiter.failed(ip(address), PACE, now);
+            limiter.record_failure(ip(address), RATE, now);
         }
-        assert!(limiter.blocks(ip("2001:db8::4"), PACE, now) && !limiter.blocks(ip("2001:db8:0:1::1"), PACE, now));
+        assert!(
+            limiter.is_blocked(ip("2001:db8::4"), RATE, now) && !limiter.is_blocked(ip("2001:db8:0:1::1"), RATE, now)
+        );
     }
 
     #[test]
-    fn those_behind_a_translator_are_told_apart() {
-        assert_ne!(network(ip("64:ff9b::1.2.3.4")), network(ip("64:ff9b::1.2.3.5")));
+    fn nat64_clients_have_separate_buckets() {
+        assert_ne!(rate_limit_key(ip("64:ff9b::1.2.3.4")), rate_limit_key(ip("64:ff9b::1.2.3.5")));
     }
 
     #[test]
-    fn the_table_does_not_grow_without_end() {
-        let (limiter, now) = (Limiter::new(), Instant::now());
+    fn table_size_is_bounded() {
+        let (limiter, now) = (FailureLimiter::new(), Instant::now());
         for number in 0..MAX_ADDRESSES as u32 + 100 {
-            limiter.failed(IpAddr::from(number.to_be_bytes()), PACE, now);
+            limiter.record_failure(IpAddr::from(number.to_be_bytes()), RATE, now);
         }
         assert!(limiter.table.lock().unwrap().len() <= MAX_ADDRESSES);
     }

@@ -1,12 +1,14 @@
-//! Pages of other sites: a browser sends their calls with the credentials it has for us, and says where they came from.
+//! `Origin` checks against cross-site request forgery: browsers attach stored credentials to requests from other sites
+//! (docs/reference/policy-file.md#origins).
 
-use streamcast_proto::loopback::names_this_machine;
+use streamcast_proto::loopback::is_loopback_authority;
 
-use super::head::RequestHead;
+use super::head::AuthRequestHead;
 
-/// Whether a request may come from where it says. Only browsers say so, and they do not lie about it.
+/// Returns whether the request's `Origin` is absent, listed in `allowed`, or equal to its `Host`. Only browsers send
+/// the header, and pages cannot forge it.
 #[must_use]
-pub fn is_allowed(head: &RequestHead<'_>, allowed: &[String]) -> bool {
+pub fn is_allowed(head: &AuthRequestHead<'_>, allowed: &[String]) -> bool {
     let Some(origin) = head.origin else { return true };
     if is_listed(origin, allowed) {
         return true;
@@ -15,19 +17,19 @@ pub fn is_allowed(head: &RequestHead<'_>, allowed: &[String]) -> bool {
     matches!((rest, head.host), (Some(rest), Some(host)) if !rest.is_empty() && rest.eq_ignore_ascii_case(host))
 }
 
-/// Whether an origin is one of a list.
+/// Returns whether `origin` is in `list`, ignoring ASCII case.
 #[must_use]
 pub fn is_listed(origin: &[u8], list: &[String]) -> bool {
     list.iter().any(|listed| listed.as_bytes().eq_ignore_ascii_case(origin))
 }
 
-/// Whether a request that came over loopback really is this host's own: no proxy sent it on, and no page of another
-/// site, whatever name that site gives to this host.
+/// Returns whether a request originates on this host: it has a loopback peer, no proxy headers and no foreign `Origin`.
+/// `Host` must name a loopback address too, which defeats DNS rebinding.
 #[must_use]
-pub fn is_local(head: &RequestHead<'_>) -> bool {
+pub fn is_local_request(head: &AuthRequestHead<'_>) -> bool {
     head.peer.is_some_and(|peer| peer.to_canonical().is_loopback())
         && !head.proxied
-        && head.host.is_some_and(|host| str::from_utf8(host).is_ok_and(names_this_machine))
+        && head.host.is_some_and(|host| str::from_utf8(host).is_ok_and(is_loopback_authority))
         && is_allowed(head, &[])
 }
 
@@ -35,13 +37,13 @@ pub fn is_local(head: &RequestHead<'_>) -> bool {
 mod tests {
     use super::*;
 
-    fn head<'a>(origin: &'a str, host: &'a str) -> RequestHead<'a> {
+    fn head<'a>(origin: &'a str, host: &'a str) -> AuthRequestHead<'a> {
         let fields = [("origin", origin.as_bytes()), ("host", host.as_bytes())];
-        RequestHead::new("GET", b"/", fields.into_iter().filter(|(_, value)| !value.is_empty()), None)
+        AuthRequestHead::new("GET", b"/", fields.into_iter().filter(|(_, value)| !value.is_empty()), None)
     }
 
     #[test]
-    fn pages_of_ours_and_of_the_list_may_call() {
+    fn same_origin_and_listed_origins_are_allowed() {
         let list = ["https://app.example".to_owned()];
         for (origin, host, allowed) in [
             ("", "h:1", true),
@@ -63,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_is_known_by_its_own_names_only() {
+    fn local_request_needs_loopback_peer_and_host() {
         for (origin, host, peer, local) in [
             ("", "localhost:8765", "127.0.0.1", true),
             ("", "[::1]:8765", "::1", true),
@@ -83,9 +85,9 @@ mod tests {
         ] {
             let mut head = head(origin, host);
             head.peer = peer.parse().ok();
-            assert_eq!(is_local(&head), local, "{origin} {host} {peer}");
+            assert_eq!(is_local_request(&head), local, "{origin} {host} {peer}");
             head.proxied = true;
-            assert!(!is_local(&head));
+            assert!(!is_local_request(&head));
         }
     }
 }

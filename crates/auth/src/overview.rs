@@ -1,87 +1,89 @@
-//! What a policy says, for people who look after it: names, grants and dates, and nothing that lets anybody in.
+//! Serializable summary of a policy for operators: names, grants and dates, without secrets.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::action::Action;
-use super::grants::Grants;
+use super::action::AuthAction;
+use super::grants::GrantSet;
 
-/// Grants as they are written in a policy: for each action the resources.
+/// Grants in policy file syntax: resource patterns by action name.
 pub type GrantsView = BTreeMap<&'static str, Vec<String>>;
 
-/// A policy without its secrets.
+/// Summary of the current policy, without secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Overview {
-    /// What callers may do who show nothing; `None` if that is nothing.
+pub struct PolicyOverview {
+    /// Grants for requests without credentials; `None` if anonymous access is not configured.
     pub anonymous: Option<GrantsView>,
-    /// Whose tokens are accepted.
+    /// Trusted JWT issuers.
     pub issuers: Vec<IssuerView>,
-    /// Principals of the policy file, by name.
+    /// Principals of the policy file, sorted by name.
     pub principals: Vec<PrincipalView>,
-    /// Keys, by id.
-    pub keys: Vec<KeyView>,
+    /// API keys, sorted by id.
+    pub keys: Vec<ApiKeyView>,
 }
 
-/// A principal of the policy file.
+/// Summary of a principal defined in the policy file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PrincipalView {
-    /// The name.
+    /// Name of the principal.
     pub name: String,
-    /// How many passwords it may use.
+    /// Number of password hashes configured for the principal.
     pub passwords: usize,
-    /// How many keys go by the name.
+    /// Number of API keys with the principal's name.
     pub keys: usize,
-    /// What it may do.
+    /// Grants of the principal.
     pub grants: GrantsView,
 }
 
-/// An issuer of tokens.
+/// Summary of a trusted JWT issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct IssuerView {
-    /// The exact claim `iss`.
+    /// Required value of the token's `iss` claim.
     pub issuer: String,
-    /// What every token of it may do.
+    /// Grants for every token of the issuer, excluding role grants.
     pub grants: GrantsView,
 }
 
-/// A key.
+/// Summary of an API key, without its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct KeyView {
-    /// The id, which is part of the key and no secret.
+pub struct ApiKeyView {
+    /// Public identifier of the key.
     pub id: String,
-    /// The principal that whoever shows it is.
+    /// Name of the principal that the key authenticates as.
     pub name: String,
-    /// Seconds since 1970.
+    /// Creation time, in seconds since the Unix epoch.
     pub created: u64,
-    /// Seconds since 1970 from which it is no longer accepted.
+    /// Expiry time, in seconds since the Unix epoch; `None` if the key never expires.
     pub expires: Option<u64>,
-    /// Whether that has come.
+    /// Whether the key has expired.
     pub expired: bool,
-    /// Whether the grants are its own and not those of the principal.
+    /// Whether the key has its own grants rather than inheriting the principal's.
     pub own_grants: bool,
-    /// What it may do.
+    /// Effective grants of the key.
     pub grants: GrantsView,
 }
 
-/// Grants for people.
+/// Renders grants in policy file syntax, omitting actions without resources.
 #[must_use]
-pub fn grants_view(grants: &Grants) -> GrantsView {
-    let of = |action: Action| grants.patterns(action).iter().map(super::grants::Pattern::text).collect::<Vec<_>>();
-    let all = Action::ALL.into_iter().map(|action| (action.as_str(), of(action)));
+pub fn grants_view(grants: &GrantSet) -> GrantsView {
+    let of = |action: AuthAction| {
+        grants.patterns(action).iter().map(super::grants::ResourcePattern::to_text).collect::<Vec<_>>()
+    };
+    let all = AuthAction::ALL.into_iter().map(|action| (action.as_str(), of(action)));
     all.filter(|(_, patterns)| !patterns.is_empty()).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Pattern;
+    use crate::ResourcePattern;
 
     #[test]
-    fn grants_are_shown_as_they_are_written() {
-        let mut grants = Grants::of(&[Action::StatsRead]);
-        grants.add(Action::DataRead, Pattern::parse("trades.*"));
-        grants.add(Action::DataRead, Pattern::parse("/"));
+    fn grants_view_uses_policy_syntax() {
+        let mut grants = GrantSet::for_actions(&[AuthAction::StatsRead]);
+        grants.add(AuthAction::DataRead, ResourcePattern::parse("trades.*"));
+        grants.add(AuthAction::DataRead, ResourcePattern::parse("/"));
         let text = serde_json::to_string(&grants_view(&grants)).expect("json");
         assert_eq!(text, r#"{"data.read":["trades.*","/"],"stats.read":["*"]}"#);
     }

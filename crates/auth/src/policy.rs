@@ -1,4 +1,4 @@
-//! A policy that was loaded: credentials to principals, and what has changed between two policies.
+//! The loaded policy, which maps credentials to principals and revalidates principals after a reload.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -9,177 +9,187 @@ use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{self, Output, Salt, SaltString};
 use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
-use super::cache::Cache;
+use super::cache::CredentialCache;
 use super::credential::Credential;
 use super::doubts;
 use super::error::AuthError;
-use super::file::{Limits, OneOrMore, PolicyFile, hasher_of};
-use super::grants::Grants;
-use super::keys::{self, Key, KeyFile};
-use super::limiter::Pace;
-use super::overview::{IssuerView, KeyView, Overview, PrincipalView, grants_view};
-use super::principal::{ANONYMOUS, Origin, Principal};
-use super::token::{self, Issuer, Unfit};
+use super::file::{AuthLimits, PolicyFile, StringOrList, hasher_for};
+use super::grants::GrantSet;
+use super::keys::{self, ApiKeyFile, ApiKeyRecord};
+use super::limiter::FailureRate;
+use super::overview::{ApiKeyView, IssuerView, PolicyOverview, PrincipalView, grants_view};
+use super::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
+use super::token::{self, CredentialError, JwtIssuer};
 
-/// Where a policy is read from.
+/// Paths of the files that make up the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PolicySources {
-    /// The policy file.
+    /// Path of the TOML policy file.
     pub policy: Option<PathBuf>,
-    /// The file of keys.
+    /// Path of the JSON file of API keys.
     pub keys: Option<PathBuf>,
 }
 
 impl PolicySources {
-    /// Whether there is any.
+    /// Returns whether a policy file or a key file is configured.
     #[must_use]
-    pub fn any(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.policy.is_some() || self.keys.is_some()
     }
 }
 
-/// What the files of a policy say.
+/// Parsed contents of the policy file and the key file.
 #[derive(Clone, PartialEq)]
-pub(super) struct Files {
+pub(super) struct PolicyFiles {
     policy: PolicyFile,
-    keys: KeyFile,
+    keys: ApiKeyFile,
 }
 
-impl Files {
-    /// Reads them again. One that cannot be read counts as it was, so that it holds up no change of the other; its error is given too.
-    pub(super) fn again(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
-        let mut now = self.clone();
-        let policy = read_again(sources.policy.as_deref(), PolicyFile::load, &mut now.policy);
+impl PolicyFiles {
+    /// Reloads both files and returns the first error alongside the result. A file that fails to load keeps its
+    /// previous contents, so it does not block changes to the other.
+    pub(super) fn reload(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
+        let mut reloaded = self.clone();
+        let policy = reload_file(sources.policy.as_deref(), PolicyFile::load, &mut reloaded.policy);
         let checked =
-            |path: &Path| KeyFile::load(path).and_then(|file| keys(path, &file, &HashMap::new()).and(Ok(file)));
-        let outcome = policy.and(read_again(sources.keys.as_deref(), checked, &mut now.keys));
-        (now, outcome)
+            |path: &Path| ApiKeyFile::load(path).and_then(|file| keys(path, &file, &HashMap::new()).and(Ok(file)));
+        let outcome = policy.and(reload_file(sources.keys.as_deref(), checked, &mut reloaded.keys));
+        (reloaded, outcome)
     }
 }
 
-fn read_again<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
+fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
     let Some(path) = path else { return Ok(()) };
-    // A pipe would be waited for, or be taken for an empty file.
+    // Reading a pipe again would block or yield an empty file.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(AuthError::content(path, "it is not a regular file, and is read only at the start"));
+        return Err(AuthError::invalid_file(path, "it is not a regular file, and is read only at the start"));
     }
     *into = load(path)?;
     Ok(())
 }
 
-/// A policy in force.
-pub struct Policy {
-    pub(super) files: Files,
-    /// What was found out about credentials under this policy.
-    pub cache: Cache,
-    /// Bounds on attempts.
-    pub limits: Limits,
-    /// Origins of other sites that may call.
+/// A policy compiled for authentication, with its credential cache and issuer keys.
+pub struct LoadedPolicy {
+    pub(super) files: PolicyFiles,
+    /// Cached verification results for this policy.
+    pub cache: CredentialCache,
+    /// Rate limits and verification settings.
+    pub limits: AuthLimits,
+    /// Browser origins allowed to make cross-origin requests.
     pub origins: Vec<String>,
-    /// Addresses whose word about others is believed.
-    pub trusted_proxies: Vec<super::file::Network>,
-    /// Whose tokens are accepted.
-    pub issuers: Vec<Issuer>,
+    /// Proxy addresses whose `X-Forwarded-For` header is trusted.
+    pub trusted_proxies: Vec<super::file::IpRange>,
+    /// Trusted JWT issuers.
+    pub issuers: Vec<JwtIssuer>,
     anonymous: Option<Principal>,
-    people: HashMap<String, Person>,
-    keys: HashMap<String, (Key, Principal)>,
-    /// What the password of somebody who does not exist is compared with, so that it takes as long.
-    decoy: String,
+    users: HashMap<String, PrincipalEntry>,
+    keys: HashMap<String, (ApiKeyRecord, Principal)>,
+    /// Hash that the password of an unknown user is verified against, so that timing does not reveal which users exist.
+    dummy_hash: String,
 }
 
-struct Person {
+struct PrincipalEntry {
     hashes: Vec<Arc<str>>,
-    grants: Grants,
+    grants: GrantSet,
 }
 
-impl Policy {
-    /// Reads a policy and the keys of issuers.
+impl LoadedPolicy {
+    /// Loads the policy file, the key file and each issuer's JWKS.
     ///
     /// # Errors
-    /// The first thing wrong with a file. Keys of issuers that cannot be read are only reported.
-    pub fn load(sources: &PolicySources) -> Result<Self, AuthError> {
+    /// [`AuthError`] if the policy or key file is unreadable or invalid. JWKS failures are only logged.
+    pub(crate) fn load(sources: &PolicySources) -> Result<Self, AuthError> {
         let policy = sources.policy.as_deref().map(PolicyFile::load).transpose()?.unwrap_or_default();
-        let keys = sources.keys.as_deref().map(KeyFile::load).transpose()?.unwrap_or_default();
-        Self::of(Files { policy, keys }, sources, None)
+        let keys = sources.keys.as_deref().map(ApiKeyFile::load).transpose()?.unwrap_or_default();
+        Self::from_files(PolicyFiles { policy, keys }, sources, None)
     }
 
-    /// The same of files that were read. An issuer whose keys cannot be read keeps those that it had from there `before`.
-    pub(super) fn of(files: Files, sources: &PolicySources, before: Option<&Self>) -> Result<Self, AuthError> {
+    /// Compiles parsed files into a policy. An issuer whose JWKS cannot be loaded keeps its keys from `previous`, if
+    /// the source is unchanged.
+    pub(super) fn from_files(
+        files: PolicyFiles,
+        sources: &PolicySources,
+        previous: Option<&Self>,
+    ) -> Result<Self, AuthError> {
         let file = &files.policy;
-        let nameless = PathBuf::from("policy");
-        let policy_path = sources.policy.as_ref().unwrap_or(&nameless);
-        let wrong = |detail: String| AuthError::content(policy_path, detail);
-        let mut people = HashMap::new();
+        let default_path = PathBuf::from("policy");
+        let policy_path = sources.policy.as_ref().unwrap_or(&default_path);
+        let invalid = |detail: String| AuthError::invalid_file(policy_path, detail);
+        let mut users = HashMap::new();
         for text in &file.principals {
-            let hashes = text.password.iter().flat_map(OneOrMore::texts).map(|hash| Arc::from(hash.as_str())).collect();
-            people.insert(text.name.clone(), Person { hashes, grants: text.grants.grants().map_err(wrong)? });
+            let hashes =
+                text.password.iter().flat_map(StringOrList::as_slice).map(|hash| Arc::from(hash.as_str())).collect();
+            users.insert(text.name.clone(), PrincipalEntry { hashes, grants: text.grants.compile().map_err(invalid)? });
         }
         let keys = match &sources.keys {
-            Some(path) => keys(path, &files.keys, &people)?,
+            Some(path) => keys(path, &files.keys, &users)?,
             None => HashMap::new(),
         };
-        doubts::report(file, &files.keys);
-        let issuers = file.issuers.iter().map(Issuer::new).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+        doubts::log_warnings(file, &files.keys);
+        let issuers = file.issuers.iter().map(JwtIssuer::new).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         for issuer in &issuers {
-            let known =
-                before.and_then(|before| before.issuers.iter().find(|known| known.text.issuer == issuer.text.issuer));
-            if let Some(known) = known {
-                issuer.keyring.take_over(&known.keyring);
+            let existing = previous.and_then(|previous| {
+                previous.issuers.iter().find(|existing| existing.config.issuer == issuer.config.issuer)
+            });
+            if let Some(existing) = existing {
+                issuer.jwks.inherit_keys(&existing.jwks);
             }
-            issuer.keyring.look(Instant::now());
+            issuer.jwks.refresh(Instant::now());
         }
         let anonymous = match &file.anonymous {
-            Some(anonymous) => Some(Principal::new(ANONYMOUS, anonymous.grants.grants().map_err(wrong)?, None)),
+            Some(anonymous) => {
+                Some(Principal::new(ANONYMOUS_PRINCIPAL, anonymous.grants.compile().map_err(invalid)?, None))
+            }
             None => None,
         };
-        let first = people.values().find_map(|person: &Person| person.hashes.first());
-        let decoy = match first {
+        let first = users.values().find_map(|entry: &PrincipalEntry| entry.hashes.first());
+        let dummy_hash = match first {
             Some(hash) => hash.to_string(),
-            None => hash_password("").map_err(wrong)?,
+            None => hash_password("").map_err(invalid)?,
         };
         Ok(Self {
-            cache: Cache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
+            cache: CredentialCache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
             limits: file.limits,
             origins: file.origins.clone(),
             trusted_proxies: file.trusted_proxies.clone(),
             issuers,
             anonymous,
-            people,
+            users,
             keys,
-            decoy,
+            dummy_hash,
             files,
         })
     }
 
-    /// Who callers are that show nothing, if they may do anything.
+    /// Returns the principal for requests without credentials, if the policy allows anonymous access.
     #[must_use]
-    pub fn anonymous(&self) -> Option<&Principal> {
+    pub(crate) fn anonymous(&self) -> Option<&Principal> {
         self.anonymous.as_ref()
     }
 
-    /// What it says, without anything that lets anybody in.
+    /// Returns a summary of the policy without secrets.
     #[must_use]
-    pub fn overview(&self, now: SystemTime) -> Overview {
-        let now_s = keys::unix_s(now);
+    pub(crate) fn overview(&self, now: SystemTime) -> PolicyOverview {
+        let now_s = keys::unix_seconds(now);
         let mut keys_of: HashMap<&str, usize> = HashMap::new();
         for (key, _) in self.keys.values() {
             *keys_of.entry(&key.name).or_default() += 1;
         }
         let mut principals: Vec<PrincipalView> = self
-            .people
+            .users
             .iter()
-            .map(|(name, person)| PrincipalView {
+            .map(|(name, entry)| PrincipalView {
                 name: name.clone(),
-                passwords: person.hashes.len(),
+                passwords: entry.hashes.len(),
                 keys: keys_of.get(name.as_str()).copied().unwrap_or(0),
-                grants: grants_view(&person.grants),
+                grants: grants_view(&entry.grants),
             })
             .collect();
         principals.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut listed: Vec<KeyView> = self
+        let mut listed: Vec<ApiKeyView> = self
             .keys
             .values()
-            .map(|(key, principal)| KeyView {
+            .map(|(key, principal)| ApiKeyView {
                 id: key.id.clone(),
                 name: key.name.clone(),
                 created: key.created,
@@ -190,11 +200,11 @@ impl Policy {
             })
             .collect();
         listed.sort_by(|one, other| one.id.cmp(&other.id));
-        let issuers = self.issuers.iter().map(|known| IssuerView {
-            issuer: known.text.issuer.clone(),
-            grants: known.text.grants.grants().map(|grants| grants_view(&grants)).unwrap_or_default(),
+        let issuers = self.issuers.iter().map(|existing| IssuerView {
+            issuer: existing.config.issuer.clone(),
+            grants: existing.config.grants.compile().map(|grants| grants_view(&grants)).unwrap_or_default(),
         });
-        Overview {
+        PolicyOverview {
             anonymous: self.anonymous.as_ref().map(|anonymous| grants_view(anonymous.grants())),
             issuers: issuers.collect(),
             principals,
@@ -202,132 +212,137 @@ impl Policy {
         }
     }
 
-    /// How fast an address may fail.
+    /// Returns the allowed rate of failed attempts per client address.
     #[must_use]
-    pub fn pace(&self) -> Pace {
-        Pace { failures: self.limits.failures, each: Duration::from_secs(u64::from(self.limits.failure_s)) }
+    pub(crate) fn failure_rate(&self) -> FailureRate {
+        FailureRate {
+            burst: self.limits.failures,
+            decay_interval: Duration::from_secs(u64::from(self.limits.failure_s)),
+        }
     }
 
-    /// The principal of a key, in microseconds.
+    /// Returns the principal of a valid API key. Takes microseconds, so it can run on any thread.
     #[must_use]
-    pub fn key(&self, key: &str, now: SystemTime) -> Option<Principal> {
-        let (kept, principal) = self.keys.get(keys::id_of(key)?)?;
-        kept.matches(key, now).then(|| principal.clone())
+    pub(crate) fn verify_api_key(&self, key: &str, now: SystemTime) -> Option<Principal> {
+        let (record, principal) = self.keys.get(keys::api_key_id(key)?)?;
+        record.matches(key, now).then(|| principal.clone())
     }
 
-    /// The principal of a password or token. It takes milliseconds and more of a processor, and sometimes a request to
-    /// an issuer: not for a thread that others wait for.
+    /// Verifies a credential and returns its principal. Takes milliseconds of CPU time and may fetch a JWKS, so call it
+    /// only on a verification thread.
     ///
     /// # Errors
-    /// Why it is nobody's.
-    pub fn check(&self, credential: &Credential, now: Instant) -> Result<Principal, Unfit> {
+    /// [`CredentialError`] if the credential is invalid or cannot be verified now.
+    pub(crate) fn verify(&self, credential: &Credential, now: Instant) -> Result<Principal, CredentialError> {
         let found = match credential {
-            Credential::Password { user, password } => self.password(user, password),
-            Credential::Key(key) => self.key(key, SystemTime::now()),
+            Credential::Password { user, password } => self.verify_password(user, password),
+            Credential::Key(key) => self.verify_api_key(key, SystemTime::now()),
             Credential::Token(token) => return token::verify(&self.issuers, token, now),
             Credential::Ticket(_) => None,
         };
-        found.ok_or(Unfit::Wrong)
+        found.ok_or(CredentialError::Invalid)
     }
 
-    /// Looks again at the keys of issuers where that is due. It may take as long as an issuer takes to answer.
-    pub fn refresh_keys(&self, now: Instant) {
-        self.issuers.iter().filter(|issuer| issuer.keyring.is_due(now)).for_each(|issuer| issuer.keyring.look(now));
+    /// Refreshes the JWKS of each issuer whose refresh is due. Blocks while fetching.
+    pub(crate) fn refresh_keys(&self, now: Instant) {
+        self.issuers.iter().filter(|issuer| issuer.jwks.is_due(now)).for_each(|issuer| issuer.jwks.refresh(now));
     }
 
-    /// Of how many issuers the keys could not be read when that was last tried.
+    /// Returns the number of issuers whose last JWKS refresh failed.
     #[must_use]
-    pub fn failing_issuers(&self) -> usize {
-        self.issuers.iter().filter(|issuer| issuer.keyring.has_failed()).count()
+    pub(crate) fn failing_issuers(&self) -> usize {
+        self.issuers.iter().filter(|issuer| issuer.jwks.has_failed()).count()
     }
 
-    /// Whether a thread looks at the keys of an issuer now.
+    /// Returns whether any issuer's JWKS is currently being refreshed.
     #[must_use]
-    pub fn awaits_keys(&self) -> bool {
-        self.issuers.iter().any(|issuer| issuer.keyring.is_being_read())
+    pub(crate) fn is_refreshing_keys(&self) -> bool {
+        self.issuers.iter().any(|issuer| issuer.jwks.is_refreshing())
     }
 
-    fn password(&self, user: &str, password: &str) -> Option<Principal> {
-        let person = self.people.get(user).filter(|person| !person.hashes.is_empty());
-        let Some(person) = person else {
-            let _ = verifies(&self.decoy, password);
+    fn verify_password(&self, user: &str, password: &str) -> Option<Principal> {
+        let entry = self.users.get(user).filter(|entry| !entry.hashes.is_empty());
+        let Some(entry) = entry else {
+            let _ = password_matches(&self.dummy_hash, password);
             return None;
         };
-        let hash = person.hashes.iter().find(|hash| verifies(hash, password))?;
-        Some(Principal::new(user, person.grants.clone(), None).from(Origin::Password(Arc::clone(hash))))
+        let hash = entry.hashes.iter().find(|hash| password_matches(hash, password))?;
+        Some(Principal::new(user, entry.grants.clone(), None).with_method(AuthMethod::Password(Arc::clone(hash))))
     }
 
-    /// What a principal of an earlier policy is under this one; `None` if it has to show its credentials again.
+    /// Recomputes the grants of a principal that authenticated under an earlier policy. Returns `None` if its
+    /// credential is no longer valid.
     #[must_use]
-    pub fn renewed(&self, principal: &Principal, now: SystemTime) -> Option<Principal> {
-        let renewed = match principal.origin() {
-            Origin::Everybody => self.anonymous.clone().filter(|_| principal.is_anonymous()),
-            Origin::Password(hash) => {
-                let person = self.people.get(principal.name()).filter(|person| person.hashes.contains(hash))?;
-                let renewed = Principal::new(principal.name(), person.grants.clone(), None);
-                Some(renewed.from(Origin::Password(Arc::clone(hash))))
+    pub(crate) fn revalidate(&self, principal: &Principal, now: SystemTime) -> Option<Principal> {
+        let renewed = match principal.method() {
+            AuthMethod::Unauthenticated => self.anonymous.clone().filter(|_| principal.is_anonymous()),
+            AuthMethod::Password(hash) => {
+                let entry = self.users.get(principal.name()).filter(|entry| entry.hashes.contains(hash))?;
+                let renewed = Principal::new(principal.name(), entry.grants.clone(), None);
+                Some(renewed.with_method(AuthMethod::Password(Arc::clone(hash))))
             }
-            Origin::Key(id) => self.keys.get(id).map(|(_, renewed)| renewed.clone()),
-            Origin::Token { issuer, audiences, roles } => {
-                let issuer = self.issuers.iter().find(|known| known.text.issuer == *issuer)?;
-                issuer.text.audience.texts().iter().find(|audience| audiences.contains(audience))?;
+            AuthMethod::ApiKey(id) => self.keys.get(id).map(|(_, renewed)| renewed.clone()),
+            AuthMethod::Token { issuer, audiences, roles } => {
+                let issuer = self.issuers.iter().find(|existing| existing.config.issuer == *issuer)?;
+                issuer.config.audience.as_slice().iter().find(|audience| audiences.contains(audience))?;
                 let has = |claim: &str, value: &str| {
                     roles.iter().any(|role| (role.0.as_str(), role.1.as_str()) == (claim, value))
                 };
                 let renewed = Principal::new(principal.name(), issuer.grants(has), principal.expires());
-                Some(renewed.from(principal.origin().clone()))
+                Some(renewed.with_method(principal.method().clone()))
             }
         };
-        // A key may end at another time now.
+        // The reload may have changed an API key's expiry time.
         renewed.filter(|renewed| renewed.expires().is_none_or(|expires| now < expires))
     }
 }
 
 fn keys(
     path: &Path,
-    file: &KeyFile,
-    people: &HashMap<String, Person>,
-) -> Result<HashMap<String, (Key, Principal)>, AuthError> {
+    file: &ApiKeyFile,
+    users: &HashMap<String, PrincipalEntry>,
+) -> Result<HashMap<String, (ApiKeyRecord, Principal)>, AuthError> {
     let mut keys = HashMap::new();
     for key in &file.keys {
         let grants = match &key.grants {
             Some(own) => {
-                own.grants().map_err(|detail| AuthError::content(path, format!("key {}: {detail}", key.id)))?
+                own.compile().map_err(|detail| AuthError::invalid_file(path, format!("key {}: {detail}", key.id)))?
             }
-            None => people.get(&key.name).map(|person| person.grants.clone()).unwrap_or_default(),
+            None => users.get(&key.name).map(|entry| entry.grants.clone()).unwrap_or_default(),
         };
-        let principal = Principal::new(&key.name, grants, key.expires_at()).from(Origin::Key(key.id.clone()));
+        let principal =
+            Principal::new(&key.name, grants, key.expires_at()).with_method(AuthMethod::ApiKey(key.id.clone()));
         keys.insert(key.id.clone(), (key.clone(), principal));
     }
     Ok(keys)
 }
 
-fn verifies(hash: &str, password: &str) -> bool {
+fn password_matches(hash: &str, password: &str) -> bool {
     let Ok(hash) = PasswordHash::new(hash) else { return false };
-    // Outputs are compared in constant time.
-    hash.hash.is_some_and(|known| hashed_like(&hash, password) == Ok(known))
+    // `RowOutput` equality is constant-time.
+    hash.hash.is_some_and(|existing| hash_with_parameters_of(&hash, password) == Ok(existing))
 }
 
-/// The hash of a password with the salt and the costs of another. The library's own way leaves its memory to the allocator, which
-/// keeps some twenty times as much.
-fn hashed_like(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
-    /// Above 32 MiB glibc always maps an allocation, and gives it back. What is not touched takes no memory.
+/// Hashes `password` with the salt and parameters of `other`. Supplies its own working memory, because with the argon2
+/// crate's allocation the allocator retains about twenty times as much.
+fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
+    /// glibc serves allocations above 32 MiB with `mmap` and unmaps them on free. Untouched pages use no memory.
     const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
-    let (salt, known) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
+    let (salt, existing) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
     let mut decoded = [0; Salt::MAX_LENGTH];
     let salt = salt.decode_b64(&mut decoded)?;
-    let argon = hasher_of(other)?;
+    let argon = hasher_for(other)?;
     let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
     memory.resize(argon.params().block_count(), Block::new());
-    Output::init_with(known.len(), |out| {
+    Output::init_with(existing.len(), |out| {
         Ok(argon.hash_password_into_with_memory(password.as_bytes(), salt, out, memory)?)
     })
 }
 
-/// Hashes a password as policies keep it.
+/// Hashes a password with Argon2id and a random salt, in the PHC format that the policy file uses.
 ///
 /// # Errors
-/// The library's words; not for any password that is not absurdly long.
+/// If Argon2 rejects the input, which happens only for passwords of 4 GiB or more.
 pub fn hash_password(password: &str) -> Result<String, String> {
     let salt = SaltString::generate(&mut OsRng);
     Argon2::default()

@@ -1,4 +1,5 @@
-//! The threads that check passwords and tokens: a few, with bounded queues, each credential once at a time.
+//! Thread pool that verifies passwords and tokens. Its queues are bounded, and concurrent requests with the same
+//! credential share one verification.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -7,111 +8,123 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
-use streamcast_sys::telemetry::Vitals;
+use streamcast_sys::telemetry::PanicMonitor;
 
-use super::credential::{Credential, Fingerprint};
+use super::credential::{Credential, CredentialFingerprint};
 use super::error::AuthError;
-use super::limiter::{Limiter, Pace, network};
-use super::policy::Policy;
+use super::limiter::{FailureLimiter, FailureRate, rate_limit_key};
+use super::policy::LoadedPolicy;
 use super::principal::Principal;
-use super::token::Unfit;
+use super::token::CredentialError;
 
-/// Different passwords that may wait to be checked. With costly hashes or few threads the peers of the last give up before their turn.
-const MAX_PASSWORDS: usize = 512;
-/// The same for tokens, which take a hundredth of the time and go first. Every client may have its own, and all come after a restart.
-const MAX_TOKENS: usize = 16_384;
-/// How often an idle thread looks whether keys of issuers should be fetched again.
-const LOOK: Duration = Duration::from_secs(5);
+/// Capacity of the password queue. With expensive hashes or few threads, clients at the back may time out first.
+const MAX_QUEUED_PASSWORDS: usize = 512;
+/// Capacity of the token queue. Tokens verify about 100 times faster than passwords and have priority. After a restart,
+/// every client may present a different token at once.
+const MAX_QUEUED_TOKENS: usize = 16_384;
+/// Interval at which an idle verification thread checks whether a JWKS refresh is due.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a check says.
+/// Result of verifying a credential on the thread pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Checked {
-    /// The credential is this principal's.
-    Right(Principal),
-    /// It is nobody's.
-    Wrong,
-    /// The address it came from has failed too often; it was not looked at.
+pub enum VerificationOutcome {
+    /// The credential is valid and authenticates this principal.
+    Valid(Principal),
+    /// The credential is invalid.
+    Invalid,
+    /// The client address is rate-limited, so the credential was not verified.
     Blocked,
-    /// The keys that would tell are not to be had now.
+    /// The token cannot be verified, because its issuer's keys are unavailable.
     Undecided,
 }
 
-impl Checked {
-    fn of(unfit: Unfit) -> Self {
-        if unfit.is_undecided() { Self::Undecided } else { Self::Wrong }
+impl VerificationOutcome {
+    fn from_error(error: CredentialError) -> Self {
+        if error.is_undecided() { Self::Undecided } else { Self::Invalid }
     }
 }
 
-/// Told when a check is done.
-pub type Done = Box<dyn FnOnce(&Checked) + Send>;
+/// Callback that runs on the verification thread with the result.
+pub type VerificationCallback = Box<dyn FnOnce(&VerificationOutcome) + Send>;
 
-/// Who waits for the same shares a check: a credential, the policy, and the [network] if that has to wait behind its own guesses.
-type Name = (Fingerprint, usize, Option<IpAddr>);
+/// Key by which concurrent verifications are deduplicated: the credential's fingerprint, the policy's address, and the
+/// client's rate limit key if the request must queue behind that client's pending attempts.
+type VerificationId = (CredentialFingerprint, usize, Option<IpAddr>);
 
-/// A check that waits.
-struct Job {
-    name: Name,
-    policy: Arc<Policy>,
+/// A queued credential verification.
+struct VerificationJob {
+    id: VerificationId,
+    policy: Arc<LoadedPolicy>,
     credential: Credential,
-    /// Against whom it counts.
+    /// Client address that is charged if the verification fails.
     peer: Option<IpAddr>,
 }
 
-/// Those of one [network] who wait for the same check.
-struct Askers {
-    /// The address of the first.
+/// Requests from one client network that wait for the same verification.
+struct NetworkWaiters {
+    /// Client address of the first waiting request.
     peer: Option<IpAddr>,
-    /// Their network, if it is a password that was not known then.
-    guesser: Option<IpAddr>,
-    told: Vec<Done>,
+    /// Rate limit key under which this is counted as a pending attempt; `None` for tokens and cached passwords.
+    attempt_key: Option<IpAddr>,
+    callbacks: Vec<VerificationCallback>,
 }
 
-/// All who wait for the same check, by their networks.
-type AllAskers = HashMap<Option<IpAddr>, Askers>;
+/// All requests that wait for one verification, grouped by rate limit key.
+type WaitersByNetwork = HashMap<Option<IpAddr>, NetworkWaiters>;
 
-/// The threads. They end when this is dropped.
-pub struct Pool {
-    tokens: Sender<Box<Job>>,
-    passwords: Sender<Box<Job>>,
-    shared: Arc<Shared>,
+/// Thread pool for verifying passwords and tokens. The threads exit when the pool is dropped.
+pub struct VerificationPool {
+    tokens: Sender<Box<VerificationJob>>,
+    passwords: Sender<Box<VerificationJob>>,
+    shared: Arc<VerificationState>,
 }
 
-struct Shared {
-    waiting: Mutex<HashMap<Name, AllAskers>>,
-    limiter: Arc<Limiter>,
-    /// How many passwords of each [network] are not judged yet; only those that have some.
-    guesses: Mutex<HashMap<IpAddr, u32>>,
-    /// Passwords that found no room. They may be right and block nobody; but that they were not let in at once tells as much as a check.
-    turned_away: Limiter,
-    /// Tokens whose issuer's keys are being fetched by another thread: this one goes on with passwords meanwhile.
-    parked: Mutex<VecDeque<Job>>,
+struct VerificationState {
+    waiting: Mutex<HashMap<VerificationId, WaitersByNetwork>>,
+    limiter: Arc<FailureLimiter>,
+    /// Number of passwords awaiting verification, per rate limit key. Zero counts are removed.
+    pending_attempts: Mutex<HashMap<IpAddr, u32>>,
+    /// Password attempts rejected by a full queue. They may be correct, so they block no address; but they count as
+    /// pending attempts, because a cache miss already reveals that the guess is not a cached password.
+    overflowed: FailureLimiter,
+    /// Token verifications parked while another thread fetches the issuer's JWKS, so that the worker can continue with
+    /// other jobs.
+    parked: Mutex<VecDeque<VerificationJob>>,
 }
 
-impl Pool {
-    /// Starts the threads, each of which calls `settle` first. `current` gives the policy whose issuers' keys are kept fresh.
+impl VerificationPool {
+    /// Spawns the verification threads, each of which calls `init_thread` first. `current` returns the policy whose
+    /// JWKS the threads refresh.
     ///
     /// # Errors
-    /// When the system gives no thread.
-    pub fn start(
+    /// [`AuthError::Thread`] if a thread cannot be spawned.
+    pub(crate) fn start(
         threads: u32,
-        settle: impl Fn() + Send + Clone + 'static,
-        vitals: &Vitals,
-        limiter: Arc<Limiter>,
-        current: impl Fn() -> Option<Arc<Policy>> + Send + Clone + 'static,
+        init_thread: impl Fn() + Send + Clone + 'static,
+        vitals: &PanicMonitor,
+        limiter: Arc<FailureLimiter>,
+        current: impl Fn() -> Option<Arc<LoadedPolicy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
-        let ((tokens, token_queue), (passwords, password_queue)) = (bounded(MAX_TOKENS), bounded(MAX_PASSWORDS));
+        let ((tokens, token_queue), (passwords, password_queue)) =
+            (bounded(MAX_QUEUED_TOKENS), bounded(MAX_QUEUED_PASSWORDS));
         let queues = [token_queue, password_queue];
-        let (waiting, guesses, parked) = Default::default();
-        let shared = Arc::new(Shared { waiting, limiter, guesses, turned_away: Limiter::new(), parked });
+        let (waiting, pending_attempts, parked) = Default::default();
+        let shared = Arc::new(VerificationState {
+            waiting,
+            limiter,
+            pending_attempts,
+            overflowed: FailureLimiter::new(),
+            parked,
+        });
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
-            let (name, settle) = (format!("auth-{number}"), settle.clone());
-            let vital = vitals.of("a thread that checks credentials");
+            let (name, init_thread) = (format!("auth-{number}"), init_thread.clone());
+            let vital = vitals.guard("a thread that checks credentials");
             std::thread::Builder::new()
                 .name(name)
                 .spawn(move || {
                     let _vital = vital;
-                    settle();
+                    init_thread();
                     run(&queues, &shared, &current);
                 })
                 .map_err(AuthError::Thread)?;
@@ -119,143 +132,154 @@ impl Pool {
         Ok(Self { tokens, passwords, shared })
     }
 
-    /// Checks a credential on one of the threads and tells `done`. False, and `done` is never told, if too many wait.
+    /// Queues a credential for verification and calls `done` with the result. Returns false, without calling `done`, if
+    /// the queue is full.
     #[must_use]
-    pub fn check(
+    pub(crate) fn submit(
         &self,
-        policy: &Arc<Policy>,
+        policy: &Arc<LoadedPolicy>,
         credential: Credential,
-        fingerprint: Fingerprint,
+        fingerprint: CredentialFingerprint,
         peer: Option<IpAddr>,
-        done: Done,
+        done: VerificationCallback,
     ) -> bool {
         let (is_password, now) = (matches!(credential, Credential::Password { .. }), Instant::now());
-        let pace = policy.pace();
-        // In the check of somebody else a right guess would overtake the wrong ones.
-        let is_held = |peer: &IpAddr| {
-            is_password && self.shared.limiter.would_block(*peer, self.guesses(*peer, pace, now), pace, now)
+        let rate = policy.failure_rate();
+        // By joining another client's verification, a correct guess could overtake the same client's earlier wrong
+        // guesses.
+        let must_queue = |peer: &IpAddr| {
+            is_password && self.shared.limiter.would_block(*peer, self.pending_attempts(*peer, rate, now), rate, now)
         };
-        let name = (fingerprint, Arc::as_ptr(policy) as usize, peer.filter(is_held).map(network));
+        let name = (fingerprint, Arc::as_ptr(policy) as usize, peer.filter(must_queue).map(rate_limit_key));
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let guesser = peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(network);
+        let attempt_key =
+            peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(rate_limit_key);
         if !waiting.contains_key(&name) {
             let queue = if is_password { &self.passwords } else { &self.tokens };
-            if queue.try_send(Box::new(Job { name, policy: Arc::clone(policy), credential, peer })).is_err() {
-                if let Some(guesser) = guesser {
-                    self.shared.turned_away.failed(guesser, pace, now);
+            if queue
+                .try_send(Box::new(VerificationJob { id: name, policy: Arc::clone(policy), credential, peer }))
+                .is_err()
+            {
+                if let Some(attempt_key) = attempt_key {
+                    self.shared.overflowed.record_failure(attempt_key, rate, now);
                 }
                 return false;
             }
         }
-        // Who joins the check of another network guesses as well.
-        let askers = waiting.entry(name).or_default().entry(peer.map(network)).or_insert_with(|| {
-            if let Some(guesser) = guesser {
-                *self.shared.guesses().entry(guesser).or_default() += 1;
+        // Joining another network's verification also counts as a pending attempt.
+        let waiters = waiting.entry(name).or_default().entry(peer.map(rate_limit_key)).or_insert_with(|| {
+            if let Some(attempt_key) = attempt_key {
+                *self.shared.pending_attempts().entry(attempt_key).or_default() += 1;
             }
-            Askers { peer, guesser, told: Vec::new() }
+            NetworkWaiters { peer, attempt_key, callbacks: Vec::new() }
         });
-        askers.told.push(done);
+        waiters.callbacks.push(done);
         true
     }
 
-    /// How many passwords of an address may be wrong and are not counted: they wait, are being checked, or found no room.
-    pub fn guesses(&self, peer: IpAddr, pace: Pace, now: Instant) -> f64 {
-        let waiting = self.shared.guesses().get(&network(peer)).copied().unwrap_or(0);
-        f64::from(waiting) + self.shared.turned_away.counted(peer, pace, now)
+    /// Returns the number of password attempts from `peer` not yet counted as failures: queued, in progress or rejected
+    /// by a full queue.
+    pub(crate) fn pending_attempts(&self, peer: IpAddr, rate: FailureRate, now: Instant) -> f64 {
+        let waiting = self.shared.pending_attempts().get(&rate_limit_key(peer)).copied().unwrap_or(0);
+        f64::from(waiting) + self.shared.overflowed.failure_count(peer, rate, now)
     }
 }
 
-fn run([tokens, passwords]: &[Receiver<Box<Job>>; 2], shared: &Shared, current: &impl Fn() -> Option<Arc<Policy>>) {
+fn run(
+    [tokens, passwords]: &[Receiver<Box<VerificationJob>>; 2],
+    shared: &VerificationState,
+    current: &impl Fn() -> Option<Arc<LoadedPolicy>>,
+) {
     loop {
         let next = select_biased! {
             recv(tokens) -> job => job.map(Some),
             recv(passwords) -> job => job.map(Some),
-            default(LOOK) => Ok(None),
+            default(IDLE_POLL_INTERVAL) => Ok(None),
         };
         match next {
-            Ok(Some(job)) => shared.settle(*job),
+            Ok(Some(job)) => shared.process(*job),
             Ok(None) => {}
             Err(_) => return,
         }
-        // After a check, too: whoever keeps the threads busy would keep a key good that its issuer has withdrawn.
+        // Refresh after each job as well. Otherwise sustained load could keep a revoked signing key valid.
         if let Some(policy) = current() {
             policy.refresh_keys(Instant::now());
         }
         while let Some(job) = shared.unpark() {
-            shared.settle(job);
+            shared.process(job);
         }
     }
 }
 
-impl Shared {
-    fn guesses(&self) -> MutexGuard<'_, HashMap<IpAddr, u32>> {
-        self.guesses.lock().unwrap_or_else(PoisonError::into_inner)
+impl VerificationState {
+    fn pending_attempts(&self) -> MutexGuard<'_, HashMap<IpAddr, u32>> {
+        self.pending_attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks a credential and tells all who wait for it, unless it has to wait for keys. That one network is blocked is no answer
-    /// for the others: it is checked for the next, and counts against that.
-    fn settle(&self, mut job: Job) {
-        let name = job.name;
-        while let Some(checked) = self.check(&job) {
+    /// Verifies a credential and notifies its waiters, or parks the job until the JWKS arrives. If the job's network is
+    /// blocked, only that network's waiters are notified and the job is retried for the next network.
+    fn process(&self, mut job: VerificationJob) {
+        let name = job.id;
+        while let Some(outcome) = self.verify(&job) {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             let mut all = waiting.remove(&name).unwrap_or_default();
-            let answered: Vec<Askers> = match checked {
-                Checked::Blocked => all.remove(&job.peer.map(network)).into_iter().collect(),
-                _ => all.drain().map(|(_, askers)| askers).collect(),
+            let answered: Vec<NetworkWaiters> = match outcome {
+                VerificationOutcome::Blocked => all.remove(&job.peer.map(rate_limit_key)).into_iter().collect(),
+                _ => all.drain().map(|(_, waiters)| waiters).collect(),
             };
-            let next = all.values().next().map(|askers| askers.peer);
+            let next = all.values().next().map(|waiters| waiters.peer);
             waiting.extend(next.map(|_| (name, all)));
             drop(waiting);
-            answered.into_iter().for_each(|askers| self.tell(askers, &checked));
+            answered.into_iter().for_each(|waiters| self.notify(waiters, &outcome));
             let Some(peer) = next else { return };
             job.peer = peer;
         }
         self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
     }
 
-    fn tell(&self, askers: Askers, checked: &Checked) {
-        if let Some(guesser) = askers.guesser
-            && let Entry::Occupied(mut left) = self.guesses().entry(guesser)
+    fn notify(&self, waiters: NetworkWaiters, outcome: &VerificationOutcome) {
+        if let Some(attempt_key) = waiters.attempt_key
+            && let Entry::Occupied(mut count) = self.pending_attempts().entry(attempt_key)
         {
-            *left.get_mut() -= 1;
-            if *left.get() == 0 {
-                left.remove();
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
             }
         }
-        askers.told.into_iter().for_each(|done| done(checked));
+        waiters.callbacks.into_iter().for_each(|done| done(outcome));
     }
 
-    /// The oldest parked check, if it can go on. The thread that fetches keys asks for it when it has them, and whoever parks one asks
-    /// after that, so that none is left.
-    fn unpark(&self) -> Option<Job> {
+    /// Takes the oldest parked job, unless a JWKS refresh is still running. Workers call this after refreshing and
+    /// after parking, so no job is stranded.
+    fn unpark(&self) -> Option<VerificationJob> {
         let mut parked = self.parked.lock().unwrap_or_else(PoisonError::into_inner);
-        parked.pop_front_if(|job| !job.policy.awaits_keys())
+        parked.pop_front_if(|job| !job.policy.is_refreshing_keys())
     }
 
-    /// What a credential is worth; `None` if its issuer's keys have to come first.
-    fn check(&self, job: &Job) -> Option<Checked> {
-        let (policy, (fingerprint, ..), now) = (&job.policy, job.name, Instant::now());
-        // While it waited, others of the same address may have failed.
-        let is_blocked = job.peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now));
+    /// Verifies a job's credential, consulting the cache first. Returns `None` if the job must wait for a JWKS refresh.
+    fn verify(&self, job: &VerificationJob) -> Option<VerificationOutcome> {
+        let (policy, (fingerprint, ..), now) = (&job.policy, job.id, Instant::now());
+        // The address may have been blocked while the job was queued.
+        let is_blocked = job.peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
         match policy.cache.get(&fingerprint, now) {
-            Some(Err(unfit)) => return Some(Checked::of(unfit)),
-            Some(Ok(principal)) if !(is_blocked && is_password) => return Some(Checked::Right(principal)),
-            _ if is_blocked => return Some(Checked::Blocked),
+            Some(Err(error)) => return Some(VerificationOutcome::from_error(error)),
+            Some(Ok(principal)) if !(is_blocked && is_password) => return Some(VerificationOutcome::Valid(principal)),
+            _ if is_blocked => return Some(VerificationOutcome::Blocked),
             _ => {}
         }
-        let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| policy.check(&job.credential, now)));
-        let found = found.unwrap_or(Err(Unfit::Wrong));
-        let is_full = || self.parked.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_TOKENS;
-        if found == Err(Unfit::KeysAwaited) && !is_full() {
+        let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| policy.verify(&job.credential, now)));
+        let found = found.unwrap_or(Err(CredentialError::Invalid));
+        let is_full = || self.parked.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_QUEUED_TOKENS;
+        if found == Err(CredentialError::JwksPending) && !is_full() {
             return None;
         }
-        // Here and not where it is answered: whoever guesses need not wait for answers.
-        if let (Err(Unfit::Wrong), Some(peer)) = (&found, job.peer) {
-            self.limiter.count(peer, policy.pace(), now);
+        // Count the failure here rather than when responding, because an attacker need not wait for responses.
+        if let (Err(CredentialError::Invalid), Some(peer)) = (&found, job.peer) {
+            self.limiter.record_and_log(peer, policy.failure_rate(), now);
         }
-        policy.cache.put(fingerprint, found.clone(), Instant::now());
-        Some(found.map_or_else(Checked::of, Checked::Right))
+        policy.cache.insert(fingerprint, found.clone(), Instant::now());
+        Some(found.map_or_else(VerificationOutcome::from_error, VerificationOutcome::Valid))
     }
 }
 
@@ -263,88 +287,97 @@ impl Shared {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use streamcast_sys::cores::{allowed_cores, pin_to};
+    use streamcast_sys::cores::{allowed_cores, try_pin_current_thread};
 
     use super::super::policy::PolicySources;
     use super::*;
 
     #[test]
-    fn tokens_have_room_of_their_own_and_go_before_passwords() {
-        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        let pool = Pool::start(1, || (), &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
-        // The thread waits until it is heard.
-        let (tell, told) = bounded(0);
+    fn tokens_have_a_separate_higher_priority_queue() {
+        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
+        let pool =
+            VerificationPool::start(1, || (), &PanicMonitor::default(), Arc::new(FailureLimiter::new()), || None)
+                .unwrap();
+        // A rendezvous channel blocks the worker until the test receives the result.
+        let (sender, receiver) = bounded(0);
         let check = |credential, number: usize| {
-            let (tell, mut fingerprint) = (tell.clone(), [0; 32]);
+            let (sender, mut fingerprint) = (sender.clone(), [0; 32]);
             fingerprint[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
-            // Known ones take no time.
-            policy.cache.put(fingerprint, Err(Unfit::Wrong), Instant::now());
-            pool.check(&policy, credential, fingerprint, None, Box::new(move |_| tell.send(number).unwrap_or(())))
+            // Pre-cache the result so that verification is instant.
+            policy.cache.insert(fingerprint, Err(CredentialError::Invalid), Instant::now());
+            pool.submit(&policy, credential, fingerprint, None, Box::new(move |_| sender.send(number).unwrap_or(())))
         };
         assert!((0..3_000).all(|number| check(Credential::Token(String::new()), number)));
         let password = || Credential::Password { user: String::new(), password: String::new() };
-        assert_eq!((4_000..5_000).filter(|number| check(password(), *number)).count(), MAX_PASSWORDS);
+        assert_eq!((4_000..5_000).filter(|number| check(password(), *number)).count(), MAX_QUEUED_PASSWORDS);
         assert!(check(Credential::Token(String::new()), 3_000));
-        assert!(told.iter().take(3_002).eq((0..=3_000).chain([4_000])));
+        assert!(receiver.iter().take(3_002).eq((0..=3_000).chain([4_000])));
     }
 
     #[test]
-    fn tokens_beyond_their_room_are_turned_away_unless_they_share_a_check() {
-        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        // The thread takes nothing until the test is over.
+    fn full_token_queue_accepts_only_duplicate_requests() {
+        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
+        // The worker blocks in its initializer until the test ends.
         let (_running, over) = bounded::<()>(0);
-        let settle = move || over.recv().unwrap_or(());
-        let pool = Pool::start(1, settle, &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
+        let init_thread = move || over.recv().unwrap_or(());
+        let pool =
+            VerificationPool::start(1, init_thread, &PanicMonitor::default(), Arc::new(FailureLimiter::new()), || None)
+                .unwrap();
         let check = |number: usize| {
             let mut fingerprint = [0; 32];
             fingerprint[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
-            pool.check(&policy, Credential::Token(String::new()), fingerprint, None, Box::new(|_| ()))
+            pool.submit(&policy, Credential::Token(String::new()), fingerprint, None, Box::new(|_| ()))
         };
-        assert!((0..MAX_TOKENS).all(check));
-        assert!(!check(MAX_TOKENS));
+        assert!((0..MAX_QUEUED_TOKENS).all(check));
+        assert!(!check(MAX_QUEUED_TOKENS));
         assert!(check(0));
     }
 
     #[test]
-    fn keys_are_looked_after_between_checks_however_many_wait() {
+    fn jwks_refresh_is_polled_under_load() {
         const CHECKS: u8 = 50;
-        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        let (looks, told) = (Arc::new(AtomicUsize::new(0)), crossbeam_channel::unbounded());
-        let counted = Arc::clone(&looks);
+        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
+        let (polls, receiver) = (Arc::new(AtomicUsize::new(0)), crossbeam_channel::unbounded());
+        let counted = Arc::clone(&polls);
         let current = move || {
             counted.fetch_add(1, Ordering::Relaxed);
             None
         };
-        let pool = Pool::start(1, || (), &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
+        let pool =
+            VerificationPool::start(1, || (), &PanicMonitor::default(), Arc::new(FailureLimiter::new()), current)
+                .unwrap();
         for number in 0..CHECKS {
-            let tell = told.0.clone();
-            let done: Done = Box::new(move |checked| tell.send(checked.clone()).unwrap());
-            assert!(pool.check(&policy, Credential::Token(number.to_string()), [number; 32], None, done));
+            let sender = receiver.0.clone();
+            let done: VerificationCallback = Box::new(move |outcome| sender.send(outcome.clone()).unwrap());
+            assert!(pool.submit(&policy, Credential::Token(number.to_string()), [number; 32], None, done));
         }
         for _ in 0..CHECKS {
-            assert_eq!(told.1.recv_timeout(Duration::from_secs(60)), Ok(Checked::Wrong));
+            assert_eq!(receiver.1.recv_timeout(Duration::from_secs(60)), Ok(VerificationOutcome::Invalid));
         }
-        assert!(looks.load(Ordering::Relaxed) >= usize::from(CHECKS) - 1);
+        assert!(polls.load(Ordering::Relaxed) >= usize::from(CHECKS) - 1);
     }
 
     #[test]
-    fn a_thread_that_dies_leaves_word() {
-        let (policy, vitals) = (Arc::new(Policy::load(&PolicySources::default()).unwrap()), Vitals::default());
-        let pool = Pool::start(1, || (), &vitals, Arc::new(Limiter::new()), || None).unwrap();
-        let done: Done = Box::new(|_| panic!("for this test"));
-        assert!(pool.check(&policy, Credential::Token(String::new()), [0; 32], None, done));
-        assert_eq!(vitals.wait_for_death(), "a thread that checks credentials");
+    fn worker_panic_is_reported() {
+        let (policy, vitals) =
+            (Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap()), PanicMonitor::default());
+        let pool = VerificationPool::start(1, || (), &vitals, Arc::new(FailureLimiter::new()), || None).unwrap();
+        let done: VerificationCallback = Box::new(|_| panic!("for this test"));
+        assert!(pool.submit(&policy, Credential::Token(String::new()), [0; 32], None, done));
+        assert_eq!(vitals.wait_for_panic(), "a thread that checks credentials");
     }
 
     #[test]
-    fn checks_keep_to_their_cores() {
-        let (core, (tell, told)) = (allowed_cores()[0], bounded(1));
+    fn workers_run_the_thread_initializer() {
+        let (core, (sender, receiver)) = (allowed_cores()[0], bounded(1));
         let current = move || {
-            let _ = tell.try_send(allowed_cores());
+            let _ = sender.try_send(allowed_cores());
             None
         };
-        let settle = move || pin_to(&[core]);
-        let _pool = Pool::start(1, settle, &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
-        assert_eq!(told.recv().unwrap(), [core]);
+        let init_thread = move || try_pin_current_thread(&[core]);
+        let _pool =
+            VerificationPool::start(1, init_thread, &PanicMonitor::default(), Arc::new(FailureLimiter::new()), current)
+                .unwrap();
+        assert_eq!(receiver.recv().unwrap(), [core]);
     }
 }

@@ -1,101 +1,106 @@
-//! Somebody who has shown who they are.
+//! Principals: authenticated identities with their grants.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::action::{Action, Resource};
-use super::grants::Grants;
+use super::action::{AuthAction, AuthResource};
+use super::grants::GrantSet;
 
-/// The name of callers that a policy lets do something without credentials.
-pub const ANONYMOUS: &str = "anonymous";
+/// Name of the principal for requests without credentials, if the policy allows them.
+pub const ANONYMOUS_PRINCIPAL: &str = "anonymous";
 
-/// A caller with a name and grants. Clones are the same one; cheap.
+/// An authenticated identity and its grants. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Principal(Arc<Inner>);
+pub struct Principal(Arc<PrincipalData>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Inner {
+struct PrincipalData {
     name: String,
-    grants: Grants,
+    grants: GrantSet,
     expires: Option<SystemTime>,
-    origin: Origin,
+    method: AuthMethod,
 }
 
-/// What a principal was made from: the thing that has to be there still for it to stay.
+/// The credential with which a principal authenticated, kept for revalidation after a policy reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
-    /// Nobody asked, or nothing was shown.
-    Everybody,
-    /// A password with this hash.
+pub enum AuthMethod {
+    /// No credential: the request was anonymous, or no policy is configured.
+    Unauthenticated,
+    /// A password that matched this Argon2 hash.
     Password(Arc<str>),
-    /// The key of this id.
-    Key(String),
-    /// A token.
+    /// The API key with this id.
+    ApiKey(String),
+    /// A JSON Web Token.
     Token {
-        /// Of this issuer.
+        /// The token's `iss` claim.
         issuer: String,
-        /// Those of the issuer's audiences that it was made for.
+        /// Configured audiences that the token's `aud` claim contained.
         audiences: Vec<String>,
-        /// The claims with their values that gave it more than others of that issuer have.
+        /// `(claim, value)` pairs of the roles that the token matched.
         roles: Vec<(String, String)>,
     },
 }
 
 impl Principal {
-    /// A principal with these grants, which end at `expires` if that is given.
+    /// Creates a principal with `grants`, valid until `expires` if given.
     #[must_use]
-    pub fn new(name: impl Into<String>, grants: Grants, expires: Option<SystemTime>) -> Self {
-        Self(Arc::new(Inner { name: name.into(), grants, expires, origin: Origin::Everybody }))
+    pub fn new(name: impl Into<String>, grants: GrantSet, expires: Option<SystemTime>) -> Self {
+        Self(Arc::new(PrincipalData { name: name.into(), grants, expires, method: AuthMethod::Unauthenticated }))
     }
 
-    /// The same principal, made from this.
+    /// Sets the method with which the principal authenticated.
     #[must_use]
-    pub fn from(mut self, origin: Origin) -> Self {
-        Arc::make_mut(&mut self.0).origin = origin;
+    pub(crate) fn with_method(mut self, method: AuthMethod) -> Self {
+        Arc::make_mut(&mut self.0).method = method;
         self
     }
 
-    /// What it was made from.
+    /// Returns the method with which the principal authenticated.
     #[must_use]
-    pub fn origin(&self) -> &Origin {
-        &self.0.origin
+    pub(crate) fn method(&self) -> &AuthMethod {
+        &self.0.method
     }
 
-    /// Whether it has shown nothing: what it may not do it could be asked to show credentials for.
+    /// Returns whether this is the policy's anonymous principal, whose denied requests might succeed with credentials.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
-        self.0.origin == Origin::Everybody && self.0.name == ANONYMOUS
+        self.0.method == AuthMethod::Unauthenticated && self.0.name == ANONYMOUS_PRINCIPAL
     }
 
-    /// Everybody, where no policy is: data and statistics of every stream, and no control.
+    /// Returns the principal used when no policy is configured: data and statistics access to all streams, but no
+    /// control access.
     #[must_use]
-    pub fn public() -> Self {
-        Self::new("public", Grants::of(&[Action::DataRead, Action::DataPublish, Action::StatsRead]), None)
+    pub(crate) fn public() -> Self {
+        Self::new(
+            "public",
+            GrantSet::for_actions(&[AuthAction::DataRead, AuthAction::DataPublish, AuthAction::StatsRead]),
+            None,
+        )
     }
 
-    /// The name: what receipts are kept under and what the audit log says. It is the same for everybody who shares
-    /// credentials, and never a secret.
+    /// Returns the principal's name, which scopes idempotency receipts and appears in the audit log. It is never a
+    /// secret, and clients that share a credential share the name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// When what it showed ends to be valid: a token's expiry.
+    /// Returns the expiry time of the principal's token or API key, if any.
     #[must_use]
     pub fn expires(&self) -> Option<SystemTime> {
         self.0.expires
     }
 
-    /// Its grants.
+    /// Returns the principal's grants.
     #[must_use]
-    pub fn grants(&self) -> &Grants {
+    pub fn grants(&self) -> &GrantSet {
         &self.0.grants
     }
 
-    /// Whether it may do `action` to `resource`.
+    /// Returns whether the principal may perform `action` on `resource`.
     #[must_use]
-    pub fn allows(&self, action: Action, resource: Resource<'_>) -> bool {
-        self.0.grants.allow(action, resource)
+    pub fn allows(&self, action: AuthAction, resource: AuthResource<'_>) -> bool {
+        self.0.grants.allows(action, resource)
     }
 }
 
@@ -104,13 +109,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_policy_everybody_has_the_data_and_nobody_the_control() {
+    fn public_principal_has_data_but_no_control_access() {
         let public = Principal::public();
         assert_eq!(public.name(), "public");
-        for action in Action::ALL {
-            let control = matches!(action, Action::ControlRead | Action::ControlMutate | Action::ControlMigrate);
-            assert_eq!(public.allows(action, Resource::Collection), !control, "{action}");
-            assert_eq!(public.allows(action, Resource::Stream("r")), !control, "{action}");
+        for action in AuthAction::ALL {
+            let control =
+                matches!(action, AuthAction::ControlRead | AuthAction::ControlMutate | AuthAction::ControlMigrate);
+            assert_eq!(public.allows(action, AuthResource::Collection), !control, "{action}");
+            assert_eq!(public.allows(action, AuthResource::Stream("r")), !control, "{action}");
         }
     }
 }

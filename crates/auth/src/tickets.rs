@@ -1,5 +1,5 @@
-//! Tickets: what a page of a browser shows in the URL of a WebSocket, where it can set no header. A ticket is good once
-//! and for seconds, so that a URL in somebody's log is worth nothing.
+//! Tickets: credentials in a WebSocket URL, for browsers, which cannot set headers on the upgrade request
+//! (docs/reference/policy-file.md#tickets). Tickets are single-use and short-lived, so a logged URL is harmless.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
@@ -11,79 +11,80 @@ use sha2::{Digest, Sha256};
 
 use super::principal::Principal;
 
-/// How long a ticket is good.
+/// Time for which an unused ticket stays valid.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(30);
-/// Tickets that may be given out in that time.
+/// Maximum number of tickets issued within one [`TICKET_LIFETIME`].
 const MAX_TICKETS: usize = 4_096;
-/// Tickets that one principal may get in that time.
-const MAX_TICKETS_EACH: usize = 256;
+/// Maximum number of tickets issued to one principal within one [`TICKET_LIFETIME`].
+const MAX_TICKETS_PER_PRINCIPAL: usize = 256;
 
-/// The tickets that are out.
+/// In-memory store of unexpired tickets.
 #[derive(Default)]
-pub struct Tickets(Mutex<Out>);
+pub struct TicketStore(Mutex<IssuedTickets>);
 
-type Hash = [u8; 32];
+type TicketHash = [u8; 32];
 
 #[derive(Default)]
-struct Out {
-    tickets: HashMap<Hash, Principal>,
-    /// In the order they were given out, which is the order in which they end. Used ones stay until then.
-    order: VecDeque<(Instant, Hash, String)>,
-    /// How many each principal has in `order`.
-    each: HashMap<String, usize>,
+struct IssuedTickets {
+    tickets: HashMap<TicketHash, Principal>,
+    /// Expiry queue of tickets, in issue order. Redeemed tickets stay until they expire, so they still count towards
+    /// the limits.
+    order: VecDeque<(Instant, TicketHash, String)>,
+    /// Number of entries in `order` per principal name.
+    per_principal: HashMap<String, usize>,
 }
 
-impl Out {
-    fn tidy(&mut self, now: Instant) {
-        while self.order.front().is_some_and(|(until, ..)| *until <= now) {
+impl IssuedTickets {
+    fn remove_expired(&mut self, now: Instant) {
+        while self.order.front().is_some_and(|(expires_at, ..)| *expires_at <= now) {
             let Some((_, hash, name)) = self.order.pop_front() else { return };
             self.tickets.remove(&hash);
-            if let Some(count) = self.each.get_mut(&name) {
+            if let Some(count) = self.per_principal.get_mut(&name) {
                 *count -= 1;
                 if *count == 0 {
-                    self.each.remove(&name);
+                    self.per_principal.remove(&name);
                 }
             }
         }
     }
 }
 
-impl Tickets {
-    /// A new ticket for a principal, unless too many are out.
-    pub fn issue(&self, principal: &Principal, now: Instant) -> Option<String> {
-        let mut out = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        out.tidy(now);
-        let mine = out.each.get(principal.name()).copied().unwrap_or(0);
-        if out.order.len() >= MAX_TICKETS || mine >= MAX_TICKETS_EACH {
+impl TicketStore {
+    /// Issues a ticket for `principal`. Returns `None` if the total or per-principal limit is reached.
+    pub(crate) fn issue(&self, principal: &Principal, now: Instant) -> Option<String> {
+        let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        issued.remove_expired(now);
+        let count = issued.per_principal.get(principal.name()).copied().unwrap_or(0);
+        if issued.order.len() >= MAX_TICKETS || count >= MAX_TICKETS_PER_PRINCIPAL {
             return None;
         }
         let mut random = [0; 32];
         OsRng.fill_bytes(&mut random);
         let ticket = BASE64URL_NOPAD.encode(&random);
-        let hash = Hash::from(Sha256::digest(&ticket));
-        out.tickets.insert(hash, principal.clone());
-        out.order.push_back((now + TICKET_LIFETIME, hash, principal.name().to_owned()));
-        out.each.insert(principal.name().to_owned(), mine + 1);
+        let hash = TicketHash::from(Sha256::digest(&ticket));
+        issued.tickets.insert(hash, principal.clone());
+        issued.order.push_back((now + TICKET_LIFETIME, hash, principal.name().to_owned()));
+        issued.per_principal.insert(principal.name().to_owned(), count + 1);
         Some(ticket)
     }
 
-    /// Whose ticket this is; it is used up.
-    pub fn redeem(&self, ticket: &str, now: Instant) -> Option<Principal> {
-        let mut out = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        out.tidy(now);
-        out.tickets.remove(&Hash::from(Sha256::digest(ticket)))
+    /// Consumes a ticket and returns its principal; `None` if the ticket is unknown, used or expired.
+    pub(crate) fn redeem(&self, ticket: &str, now: Instant) -> Option<Principal> {
+        let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        issued.remove_expired(now);
+        issued.tickets.remove(&TicketHash::from(Sha256::digest(ticket)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::grants::Grants;
+    use super::super::grants::GrantSet;
     use super::*;
 
     #[test]
-    fn a_ticket_is_good_once_and_for_a_while() {
-        let (tickets, now) = (Tickets::default(), Instant::now());
-        let me = Principal::new("me", Grants::all(), None);
+    fn ticket_is_single_use_and_expires() {
+        let (tickets, now) = (TicketStore::default(), Instant::now());
+        let me = Principal::new("me", GrantSet::all(), None);
         let ticket = tickets.issue(&me, now).unwrap();
         assert_eq!(tickets.redeem("x", now), None);
         assert_eq!(tickets.redeem(&ticket, now), Some(me.clone()));
@@ -93,17 +94,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_have_all_the_tickets() {
-        let (tickets, now) = (Tickets::default(), Instant::now());
-        let named = |name: &str| Principal::new(name, Grants::all(), None);
-        for _ in 0..MAX_TICKETS_EACH {
+    fn ticket_limits_apply_per_principal_and_in_total() {
+        let (tickets, now) = (TicketStore::default(), Instant::now());
+        let named = |name: &str| Principal::new(name, GrantSet::all(), None);
+        for _ in 0..MAX_TICKETS_PER_PRINCIPAL {
             assert!(tickets.issue(&named("a"), now).is_some());
         }
         assert!(tickets.issue(&named("a"), now).is_none() && tickets.issue(&named("b"), now).is_some());
         assert!(tickets.issue(&named("a"), now + TICKET_LIFETIME).is_some());
         {
-            let out = tickets.0.lock().unwrap();
-            assert_eq!((out.tickets.len(), out.each.len(), out.order.len()), (1, 1, 1));
+            let issued = tickets.0.lock().unwrap();
+            assert_eq!((issued.tickets.len(), issued.per_principal.len(), issued.order.len()), (1, 1, 1));
         }
         for number in 0..MAX_TICKETS {
             tickets.issue(&named(&(number / 200).to_string()), now + TICKET_LIFETIME);

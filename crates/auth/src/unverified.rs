@@ -1,24 +1,24 @@
-//! What a JSON Web Token says before anybody has checked it: how it is signed, and by whom.
+//! Reads a JWT's header and issuer before its signature is verified.
 
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 use serde_json::Value;
 use streamcast_proto::schema::json;
 
-/// The head of a token.
+/// The JOSE header of a JWT (RFC 7515 section 4).
 #[derive(Debug, PartialEq, Deserialize)]
-pub struct Header {
-    /// The algorithm of the signature.
+pub struct JwtHeader {
+    /// Name of the signature algorithm.
     pub alg: String,
-    /// The key's name.
+    /// Id of the signing key.
     pub kid: Option<String>,
-    /// What whoever reads the token has to know about; nothing of it is known here.
+    /// Critical extensions that a verifier must understand. None is supported, so a token with this field is rejected.
     pub crit: Option<Value>,
 }
 
-/// The head of a token and the issuer that it names; `None` if it is no token of three parts.
+/// Returns the unverified header and `iss` claim of a JWT; `None` if the token is malformed.
 #[must_use]
-pub fn read(token: &str) -> Option<(Header, String)> {
+pub fn parse_unverified(token: &str) -> Option<(JwtHeader, String)> {
     let mut parts = token.split('.');
     let (header, claims, _, None) = (parts.next()?, parts.next()?, parts.next()?, parts.next()) else { return None };
     let header = json::deserialize(&BASE64URL_NOPAD.decode(header.as_bytes()).ok()?).ok()?;
@@ -31,10 +31,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_has_three_parts_of_which_two_are_json() {
+    fn requires_three_parts_with_json_header_and_claims() {
         let part = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
         let (header, claims) = (part(r#"{"alg":"ES256","kid":"k"}"#), part(r#"{"iss":"them"}"#));
-        let (read_header, issuer) = read(&format!("{header}.{claims}.x")).expect("a token");
+        let (read_header, issuer) = parse_unverified(&format!("{header}.{claims}.x")).expect("a token");
         assert_eq!(
             (read_header.alg.as_str(), read_header.kid.as_deref(), issuer.as_str()),
             ("ES256", Some("k"), "them")
@@ -48,7 +48,7 @@ mod tests {
             format!("{header}=.{claims}.x"),
             format!("{header}.{}.x", part(r#"{"iss":1}"#)),
         ] {
-            assert!(read(&token).is_none(), "{token}");
+            assert!(parse_unverified(&token).is_none(), "{token}");
         }
     }
 }

@@ -1,82 +1,82 @@
-//! Where a stream is: `ws[s]://[user:password@]host[:port]/name[?query]`, and the request targets made from it
-//! (wire.md sections 1.3 and 1.4).
+//! Stream URLs, `ws[s]://[user:password@]host[:port]/name[?query]`, and the request targets built from them
+//! (docs/reference/protocol.md#urls-and-parameters).
 
 use std::fmt;
 
-use streamcast_proto::wire::target::decode;
+use streamcast_proto::wire::target::percent_decode;
 
 use super::error::ClientError;
 
-/// Rows of a page that is read over HTTP, at most.
+/// Maximum number of rows requested per page of an HTTP read.
 const PAGE_ROWS: u32 = 10_000;
 
-/// A stream's address, split into the parts a request is made of. The query's own `offset`, `where`, `publish` and
-/// `publisher` are taken out of it.
+/// A parsed `ws://` or `wss://` stream URL. The parameters `offset`, `where`, `publish` and `publisher` are removed
+/// from its query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Address {
-    /// Whether everything goes under TLS.
+pub struct StreamAddress {
+    /// Whether the scheme is `wss`.
     secure: bool,
-    /// Host name or address, without the brackets of IPv6.
+    /// Host name or IP address, without IPv6 brackets.
     host: String,
-    /// TCP port; 80 when the URI has none, 443 under TLS.
+    /// TCP port; defaults to 80, or 443 with TLS.
     port: u16,
-    /// `user:password`, percent-decoded.
+    /// Percent-decoded `user:password`.
     credentials: Option<String>,
-    /// A bearer token, which goes before user and password.
+    /// Bearer token, which takes precedence over user and password.
     token: Option<String>,
-    /// Percent-encoded path, with its leading slash.
+    /// Percent-encoded path, including the leading slash.
     path: String,
-    /// What is left of the query, as written.
+    /// Remaining query parameters, passed on to the broker.
     query: Vec<String>,
-    /// `offset=` of the URI.
+    /// Value of the URL's `offset=` parameter.
     pub offset: Option<String>,
-    /// `where=` of the URI: JSON text.
+    /// Value of the URL's `where=` parameter, as JSON text.
     pub filter: Option<String>,
-    /// `publisher=` of the URI.
+    /// Value of the URL's `publisher=` parameter.
     pub publisher: Option<String>,
 }
 
-impl Address {
-    /// Reads a URI.
+impl StreamAddress {
+    /// Parses a stream URL.
     ///
     /// # Errors
-    /// [`ClientError::Address`] when it is no `ws://` or `wss://` URI.
+    /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://` or `wss://` URL.
     pub fn parse(uri: &str) -> Result<Self, ClientError> {
-        parse(uri).map_err(|why| ClientError::Address { uri: without_credentials(uri), why })
+        parse(uri).map_err(|why| ClientError::InvalidUrl { uri: redact_credentials(uri), reason: why })
     }
 
-    /// Whether everything goes under TLS.
+    /// Returns whether connections use TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
         self.secure
     }
 
-    /// Shows this bearer token instead of user and password.
+    /// Sets a bearer token, which is sent instead of the URL's user and password.
     #[must_use]
     pub fn with_token(self, token: Option<String>) -> Self {
         Self { token, ..self }
     }
 
-    /// `host:port` as a resolver takes it.
+    /// Returns the host and port to connect to. An IPv6 address has no brackets.
     #[must_use]
-    pub fn socket(&self) -> (&str, u16) {
+    pub fn host_and_port(&self) -> (&str, u16) {
         (&self.host, self.port)
     }
 
-    /// The stream's name, decoded as the broker decodes it.
+    /// Returns the stream name, percent-decoded as the broker does.
     #[must_use]
     pub fn stream(&self) -> String {
-        decode(self.path.as_bytes(), false).trim_start_matches('/').to_owned()
+        percent_decode(self.path.as_bytes(), false).trim_start_matches('/').to_owned()
     }
 
-    /// Value of the `Host` header.
+    /// Returns the value for the `Host` header.
     #[must_use]
     pub fn host_header(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         if self.port == default_port(self.secure) { host } else { format!("{host}:{}", self.port) }
     }
 
-    /// Value of the `Authorization` header, when there is a token or the URI has a user.
+    /// Returns the value for the `Authorization` header, if there is a token or the URL has a user.
     #[must_use]
     pub fn authorization(&self) -> Option<String> {
         if let Some(token) = &self.token {
@@ -86,26 +86,28 @@ impl Address {
         Some(format!("Basic {}", data_encoding::BASE64.encode(credentials.as_bytes())))
     }
 
-    /// Target of a subscription. `offset` 0 is the earliest row; `filter` is JSON text.
+    /// Builds the request target for a subscription. `offset` 0 means the earliest row; `filter` is JSON text.
     #[must_use]
     pub fn subscribe_target(&self, offset: Option<u64>, filter: Option<&str>) -> String {
         let offset = offset.map(|offset| format!("offset={offset}"));
-        let filter = filter.map(|filter| format!("where={}", encode(filter)));
+        let filter = filter.map(|filter| format!("where={}", percent_encode(filter)));
         self.target([offset, filter])
     }
 
-    /// Target of a publisher; with an id its rows are numbered (wire.md section 5).
+    /// Builds the request target for a publisher. A `publisher` id enables exactly-once publishing
+    /// (docs/reference/protocol.md#exactly-once).
     #[must_use]
     pub fn publish_target(&self, publisher: Option<&str>) -> String {
-        let publisher = publisher.map(|id| format!("publisher={}", encode(id)));
+        let publisher = publisher.map(|id| format!("publisher={}", percent_encode(id)));
         self.target([Some("publish".to_owned()), publisher])
     }
 
-    /// Target of pages of rows over HTTP, but for where they begin. By the stream's id: its name may be another one's by then.
+    /// Builds the request target for reading rows over HTTP, without a start position. Uses the stream's id, because
+    /// its name may be reused by another stream.
     #[must_use]
     pub fn page_target(stream_id: &str, filter: Option<&str>) -> String {
-        let filter = filter.map(|filter| format!("&where={}", encode(filter))).unwrap_or_default();
-        format!("/v1/streams/str_{}/entries?limit={PAGE_ROWS}{filter}", encode(&stream_id.replace('-', "")))
+        let filter = filter.map(|filter| format!("&where={}", percent_encode(filter))).unwrap_or_default();
+        format!("/v1/streams/str_{}/entries?limit={PAGE_ROWS}{filter}", percent_encode(&stream_id.replace('-', "")))
     }
 
     fn target(&self, added: [Option<String>; 2]) -> String {
@@ -114,14 +116,14 @@ impl Address {
     }
 }
 
-impl fmt::Display for Address {
-    /// The URI without user and query, for messages.
+impl fmt::Display for StreamAddress {
+    /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}{}", if self.secure { "wss" } else { "ws" }, self.host_header(), self.path)
     }
 }
 
-fn parse(uri: &str) -> Result<Address, String> {
+fn parse(uri: &str) -> Result<StreamAddress, String> {
     let (secure, rest) = match uri.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("ws") => (false, rest),
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("wss") => (true, rest),
@@ -141,8 +143,8 @@ fn parse(uri: &str) -> Result<Address, String> {
     };
     let is_torn = user.is_none() && rest.contains('@');
     let torn = || "the characters / ? # and @ of a password are written %2F %3F %23 and %40".to_owned();
-    let (host, port) = host_and_port(server).map_err(|why| if is_torn { torn() } else { why })?;
-    let mut address = Address {
+    let (host, port) = parse_host_and_port(server).map_err(|why| if is_torn { torn() } else { why })?;
+    let mut address = StreamAddress {
         secure,
         host,
         port: port.unwrap_or(default_port(secure)),
@@ -156,8 +158,8 @@ fn parse(uri: &str) -> Result<Address, String> {
     };
     for segment in query.split('&').filter(|segment| !segment.is_empty()) {
         let (key, value) = segment.split_once('=').unwrap_or((segment, ""));
-        let value = || Some(decode(value.as_bytes(), true));
-        match decode(key.as_bytes(), true).as_str() {
+        let value = || Some(percent_decode(value.as_bytes(), true));
+        match percent_decode(key.as_bytes(), true).as_str() {
             "offset" => address.offset = value(),
             "where" => address.filter = value(),
             "publisher" => address.publisher = value(),
@@ -172,9 +174,10 @@ fn default_port(secure: bool) -> u16 {
     if secure { 443 } else { 80 }
 }
 
-/// An address for everybody to read: a password may have any characters, and be what is wrong with it.
+/// Redacts everything before the last `@` of a URL for an error message. The URL may be unparsable precisely because of
+/// its password.
 #[must_use]
-pub(super) fn without_credentials(uri: &str) -> String {
+pub(super) fn redact_credentials(uri: &str) -> String {
     match (uri.split_once("://"), uri.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://…@{rest}"),
         (None, Some((_, rest))) => format!("…@{rest}"),
@@ -182,7 +185,7 @@ pub(super) fn without_credentials(uri: &str) -> String {
     }
 }
 
-fn host_and_port(server: &str) -> Result<(String, Option<u16>), String> {
+fn parse_host_and_port(server: &str) -> Result<(String, Option<u16>), String> {
     let (host, port) = match server.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
         Some((host, rest)) => (host, rest),
         None => server.split_at(server.rfind(':').unwrap_or(server.len())),
@@ -203,16 +206,16 @@ fn host_and_port(server: &str) -> Result<(String, Option<u16>), String> {
 
 fn credentials(user: &str) -> String {
     let (user, password) = user.split_once(':').unwrap_or((user, ""));
-    format!("{}:{}", decode(user.as_bytes(), false), decode(password.as_bytes(), false))
+    format!("{}:{}", percent_decode(user.as_bytes(), false), percent_decode(password.as_bytes(), false))
 }
 
-/// Percent-encodes everything but the unreserved characters of RFC 3986.
+/// Percent-encodes all characters except the unreserved ones of RFC 3986.
 #[must_use]
-pub fn encode(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     escape(text, |byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~'))
 }
 
-/// Encodes what cannot stand in a path as it is; escapes that are there already stay.
+/// Percent-encodes the characters that are invalid in a URL path, keeping existing escapes.
 fn encode_path(text: &str) -> String {
     escape(text, |byte| {
         byte.is_ascii_graphic() && !matches!(byte, b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'}')
@@ -230,7 +233,7 @@ fn escape(text: &str, plain: impl Fn(u8) -> bool) -> String {
         if plain(byte) {
             out.push(char::from(byte));
         } else {
-            // Writing to a string cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(out, "%{byte:02X}");
         }
     }
@@ -241,12 +244,12 @@ fn escape(text: &str, plain: impl Fn(u8) -> bool) -> String {
 mod tests {
     use super::*;
 
-    fn address(uri: &str) -> Address {
-        Address::parse(uri).unwrap_or_else(|error| panic!("{error}"))
+    fn address(uri: &str) -> StreamAddress {
+        StreamAddress::parse(uri).unwrap_or_else(|error| panic!("{error}"))
     }
 
     #[test]
-    fn splits_a_uri() {
+    fn parses_uri_components() {
         for (uri, host, port, stream, header) in [
             ("ws://localhost:8765/trades", "localhost", 8765, "trades", "localhost:8765"),
             ("WS://h", "h", 80, "", "h"),
@@ -259,14 +262,14 @@ mod tests {
             ("ws://h:1?offset=3", "h", 1, "", "h:1"),
         ] {
             let address = address(uri);
-            assert_eq!(address.socket(), (host, port), "{uri}");
+            assert_eq!(address.host_and_port(), (host, port), "{uri}");
             assert_eq!(address.stream(), stream, "{uri}");
             assert_eq!(address.host_header(), header, "{uri}");
         }
     }
 
     #[test]
-    fn makes_targets() {
+    fn builds_request_targets() {
         let plain = address("ws://h/trades");
         assert_eq!(plain.subscribe_target(None, None), "/trades");
         assert_eq!(plain.subscribe_target(Some(0), None), "/trades?offset=0");
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn shows_no_password() {
+    fn display_omits_credentials() {
         let address = address("ws://me%3A:s%20cret@h:1/r?token=9");
         assert_eq!(address.to_string(), "ws://h:1/r");
         assert_eq!(address.authorization().as_deref(), Some("Basic bWU6OnMgY3JldA=="));
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_address() {
+    fn rejects_invalid_uris() {
         for uri in [
             "",
             "trades",
@@ -311,21 +314,21 @@ mod tests {
             "ws://h/#x",
             "ws://[]:1/",
         ] {
-            assert!(Address::parse(uri).is_err(), "{uri}");
+            assert!(StreamAddress::parse(uri).is_err(), "{uri}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_name_survives_the_way_there(name in "\\PC{0,40}") {
-            let uri = format!("ws://h/{}", encode(&name));
-            proptest::prop_assert_eq!(decode(encode(&name).as_bytes(), true), name.clone());
+        fn stream_names_round_trip(name in "\\PC{0,40}") {
+            let uri = format!("ws://h/{}", percent_encode(&name));
+            proptest::prop_assert_eq!(percent_decode(percent_encode(&name).as_bytes(), true), name.clone());
             proptest::prop_assert_eq!(address(&uri).stream(), name.trim_start_matches('/'));
         }
 
         #[test]
-        fn any_text_is_judged_without_a_panic(text in "(ws://)?\\PC{0,60}") {
-            let _ = Address::parse(&text);
+        fn arbitrary_input_does_not_panic(text in "(ws://)?\\PC{0,60}") {
+            let _ = StreamAddress::parse(&text);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Gathering input into batches: full, or as large as what came within a short wait.
+//! Groups input lines into batches, limited by row count, size and linger time.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -6,174 +6,183 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::input::Input;
-use super::window::{Line, Refused};
+use super::input::InputItem;
+use super::window::{InputLine, RejectedLine};
 
-/// Sizes of a batch.
+/// Limits on the size of a publish batch and on the time spent filling it.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchLimits {
-    /// Most rows.
+    /// Maximum number of rows per batch.
     pub rows: usize,
-    /// Most bytes of rows; a larger row goes alone.
+    /// Maximum total row size per batch, in bytes. A larger row is sent as a batch of its own.
     pub bytes: usize,
-    /// How long the first row of a batch waits for others.
+    /// Maximum time that a batch's first row waits for more rows.
     pub linger: Duration,
 }
 
-/// Lines of an input that were set aside when it was published before, by their numbers, with the texts they had. They
-/// have no number among the publisher's rows, and never get one.
-pub type SetAside = HashMap<u64, Vec<String>>;
+/// Input lines that earlier runs wrote to the dead-letter file: their texts by line number. Such lines never get a
+/// sequence number.
+pub type DeadLetterLines = HashMap<u64, Vec<String>>;
 
-/// Why a line is refused that was set aside as another row.
-const ANOTHER_ROW: &str = "it was another row when it was set aside, and rows behind it may be stored: the numbers leave no \
+/// Rejection detail for a dead-lettered line whose text has changed since the earlier run.
+const DEAD_LETTER_CHANGED: &str = "it was another row when it was set aside, and rows behind it may be stored: the numbers leave no \
                            place for it; publish it apart, without this publisher id. But if lines were added or taken out, \
                            the input is another one: rows are skipped or stored twice";
 
-/// What the input has next.
+/// The next item produced by an [`InputBatcher`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
-    /// Rows, at least one.
-    Batch(Vec<Line>),
-    /// A line that cannot be a row.
-    Refused(Refused),
-    /// The number of such a line among the rows that are skipped, which the run that stored those has not set aside.
+pub enum BatchEvent {
+    /// A non-empty batch of rows.
+    Batch(Vec<InputLine>),
+    /// An input line that is not a valid row.
+    Refused(RejectedLine),
+    /// Number of an invalid line among the already published rows that is missing from the dead-letter file. The input
+    /// probably differs from the earlier run's.
     Unlisted(u64),
-    /// The end.
+    /// The input is exhausted.
     End,
-    /// The input broke.
+    /// Reading the input failed with this error message.
     Failed(String),
 }
 
-/// The input as batches.
-pub struct Batches {
-    input: mpsc::Receiver<Vec<Input>>,
+/// Groups input lines into publish batches, skipping rows that earlier runs have published or dead-lettered.
+pub struct InputBatcher {
+    input: mpsc::Receiver<Vec<InputItem>>,
     limits: BatchLimits,
-    /// Received and not looked at yet.
-    waiting: VecDeque<Input>,
-    batch: Vec<Line>,
+    /// Input lines received but not processed yet.
+    pending: VecDeque<InputItem>,
+    batch: Vec<InputLine>,
     bytes: usize,
     deadline: Option<Instant>,
     ended: bool,
-    /// Lines to leave out.
-    set_aside: SetAside,
-    /// Rows still to be skipped.
+    /// Lines to omit because an earlier run dead-lettered them.
+    dead_letters: DeadLetterLines,
+    /// Number of already published rows that remain to be skipped.
     skip: u64,
 }
 
-impl Batches {
-    /// Batches of `input` without the lines `set_aside`. One that is another row by now is refused.
+impl InputBatcher {
+    /// Creates a batcher over `input` that omits the lines in `dead_letters`. A dead-lettered line whose text has
+    /// changed is rejected.
     #[must_use]
-    pub fn new(input: mpsc::Receiver<Vec<Input>>, limits: BatchLimits, set_aside: SetAside) -> Self {
+    pub fn new(input: mpsc::Receiver<Vec<InputItem>>, limits: BatchLimits, dead_letters: DeadLetterLines) -> Self {
         let limits = BatchLimits { rows: limits.rows.max(1), ..limits };
         Self {
             input,
             limits,
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             batch: Vec::new(),
             bytes: 0,
             deadline: None,
             ended: false,
-            set_aside,
+            dead_letters,
             skip: 0,
         }
     }
 
-    /// Leaves out the first `rows` rows that come from now on.
+    /// Skips the next `rows` valid rows of the input.
     pub fn skip(&mut self, rows: u64) {
         self.skip = rows;
     }
 
-    /// Rows that were to be skipped and have not come.
+    /// Returns the number of rows still to be skipped. A non-zero count at the end means the input is shorter than what
+    /// was already published.
     #[must_use]
-    pub fn not_skipped(&self) -> u64 {
+    pub fn remaining_skip(&self) -> u64 {
         self.skip
     }
 
-    /// What comes next. Cancel-safe.
-    pub async fn next(&mut self) -> Next {
+    /// Returns the next batch, rejected line or end of input. Cancel-safe.
+    pub async fn next(&mut self) -> BatchEvent {
         loop {
-            if let Some(next) = self.look() {
+            if let Some(next) = self.drain_pending() {
                 return next;
             }
             let chunk = match self.deadline {
                 None => self.input.recv().await,
                 Some(deadline) => match timeout_at(deadline, self.input.recv()).await {
                     Ok(chunk) => chunk,
-                    Err(_) => return self.full(),
+                    Err(_) => return self.flush(),
                 },
             };
             match chunk {
-                Some(chunk) => self.waiting.extend(chunk),
+                Some(chunk) => self.pending.extend(chunk),
                 None => self.ended = true,
             }
         }
     }
 
-    /// Returns when the input has ended and nothing of it is left; never if more comes. Cancel-safe.
+    /// Completes when the input has ended with nothing left to process. Stays pending if more input arrives.
+    /// Cancel-safe.
     pub async fn exhausted(&mut self) {
-        while self.waiting.is_empty() && self.batch.is_empty() {
+        while self.pending.is_empty() && self.batch.is_empty() {
             let Some(chunk) = self.input.recv().await else { return };
-            self.waiting.extend(chunk);
+            self.pending.extend(chunk);
         }
         std::future::pending().await
     }
 
-    /// Goes through what was received, up to the end of a batch.
-    fn look(&mut self) -> Option<Next> {
-        while let Some(input) = self.waiting.pop_front() {
-            let Some(input) = self.without_set_aside(input) else { continue };
+    /// Processes received lines until an event is ready. Returns `None` if more input is needed.
+    fn drain_pending(&mut self) -> Option<BatchEvent> {
+        while let Some(input) = self.pending.pop_front() {
+            let Some(input) = self.filter_dead_letter(input) else { continue };
             match input {
-                Input::Row(_) if self.skip > 0 => self.skip -= 1,
-                Input::Row(line) => {
+                InputItem::Row(_) if self.skip > 0 => self.skip -= 1,
+                InputItem::Row(line) => {
                     let fits = self.bytes + line.text.len() <= self.limits.bytes;
                     if !self.batch.is_empty() && !fits {
-                        self.waiting.push_front(Input::Row(line));
-                        return Some(self.full());
+                        self.pending.push_front(InputItem::Row(line));
+                        return Some(self.flush());
                     }
                     self.bytes += line.text.len();
                     self.batch.push(line);
                     if self.batch.len() >= self.limits.rows {
-                        return Some(self.full());
+                        return Some(self.flush());
                     }
                     self.deadline = self.deadline.or_else(|| Some(Instant::now() + self.limits.linger));
                 }
-                // Rows before a refused line are settled before it, so that reports come in order.
+                // Flush the preceding rows first, so that events are reported in input order.
                 other if !self.batch.is_empty() => {
-                    self.waiting.push_front(other);
-                    return Some(self.full());
+                    self.pending.push_front(other);
+                    return Some(self.flush());
                 }
-                // It is another input's. Set aside, it would leave a row of the right one out of the count, and another be skipped for it.
-                Input::Refused(Refused { line, .. }) if self.skip > 0 && !self.set_aside.contains_key(&line.number) => {
-                    return Some(Next::Unlisted(line.number));
+                // The input differs from the earlier run's. Dead-lettering this line would shift the sequence numbers
+                // and skip the wrong rows.
+                InputItem::Refused(RejectedLine { line, .. })
+                    if self.skip > 0 && !self.dead_letters.contains_key(&line.number) =>
+                {
+                    return Some(BatchEvent::Unlisted(line.number));
                 }
-                Input::Refused(refused) => return Some(Next::Refused(refused)),
-                Input::Failed(error) => return Some(Next::Failed(error)),
+                InputItem::Refused(refused) => return Some(BatchEvent::Refused(refused)),
+                InputItem::Failed(error) => return Some(BatchEvent::Failed(error)),
             }
         }
         match (self.ended, self.batch.is_empty()) {
-            (true, true) => Some(Next::End),
-            (true, false) => Some(self.full()),
+            (true, true) => Some(BatchEvent::End),
+            (true, false) => Some(self.flush()),
             (false, _) => None,
         }
     }
 
-    /// Nothing for a line that was set aside and is what it was.
-    fn without_set_aside(&self, input: Input) -> Option<Input> {
-        let (Input::Row(line) | Input::Refused(Refused { line, .. })) = &input else { return Some(input) };
-        match self.set_aside.get(&line.number) {
+    /// Drops a line that was dead-lettered with the same text, and rejects one whose text has changed.
+    fn filter_dead_letter(&self, input: InputItem) -> Option<InputItem> {
+        let (InputItem::Row(line) | InputItem::Refused(RejectedLine { line, .. })) = &input else { return Some(input) };
+        match self.dead_letters.get(&line.number) {
             None => Some(input),
             Some(texts) if texts.contains(&line.text) => None,
             Some(_) => Some(match input {
-                Input::Row(line) => Input::Refused(Refused { line, detail: ANOTHER_ROW.to_owned() }),
+                InputItem::Row(line) => {
+                    InputItem::Refused(RejectedLine { line, detail: DEAD_LETTER_CHANGED.to_owned() })
+                }
                 other => other,
             }),
         }
     }
 
-    fn full(&mut self) -> Next {
+    fn flush(&mut self) -> BatchEvent {
         self.bytes = 0;
         self.deadline = None;
-        Next::Batch(std::mem::take(&mut self.batch))
+        BatchEvent::Batch(std::mem::take(&mut self.batch))
     }
 }
 
@@ -181,23 +190,25 @@ impl Batches {
 mod tests {
     use super::*;
 
-    fn row(number: u64) -> Input {
-        Input::Row(Line { number, text: "{}".to_owned() })
+    fn row(number: u64) -> InputItem {
+        InputItem::Row(InputLine { number, text: "{}".to_owned() })
     }
 
-    fn refused(number: u64) -> Input {
-        Input::Refused(Refused { line: Line { number, text: String::new() }, detail: "bad".to_owned() })
+    fn refused(number: u64) -> InputItem {
+        InputItem::Refused(RejectedLine { line: InputLine { number, text: String::new() }, detail: "bad".to_owned() })
     }
 
-    async fn all(mut batches: Batches) -> Vec<String> {
+    async fn all(mut batches: InputBatcher) -> Vec<String> {
         let mut seen = Vec::new();
         loop {
             seen.push(match batches.next().await {
-                Next::Batch(lines) => lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" "),
-                Next::Refused(refused) => format!("!{}", refused.line.number),
-                Next::Unlisted(line) => format!("?{line}"),
-                Next::Failed(error) => error,
-                Next::End => return seen,
+                BatchEvent::Batch(lines) => {
+                    lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" ")
+                }
+                BatchEvent::Refused(refused) => format!("!{}", refused.line.number),
+                BatchEvent::Unlisted(line) => format!("?{line}"),
+                BatchEvent::Failed(error) => error,
+                BatchEvent::End => return seen,
             });
         }
     }
@@ -217,52 +228,53 @@ mod tests {
             sender.send((1..=3).map(row).collect()).await.expect("room");
             sender.send((4..=5).map(row).collect()).await.expect("room");
             drop(sender);
-            assert_eq!(all(Batches::new(receiver, limits(rows, bytes), SetAside::new())).await, expected);
+            assert_eq!(all(InputBatcher::new(receiver, limits(rows, bytes), DeadLetterLines::new())).await, expected);
         }
     }
 
     #[tokio::test]
-    async fn skipped_lines_and_refusals_keep_their_places() {
+    async fn skips_and_rejections_preserve_order() {
         let (sender, receiver) = mpsc::channel(4);
         let chunk =
-            vec![row(1), row(2), refused(3), row(4), refused(5), row(6), row(7), Input::Failed("gone".to_owned())];
+            vec![row(1), row(2), refused(3), row(4), refused(5), row(6), row(7), InputItem::Failed("gone".to_owned())];
         sender.send(chunk).await.expect("room");
         drop(sender);
-        let set_aside = SetAside::from([(2, vec!["{}".to_owned()]), (3, vec![String::new()])]);
-        let mut batches = Batches::new(receiver, limits(10, 1_000), set_aside);
+        let dead_letters = DeadLetterLines::from([(2, vec!["{}".to_owned()]), (3, vec![String::new()])]);
+        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
         batches.skip(2);
         assert_eq!(all(batches).await, ["!5", "6 7", "gone"]);
     }
 
-    /// It has no number, so that it may neither take one nor be counted among those that are skipped.
+    /// A dead-lettered line has no sequence number, so it must be neither published nor counted as skipped.
     #[tokio::test]
-    async fn a_line_that_was_set_aside_and_has_changed_is_refused() {
+    async fn changed_dead_letter_line_is_rejected() {
         let (sender, receiver) = mpsc::channel(4);
         sender.send((1..=4).map(row).collect()).await.expect("room");
         drop(sender);
-        let set_aside = SetAside::from([(2, vec!["{\"a\":1}".to_owned()])]);
-        let mut batches = Batches::new(receiver, limits(10, 1_000), set_aside);
+        let dead_letters = DeadLetterLines::from([(2, vec!["{\"a\":1}".to_owned()])]);
+        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
         batches.skip(2);
         assert_eq!(all(batches).await, ["!2", "4"]);
     }
 
     #[tokio::test]
-    async fn only_a_line_that_was_set_aside_is_refused_among_the_skipped_rows() {
+    async fn invalid_line_in_skipped_range_must_be_a_known_dead_letter() {
         let (sender, receiver) = mpsc::channel(4);
         sender.send(vec![refused(1), refused(2), row(3), refused(4)]).await.expect("room");
         drop(sender);
-        let mut batches = Batches::new(receiver, limits(10, 1_000), SetAside::from([(1, vec!["junk".to_owned()])]));
+        let mut batches =
+            InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::from([(1, vec!["junk".to_owned()])]));
         batches.skip(1);
         assert_eq!(all(batches).await, ["!1", "?2", "!4"]);
     }
 
     #[tokio::test]
-    async fn a_part_of_a_batch_goes_after_the_wait() {
+    async fn partial_batch_is_flushed_after_linger() {
         let (sender, receiver) = mpsc::channel(4);
-        let mut batches = Batches::new(receiver, limits(10, 1_000), SetAside::new());
+        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::new());
         sender.send(vec![row(1)]).await.expect("room");
-        assert!(matches!(batches.next().await, Next::Batch(lines) if lines.len() == 1));
+        assert!(matches!(batches.next().await, BatchEvent::Batch(lines) if lines.len() == 1));
         drop(sender);
-        assert_eq!(batches.next().await, Next::End);
+        assert_eq!(batches.next().await, BatchEvent::End);
     }
 }

@@ -1,4 +1,4 @@
-//! One WebSocket to a broker: texts out and in, pings both ways, the close handshake.
+//! A WebSocket connection to the broker, with keep-alive pings and the close handshake.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use streamcast_proto::wire::{RUN_HEADER, Run};
+use streamcast_proto::wire::{PublisherRun, RUN_HEADER};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
@@ -17,92 +17,103 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Bytes, Error, Message, Utf8Bytes};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
-use super::address::Address;
-use super::close::Closed;
+use super::address::StreamAddress;
+use super::close::ReceivedClose;
 use super::error::ClientError;
 use super::greeting::Greeting;
-use super::transport::{Transport, Trust, Upload};
+use super::transport::{BrokerSocket, SendProgress, TrustStore};
 
-/// How a connection behaves.
+/// Timeouts, size limit and TLS settings of a WebSocket connection to the broker.
 #[derive(Debug, Clone)]
-pub struct Options {
-    /// Time for the TCP connection and the upgrade together.
+pub struct ConnectionOptions {
+    /// Timeout for the TCP connect, TLS handshake and WebSocket upgrade together.
     pub connect_timeout: Duration,
-    /// Silence after which the broker is pinged.
-    pub ping: Duration,
-    /// Time it has for the pong.
+    /// Time without incoming data after which the client sends a ping.
+    pub ping_interval: Duration,
+    /// Time to wait for a pong before the connection counts as lost.
     pub pong_timeout: Duration,
-    /// Time for the close handshake.
+    /// Timeout for the WebSocket close handshake.
     pub close_timeout: Duration,
-    /// Largest frame that is received, in bytes.
+    /// Maximum size of a received message, in bytes.
     pub max_message_bytes: usize,
-    /// Whose certificates are taken for good, where the address asks for TLS.
-    pub trust: Trust,
-    /// The run of a publisher that the connection says it belongs to.
-    pub run: Option<Run>,
+    /// Root certificates for `wss://` connections.
+    pub trust: TrustStore,
+    /// Publisher run to announce in the `streamcast-run` header (docs/reference/protocol.md#runs).
+    pub run: Option<PublisherRun>,
 }
 
-impl Default for Options {
+impl Default for ConnectionOptions {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(10),
-            ping: Duration::from_secs(20),
+            ping_interval: Duration::from_secs(20),
             pong_timeout: Duration::from_secs(20),
             close_timeout: Duration::from_secs(10),
-            // Written out, a row may take four times the largest message that a broker can be told to take.
+            // A canonical row can be four times as large as the largest message that a broker can be configured to
+            // accept.
             max_message_bytes: 1 << 30,
-            trust: Trust::default(),
+            trust: TrustStore::default(),
             run: None,
         }
     }
 }
 
-/// An open WebSocket.
-pub(super) struct Connection {
-    socket: WebSocketStream<Transport>,
-    /// Frames that wait for room in the socket; bounded by the publisher's window.
+/// An open WebSocket connection to the broker.
+pub(super) struct BrokerConnection {
+    socket: WebSocketStream<BrokerSocket>,
+    /// Frames waiting to be written to the socket. The publish window bounds their number.
     outbox: VecDeque<Message>,
-    options: Options,
-    /// When the broker was last pinged.
-    pinged: Option<Instant>,
-    /// How sending stood when the timer last went off.
-    upload: Upload,
+    options: ConnectionOptions,
+    /// Time at which the last ping was queued.
+    last_ping: Option<Instant>,
+    /// TCP send progress at the previous keep-alive check.
+    send_progress: SendProgress,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Connection {
-    /// Connects and reads the greeting, the first frame of every connection that was accepted.
-    pub async fn open(address: &Address, target: &str, options: &Options) -> Result<(Self, Greeting), ClientError> {
+impl BrokerConnection {
+    /// Connects to the broker and reads its greeting.
+    pub async fn open(
+        address: &StreamAddress,
+        target: &str,
+        options: &ConnectionOptions,
+    ) -> Result<(Self, Greeting), ClientError> {
         let upgrade = upgrade(address, target, options);
         let after = options.connect_timeout;
         let socket = timeout(after, upgrade)
             .await
-            .map_err(|_| ClientError::TimedOut { what: "connecting to the broker", after })??;
-        let timer = Box::pin(sleep(options.ping));
+            .map_err(|_| ClientError::TimedOut { operation: "connecting to the broker", after })??;
+        let timer = Box::pin(sleep(options.ping_interval));
         let options = options.clone();
-        let mut connection =
-            Self { socket, outbox: VecDeque::new(), options, pinged: None, upload: Upload::default(), timer };
+        let mut connection = Self {
+            socket,
+            outbox: VecDeque::new(),
+            options,
+            last_ping: None,
+            send_progress: SendProgress::default(),
+            timer,
+        };
         let first = connection.next().await?;
         let greeting = Greeting::parse(&first)?;
         Ok((connection, greeting))
     }
 
-    /// Queues a text frame; it is written while [`Connection::next`] is awaited.
+    /// Queues a text frame. It is written while [`BrokerConnection::next`] is being polled.
     pub fn queue(&mut self, text: String) {
         self.outbox.push_back(Message::text(text));
     }
 
-    /// The next frame of the broker. Cancel-safe; pings are answered and queued frames written meanwhile.
+    /// Receives the next data frame, meanwhile answering pings and writing queued frames. Cancel-safe.
     pub async fn next(&mut self) -> Result<Utf8Bytes, ClientError> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Ends the connection with 1000 and waits, for a bounded time, until the broker has answered.
+    /// Closes the connection with code 1000, and waits up to `close_timeout` for the broker's close frame.
     pub async fn close(mut self) {
         let reason = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
         self.outbox.push_back(Message::Close(Some(reason)));
         let limit = self.options.close_timeout;
-        // Whatever ends the handshake, the connection is over.
+        // The connection is finished however the handshake ends, so errors are ignored.
         let _ = timeout(limit, async { while self.next().await.is_ok() {} }).await;
     }
 
@@ -110,18 +121,20 @@ impl Connection {
         loop {
             self.write(cx)?;
             match Pin::new(&mut self.socket).poll_next(cx) {
-                Poll::Ready(None) => return Poll::Ready(Err(ClientError::Lost("it ended without a close".to_owned()))),
+                Poll::Ready(None) => {
+                    return Poll::Ready(Err(ClientError::ConnectionLost("it ended without a close".to_owned())));
+                }
                 Poll::Ready(Some(message)) => {
-                    match message.map_err(failure)? {
+                    match message.map_err(map_websocket_error)? {
                         Message::Text(text) => return Poll::Ready(Ok(text)),
                         Message::Binary(bytes) => return Poll::Ready(text(bytes)),
                         Message::Close(frame) => {
-                            // The answer is queued; a broker that is gone need not get it.
+                            // Flush the close reply on a best-effort basis; the broker may already be gone.
                             let _ = Pin::new(&mut self.socket).poll_flush(cx);
                             let (code, reason) = frame.map_or((1005, String::new()), |frame| {
                                 (u16::from(frame.code), frame.reason.as_str().to_owned())
                             });
-                            return Poll::Ready(Err(Closed::new(code, &reason).into()));
+                            return Poll::Ready(Err(ReceivedClose::new(code, &reason).into()));
                         }
                         Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
                     }
@@ -136,38 +149,39 @@ impl Connection {
         }
     }
 
-    /// Writes what is queued as far as the socket takes it.
+    /// Writes queued frames until the socket would block.
     fn write(&mut self, cx: &mut Context<'_>) -> Result<(), ClientError> {
         while !self.outbox.is_empty() {
             match Pin::new(&mut self.socket).poll_ready(cx) {
                 Poll::Pending => return Ok(()),
-                Poll::Ready(ready) => ready.map_err(failure)?,
+                Poll::Ready(ready) => ready.map_err(map_websocket_error)?,
             }
             if let Some(message) = self.outbox.pop_front() {
-                Pin::new(&mut self.socket).start_send(message).map_err(failure)?;
+                Pin::new(&mut self.socket).start_send(message).map_err(map_websocket_error)?;
             }
         }
         match Pin::new(&mut self.socket).poll_flush(cx) {
-            Poll::Ready(Err(error)) => Err(failure(error)),
+            Poll::Ready(Err(error)) => Err(map_websocket_error(error)),
             Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
         }
     }
 
-    /// The timer went off: ping, or give up.
+    /// Handles the keep-alive timer: sends a ping after silence, and fails if an earlier ping went unanswered.
     fn keep_alive(&mut self) -> Result<(), ClientError> {
-        let (now, heard) = (Instant::now(), self.socket.get_ref().heard);
-        let due = heard + self.options.ping;
-        let before = std::mem::replace(&mut self.upload, self.socket.get_ref().upload());
+        let (now, last_read) = (Instant::now(), self.socket.get_ref().last_read);
+        let due = last_read + self.options.ping_interval;
+        let before = std::mem::replace(&mut self.send_progress, self.socket.get_ref().send_progress());
         let next = if now < due {
             due
-        } else if self.pinged > Some(heard) {
-            // On a thin line the ping waits behind our own frames.
-            if !self.upload.is_under_way(before) {
-                return Err(ClientError::Lost("no answer to a ping".to_owned()));
+        } else if self.last_ping > Some(last_read) {
+            // On a slow link the ping may still be queued behind outgoing frames, so keep waiting while those make
+            // progress.
+            if !self.send_progress.is_draining(before) {
+                return Err(ClientError::ConnectionLost("no answer to a ping".to_owned()));
             }
             now + self.options.pong_timeout
         } else {
-            self.pinged = Some(now);
+            self.last_ping = Some(now);
             self.outbox.push_back(Message::Ping(Bytes::new()));
             now + self.options.pong_timeout
         };
@@ -177,27 +191,27 @@ impl Connection {
 }
 
 async fn upgrade(
-    address: &Address,
+    address: &StreamAddress,
     target: &str,
-    options: &Options,
-) -> Result<WebSocketStream<Transport>, ClientError> {
-    let socket = Transport::open(address, &options.trust).await?;
+    options: &ConnectionOptions,
+) -> Result<WebSocketStream<BrokerSocket>, ClientError> {
+    let socket = BrokerSocket::open(address, &options.trust).await?;
     let uri = format!("ws://{}{target}", address.host_header());
-    let refused = |why: String| ClientError::Address { uri: address.to_string(), why };
-    // The library takes no more, and says only "uri too long".
+    let invalid_url = |reason: String| ClientError::InvalidUrl { uri: address.to_string(), reason };
+    // The http crate rejects longer URIs with only "uri too long".
     if uri.len() >= usize::from(u16::MAX) {
         let bytes = uri.len();
-        return Err(refused(format!(
+        return Err(invalid_url(format!(
             "the request has {bytes} bytes, and 64 KiB are taken; split the filter among several subscriptions"
         )));
     }
-    let mut request = uri.into_client_request().map_err(|error| refused(error.to_string()))?;
+    let mut request = uri.into_client_request().map_err(|error| invalid_url(error.to_string()))?;
     if let Some(authorization) = address.authorization() {
-        let value = HeaderValue::try_from(authorization).map_err(|error| refused(error.to_string()))?;
+        let value = HeaderValue::try_from(authorization).map_err(|error| invalid_url(error.to_string()))?;
         request.headers_mut().insert("Authorization", value);
     }
     if let Some(run) = options.run {
-        let value = HeaderValue::try_from(run.header()).map_err(|error| refused(error.to_string()))?;
+        let value = HeaderValue::try_from(run.to_header_value()).map_err(|error| invalid_url(error.to_string()))?;
         request.headers_mut().insert(RUN_HEADER, value);
     }
     let limit = Some(options.max_message_bytes);
@@ -205,25 +219,27 @@ async fn upgrade(
     match client_async_with_config(request, socket, Some(config)).await {
         Ok((socket, _)) => Ok(socket),
         Err(Error::Http(response)) => {
-            Err(ClientError::Http { status: response.status().as_u16(), wanted: "a WebSocket" })
+            Err(ClientError::Http { status: response.status().as_u16(), expected: "a WebSocket" })
         }
-        Err(error) => Err(failure(error)),
+        Err(error) => Err(map_websocket_error(error)),
     }
 }
 
-/// A binary frame holds the same text.
+/// Decodes the payload of a binary frame, which carries the same UTF-8 JSON as a text frame.
 fn text(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
     Utf8Bytes::try_from(bytes).map_err(|_| ClientError::Protocol("a frame that is not UTF-8".to_owned()))
 }
 
-fn failure(error: Error) -> ClientError {
+fn map_websocket_error(error: Error) -> ClientError {
     match error {
-        Error::ConnectionClosed | Error::AlreadyClosed => ClientError::Lost("it was closed".to_owned()),
-        Error::Io(error) => ClientError::Lost(error.to_string()),
-        Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => ClientError::Lost("it was reset".to_owned()),
-        Error::Protocol(ProtocolError::HandshakeIncomplete) => {
-            ClientError::Lost("it ended before the upgrade was answered (a broker with TLS wants wss://)".to_owned())
+        Error::ConnectionClosed | Error::AlreadyClosed => ClientError::ConnectionLost("it was closed".to_owned()),
+        Error::Io(error) => ClientError::ConnectionLost(error.to_string()),
+        Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => {
+            ClientError::ConnectionLost("it was reset".to_owned())
         }
+        Error::Protocol(ProtocolError::HandshakeIncomplete) => ClientError::ConnectionLost(
+            "it ended before the upgrade was answered (a broker with TLS wants wss://)".to_owned(),
+        ),
         Error::Protocol(ProtocolError::HttparseError(_)) => {
             ClientError::Protocol("its answer is not HTTP (a broker with TLS wants wss://)".to_owned())
         }

@@ -1,4 +1,4 @@
-//! The control API from the other side (wire.md section 11): one call at a time, on a connection that is kept for the next.
+//! HTTP client for the broker's control API (docs/reference/http-api.md#control-api).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,81 +14,83 @@ use streamcast_proto::schema::json;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::address::{Address, without_credentials};
+use super::address::{StreamAddress, redact_credentials};
 use super::error::ClientError;
-use super::transport::{Transport, Trust};
+use super::transport::{BrokerSocket, TrustStore};
 
-/// Largest answer that is read, in bytes.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+/// Maximum size of a response body, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Time for each step of a call. A page of megabytes may take longer over a thin line, as long as it keeps coming.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for each step of a request: connecting, the response head, and each body chunk. A large response may take
+/// longer as long as data keeps arriving.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a failed connection waits for the next attempt, and how many there are.
-const RETRY_AFTER: Duration = Duration::from_millis(300);
-const ATTEMPTS: usize = 5;
+/// Delay between attempts after a connection failure.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+const MAX_ATTEMPTS: usize = 5;
 
-/// Which state a change is meant for.
+/// Optimistic concurrency condition of a control API change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Precondition {
-    /// The stream is declared for the first time.
+pub enum RevisionPrecondition {
+    /// The stream must not exist yet (`If-None-Match: *`).
     New,
-    /// The stream has this revision.
+    /// The stream must have this revision (`If-Match`).
     Revision(u64),
 }
 
-/// An answer of the control API.
+/// A response from the control API.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ControlAnswer {
-    /// The HTTP status.
+pub struct ControlResponse {
+    /// HTTP status code.
     pub status: u16,
-    /// The revision in the ETag, if there is one.
+    /// Stream revision from the `ETag` header, if present.
     pub revision: Option<u64>,
-    /// The body; null if that of a refusal is no JSON.
+    /// JSON body; null if the body of an error response is not JSON.
     pub body: Value,
 }
 
-/// The same with the body as it came.
-struct Answer {
+/// An HTTP response with its body not yet parsed.
+struct RawResponse {
     status: u16,
     revision: Option<u64>,
     body: Bytes,
 }
 
-impl TryFrom<Answer> for ControlAnswer {
+impl TryFrom<RawResponse> for ControlResponse {
     type Error = ClientError;
 
-    fn try_from(answer: Answer) -> Result<Self, ClientError> {
-        let Answer { status, revision, body } = answer;
-        // Schemas come back as they were sent, so it may take the parser that has let them in. That keeps fewer digits.
-        let as_broker = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
-        let body: Value = json::deserialize(&body).unwrap_or_else(as_broker);
+    fn try_from(response: RawResponse) -> Result<Self, ClientError> {
+        let RawResponse { status, revision, body } = response;
+        // Schemas are echoed as submitted and may be accepted only by the broker's strict parser. That parser is the
+        // fallback, because converting its output loses digits of large integers.
+        let parse_strict = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
+        let body: Value = json::deserialize(&body).unwrap_or_else(parse_strict);
         if (200..300).contains(&status) && !body.is_object() {
-            // What is missing in it would pass for no stream, and for no operation that is pending.
+            // An unreadable body would otherwise be mistaken for "no stream" or "no pending operation".
             return Err(ClientError::Protocol(format!("its answer with status {status} cannot be read")));
         }
         Ok(Self { status, revision, body })
     }
 }
 
-impl ControlAnswer {
-    /// The code of a refusal.
+impl ControlResponse {
+    /// Returns the error code in the body of an error response.
     #[must_use]
     pub fn code(&self) -> &str {
         self.body["error"]["code"].as_str().unwrap_or("no code given")
     }
 }
 
-/// A broker's control API.
+/// Client for a broker's HTTP control API.
 #[derive(Debug, Clone)]
-pub struct Control {
-    address: Address,
-    trust: Trust,
-    /// The connection of the last call. A new one for each page would never leave the small windows that TCP begins with.
+pub struct ControlClient {
+    address: StreamAddress,
+    trust: TrustStore,
+    /// Idle connection kept for reuse, which avoids TCP slow start on every page.
     kept: Arc<Mutex<Option<Line>>>,
 }
 
-/// A connection; it ends when this is dropped.
+/// An HTTP/1.1 connection, closed on drop.
 #[derive(Debug)]
 struct Line {
     sender: SendRequest<Full<Bytes>>,
@@ -101,14 +103,14 @@ impl Drop for Line {
     }
 }
 
-impl Control {
-    /// The API of the broker at `url`, `http[s]://[user:password@]host[:port]`; `token` goes along as a bearer token, and
-    /// `trust` says whose certificates are taken for good under https.
+impl ControlClient {
+    /// Creates a client for the broker at `url`, `http[s]://[user:password@]host[:port]`. `token` is sent as a bearer
+    /// token, and `trust` supplies the root certificates for HTTPS.
     ///
     /// # Errors
-    /// [`ClientError::Address`] when it is no such URL.
-    pub fn new(url: &str, token: Option<String>, trust: Trust) -> Result<Self, ClientError> {
-        let wrong = |why: &str| ClientError::Address { uri: without_credentials(url), why: why.to_owned() };
+    /// [`ClientError::InvalidUrl`] if `url` does not have that form.
+    pub fn new(url: &str, token: Option<String>, trust: TrustStore) -> Result<Self, ClientError> {
+        let wrong = |reason: &str| ClientError::InvalidUrl { uri: redact_credentials(url), reason: reason.to_owned() };
         let (scheme, rest) = match url.split_once("://") {
             Some(("http", rest)) => ("ws", rest),
             Some(("https", rest)) => ("wss", rest),
@@ -116,68 +118,70 @@ impl Control {
                 return Err(wrong("a broker's address begins with http:// or https://, such as http://127.0.0.1:8765"));
             }
         };
-        let address = Address::parse(&format!("{scheme}://{rest}")).map_err(|error| match error {
-            ClientError::Address { why, .. } => ClientError::Address { uri: without_credentials(url), why },
+        let address = StreamAddress::parse(&format!("{scheme}://{rest}")).map_err(|error| match error {
+            ClientError::InvalidUrl { reason, .. } => ClientError::InvalidUrl { uri: redact_credentials(url), reason },
             other => other,
         })?;
         if !address.stream().is_empty() {
-            // Behind a proxy the calls would go to another broker, the one without a prefix.
+            // Requests use absolute paths, so behind a proxy a path prefix would be dropped and another broker reached.
             return Err(wrong(
                 "a broker's address has no path; behind a proxy give the broker a host name or a port of its own",
             ));
         }
-        Ok(Self::at(address.with_token(token), trust))
+        Ok(Self::for_address(address.with_token(token), trust))
     }
 
-    /// Calls of the broker that serves a stream at `address`.
-    pub(super) fn at(address: Address, trust: Trust) -> Self {
+    /// Creates a client for the broker that serves the stream at `address`.
+    pub(super) fn for_address(address: StreamAddress, trust: TrustStore) -> Self {
         Self { address, trust, kept: Arc::default() }
     }
 
-    /// Reads `path`: the status, and the body as it is. How long to try again is the caller's to say; only a connection that was kept,
-    /// which the broker may have closed unseen, is made anew.
+    /// Sends a GET request and returns the status and raw body. Retries only if a reused connection fails, since the
+    /// broker may have closed it; other retries are up to the caller.
     pub(super) async fn fetch(&self, path: &str) -> Result<(u16, Bytes), ClientError> {
         let attempts = 1 + usize::from(self.kept.lock().unwrap_or_else(PoisonError::into_inner).is_some());
-        let answer = self.repeated(attempts, || self.request(Method::GET, path), &Bytes::new()).await?;
-        Ok((answer.status, answer.body))
+        let response = self.send_with_retries(attempts, || self.request(Method::GET, path), &Bytes::new()).await?;
+        Ok((response.status, response.body))
     }
 
-    /// Whether everything goes under TLS.
+    /// Returns whether requests use TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
         self.address.is_secure()
     }
 
-    /// Reads `path`.
+    /// Sends a GET request for `path`, retrying connection failures.
     ///
     /// # Errors
-    /// When the broker cannot be reached or answers with something else than HTTP, or agrees in words that cannot be read.
-    pub async fn get(&self, path: &str) -> Result<ControlAnswer, ClientError> {
-        self.repeated(ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await?.try_into()
+    /// [`ClientError`] if the broker is unreachable, does not speak HTTP, or sends a success response that is not a
+    /// JSON object.
+    pub async fn get(&self, path: &str) -> Result<ControlResponse, ClientError> {
+        self.send_with_retries(MAX_ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await?.try_into()
     }
 
-    /// Sends a change. A call that gets no answer is repeated under its key, and so is done once.
+    /// Sends a mutating request. Retries after a connection failure reuse one idempotency key, so the change is applied
+    /// at most once.
     ///
     /// # Errors
-    /// As [`Control::get`].
+    /// As [`ControlClient::get`].
     pub async fn change(
         &self,
         method: Method,
         path: &str,
-        precondition: Precondition,
+        precondition: RevisionPrecondition,
         body: &Value,
-    ) -> Result<ControlAnswer, ClientError> {
+    ) -> Result<ControlResponse, ClientError> {
         let key = uuid::Uuid::new_v4().hyphenated().to_string();
         let body = Bytes::from(body.to_string());
         let request = || {
             let request = self.request(method.clone(), path);
             let request = request.header("idempotency-key", &key).header(CONTENT_TYPE, "application/json");
             match precondition {
-                Precondition::New => request.header(IF_NONE_MATCH, "*"),
-                Precondition::Revision(revision) => request.header(IF_MATCH, format!("\"{revision}\"")),
+                RevisionPrecondition::New => request.header(IF_NONE_MATCH, "*"),
+                RevisionPrecondition::Revision(revision) => request.header(IF_MATCH, format!("\"{revision}\"")),
             }
         };
-        self.repeated(ATTEMPTS, request, &body).await?.try_into()
+        self.send_with_retries(MAX_ATTEMPTS, request, &body).await?.try_into()
     }
 
     fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
@@ -188,12 +192,12 @@ impl Control {
         request
     }
 
-    async fn repeated(
+    async fn send_with_retries(
         &self,
         attempts: usize,
         request: impl Fn() -> hyper::http::request::Builder,
         body: &Bytes,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<RawResponse, ClientError> {
         let mut attempt = 1;
         loop {
             let request = request()
@@ -202,29 +206,29 @@ impl Control {
             match self.call(request).await {
                 Err(error) if error.is_retryable() && attempt < attempts => {
                     attempt += 1;
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 outcome => return outcome,
             }
         }
     }
 
-    async fn call(&self, request: Request<Full<Bytes>>) -> Result<Answer, ClientError> {
+    async fn call(&self, request: Request<Full<Bytes>>) -> Result<RawResponse, ClientError> {
         let mut line = self.line().await?;
         let response = in_time(line.sender.send_request(request)).await?.map_err(|error| self.lost(&error))?;
         let status = response.status().as_u16();
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
         let revision = tag.and_then(|tag| tag.trim_matches('"').parse().ok());
-        let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_ANSWER_BYTES), Vec::new());
+        let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_RESPONSE_BYTES), Vec::new());
         while let Some(piece) = in_time(coming.frame()).await? {
-            let piece = piece.map_err(|error| ClientError::Lost(error.to_string()))?;
+            let piece = piece.map_err(|error| ClientError::ConnectionLost(error.to_string()))?;
             body.extend_from_slice(&piece.into_data().unwrap_or_default());
         }
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(line);
-        Ok(Answer { status, revision, body: body.into() })
+        Ok(RawResponse { status, revision, body: body.into() })
     }
 
-    /// The connection that was kept, or a new one where the broker has closed that.
+    /// Returns the idle connection, or opens a new one.
     async fn line(&self) -> Result<Line, ClientError> {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(mut line) = kept
@@ -232,21 +236,24 @@ impl Control {
         {
             return Ok(line);
         }
-        let socket = in_time(Transport::open(&self.address, &self.trust)).await??;
+        let socket = in_time(BrokerSocket::open(&self.address, &self.trust)).await??;
         let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(|error| self.lost(&error))?;
         Ok(Line { sender, driver: tokio::spawn(connection) })
     }
 
     fn lost(&self, error: &hyper::Error) -> ClientError {
         let is_mute = !self.is_secure() && (error.is_incomplete_message() || error.is_parse());
-        ClientError::Lost(format!("{error}{}", if is_mute { " (a broker with TLS wants https://)" } else { "" }))
+        ClientError::ConnectionLost(format!(
+            "{error}{}",
+            if is_mute { " (a broker with TLS wants https://)" } else { "" }
+        ))
     }
 }
 
 async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, ClientError> {
-    timeout(CALL_TIMEOUT, step)
+    timeout(STEP_TIMEOUT, step)
         .await
-        .map_err(|_| ClientError::TimedOut { what: "the broker's answer", after: CALL_TIMEOUT })
+        .map_err(|_| ClientError::TimedOut { operation: "the broker's answer", after: STEP_TIMEOUT })
 }
 
 #[cfg(test)]
@@ -254,30 +261,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_urls_of_brokers() {
+    fn validates_broker_urls() {
         for (good, secure) in [
             ("http://127.0.0.1:8765", false),
             ("http://u:p%40@h:1/", false),
             ("http://[::1]:9", false),
             ("https://h", true),
         ] {
-            let control = Control::new(good, None, Trust::default()).expect(good);
+            let control = ControlClient::new(good, None, TrustStore::default()).expect(good);
             assert_eq!(control.is_secure(), secure, "{good}");
         }
-        for (bad, why) in [
+        for (bad, reason) in [
             ("ftp://h", "begins with http://"),
             ("ws://h", "begins with http://"),
             ("h:1", "begins with http://"),
             ("http://h:x", "no host and port"),
             ("http://h:1/staging", "has no path"),
         ] {
-            let error = Control::new(bad, None, Trust::default()).expect_err(bad).to_string();
-            assert!(error.contains(why), "{error}");
+            let error = ControlClient::new(bad, None, TrustStore::default()).expect_err(bad).to_string();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn a_connection_serves_calls_until_the_broker_closes_it() {
+    async fn connection_is_reused_until_closed() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
@@ -286,24 +293,25 @@ mod tests {
                 let (mut socket, _) = listener.accept().await.expect("a connection");
                 for _ in 0..2 {
                     if socket.read(&mut [0; 1024]).await.is_ok_and(|count| count > 0) {
-                        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n{{\"n\":{number}}}");
-                        socket.write_all(answer.as_bytes()).await.expect("sent");
+                        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n{{\"n\":{number}}}");
+                        socket.write_all(response.as_bytes()).await.expect("sent");
                     }
                 }
             }
         });
-        let control = Control::new(&url, None, Trust::default()).expect("an address");
+        let control = ControlClient::new(&url, None, TrustStore::default()).expect("an address");
         for number in [1, 1, 2, 2, 3] {
             assert_eq!(control.clone().get("/").await.expect("an answer").body["n"], number);
         }
     }
 
     #[test]
-    fn a_token_goes_before_a_password() {
-        let control = Control::new("http://u:p@h", Some("t".to_owned()), Trust::default()).expect("an address");
+    fn token_takes_precedence_over_password() {
+        let control =
+            ControlClient::new("http://u:p@h", Some("t".to_owned()), TrustStore::default()).expect("an address");
         let sent = control.request(Method::GET, "/control/v1").body(()).expect("a request");
         assert_eq!(sent.headers()["authorization"], "Bearer t");
-        let control = Control::new("http://u:p@h", None, Trust::default()).expect("an address");
+        let control = ControlClient::new("http://u:p@h", None, TrustStore::default()).expect("an address");
         let sent = control.request(Method::GET, "/control/v1").body(()).expect("a request");
         assert_eq!(sent.headers()["authorization"], "Basic dTpw");
     }

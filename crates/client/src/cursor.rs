@@ -1,7 +1,7 @@
-//! A cursor file: the last row a consumer has handled, replaced as a whole so that a crash leaves the old or the new.
+//! Cursor files, which store the offset of the last row that a consumer has processed. Updates are atomic.
 //!
-//! It holds a number and nothing else, as those of the Python client do: that takes any other file for none, and starts at the
-//! newest row. Which stream the number belongs to is in a second file beside it.
+//! The file holds only the offset, for compatibility with the Python client, which ignores any other content and starts
+//! at the newest row. The stream's id is stored next to it in `PATH.id`.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
@@ -11,74 +11,73 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use streamcast_proto::schema::json;
 
-/// Largest cursor file that is read, in bytes.
+/// Maximum number of bytes read from a cursor file.
 const MAX_FILE_BYTES: u64 = 4_096;
 
-/// Links that are followed, as many as Linux does.
+/// Maximum number of symlinks followed, the same as in Linux path resolution.
 const MAX_LINKS: usize = 40;
 
-/// What a cursor file holds.
+/// A consumer's position as stored in a cursor file.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Position {
-    /// Offset of the last row that was handled; the next one to ask for is one above.
+pub struct CursorPosition {
+    /// Offset of the last processed row. Resume at the following offset.
     pub offset: u64,
-    /// The stream it belongs to.
+    /// UUID of the stream that the offset belongs to, if known.
     pub stream_id: Option<String>,
 }
 
-/// Why a cursor file could not be used.
+/// Error from reading, writing or locking a cursor file.
 #[derive(Debug, thiserror::Error)]
 pub enum CursorError {
-    /// Reading failed.
+    /// Reading the cursor file failed.
     #[error("cursor file {}: cannot be read: {source}", .path.display())]
     Read {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// Underlying I/O error.
         source: io::Error,
     },
-    /// Writing failed.
+    /// Writing the cursor file failed.
     #[error("cursor file {}: cannot be written: {source}", .path.display())]
     Write {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// Underlying I/O error.
         source: io::Error,
     },
-    /// Somebody else goes on from it.
+    /// Another client holds the cursor file's lock.
     #[error("cursor file {}: another client keeps its place in it; give each one its own", .path.display())]
     InUse {
-        /// The file.
+        /// Path of the cursor file.
         path: PathBuf,
     },
-    /// Something else is in the file.
+    /// The file does not contain a cursor position.
     #[error("{} is no cursor file; name another, or remove it to start over", .path.display())]
-    Foreign {
-        /// The file.
+    Malformed {
+        /// Path of the cursor file.
         path: PathBuf,
     },
-    /// The file of the stream's identity is there and names none.
+    /// The cursor's stream id file exists but is empty.
     #[error(
         "{} is empty, so nothing tells which stream the cursor is of; remove it to go on in the one that is there now",
         .path.display()
     )]
-    NoIdentity {
-        /// The file.
+    EmptyStreamId {
+        /// Path of the stream id file.
         path: PathBuf,
     },
 }
 
-/// A cursor file.
+/// A file that stores a consumer's position in a stream.
 #[derive(Debug, Clone)]
-pub struct Cursor {
+pub struct CursorFile {
     path: PathBuf,
-    identity: PathBuf,
+    stream_id_path: PathBuf,
     temporary: PathBuf,
     lock: PathBuf,
 }
 
-/// Keeps a cursor for one client. Ends with the process, however that ends; only then the lock's file may stay, and
-/// hinders nobody.
+/// Exclusive lock on a cursor file, released on drop or process exit. A lock file left by a crash is harmless.
 #[derive(Debug)]
 pub struct CursorLock {
     path: PathBuf,
@@ -87,42 +86,44 @@ pub struct CursorLock {
 
 impl Drop for CursorLock {
     fn drop(&mut self) {
-        // Still locked, so it is no other client's. One with something in it only has the name of a lock.
+        // Remove the lock file while still holding the lock. A non-empty file was not created by this client and is
+        // kept.
         if self.file.metadata().is_ok_and(|found| found.len() == 0) {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-impl Cursor {
-    /// A cursor kept in this file, or where this link leads; nothing is read or written yet.
+impl CursorFile {
+    /// Creates a handle for the cursor file at `path`, resolving symlinks. Does not read or write the file.
     #[must_use]
     pub fn new(path: &Path) -> Self {
         let followed = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
         let path = std::iter::successors(Some(path.to_owned()), followed).take(MAX_LINKS).last().unwrap_or_default();
-        let beside = |end: &str| {
+        let sibling = |end: &str| {
             let mut name = path.as_os_str().to_owned();
             name.push(end);
             name.into()
         };
-        Self { identity: beside(".id"), temporary: beside(".new"), lock: beside(".lock"), path }
+        Self { stream_id_path: sibling(".id"), temporary: sibling(".new"), lock: sibling(".lock"), path }
     }
 
-    /// Keeps others from using the cursor: each of two would set it back or ahead to where it is itself. The cursor's own
-    /// file is replaced all the time, so another one beside it is locked.
+    /// Locks the cursor, so that two clients cannot overwrite each other's position. The lock is on `PATH.lock`,
+    /// because every save replaces the cursor file itself.
     ///
     /// # Errors
-    /// When somebody else has it, or no file can be made there.
+    /// [`CursorError::InUse`] if another client holds the lock, or [`CursorError::Write`] if the lock file cannot be
+    /// created.
     pub fn lock(&self) -> Result<CursorLock, CursorError> {
         let failed = |source| CursorError::Write { path: self.path.clone(), source };
         loop {
-            let file = writing().open(&self.lock).map_err(failed)?;
+            let file = write_options().open(&self.lock).map_err(failed)?;
             match file.try_lock() {
                 Err(TryLockError::WouldBlock) => return Err(CursorError::InUse { path: self.path.clone() }),
-                // A file system without locks keeps nobody out.
+                // On a file system without locks, continue unlocked.
                 Ok(()) | Err(TryLockError::Error(_)) => {}
             }
-            // The one before may have deleted it since it was opened.
+            // The previous holder may have deleted the lock file after it was opened here.
             let locked = file.metadata().map_err(failed)?;
             if fs::metadata(&self.lock).is_ok_and(|found| (found.dev(), found.ino()) == (locked.dev(), locked.ino())) {
                 return Ok(CursorLock { path: self.lock.clone(), file });
@@ -130,62 +131,62 @@ impl Cursor {
         }
     }
 
-    /// The saved position, `None` when there is no file yet. The JSON object of earlier versions is taken too.
+    /// Loads the saved position; `None` if the file does not exist. Also accepts the JSON format of earlier versions.
     ///
     /// # Errors
-    /// When the file cannot be read or holds something else.
-    pub fn load(&self) -> Result<Option<Position>, CursorError> {
+    /// [`CursorError`] if the file is unreadable or malformed.
+    pub fn load(&self) -> Result<Option<CursorPosition>, CursorError> {
         let Some(text) = read(&self.path)? else { return Ok(None) };
         if let Ok(offset) = text.parse() {
-            let stream_id = read(&self.identity)?;
+            let stream_id = read(&self.stream_id_path)?;
             if stream_id.as_deref() == Some("") {
-                return Err(CursorError::NoIdentity { path: self.identity.clone() });
+                return Err(CursorError::EmptyStreamId { path: self.stream_id_path.clone() });
             }
-            return Ok(Some(Position { offset, stream_id }));
+            return Ok(Some(CursorPosition { offset, stream_id }));
         }
         let object = text.starts_with('{').then(|| json::deserialize(&text).ok()).flatten();
-        object.map(Some).ok_or_else(|| CursorError::Foreign { path: self.path.clone() })
+        object.map(Some).ok_or_else(|| CursorError::Malformed { path: self.path.clone() })
     }
 
-    /// Replaces the saved position; it is on disk when this returns.
+    /// Atomically replaces the saved position and syncs it to disk.
     ///
     /// # Errors
-    /// When the file cannot be written or synced; it has the old position then, or the new one.
-    pub fn save(&self, position: &Position) -> Result<(), CursorError> {
-        // First, so that an offset never stands beside the identity that a removed cursor has left.
-        if read(&self.identity)? != position.stream_id {
+    /// [`CursorError`] if writing or syncing fails. The file then holds either the old or the new position.
+    pub fn save(&self, position: &CursorPosition) -> Result<(), CursorError> {
+        // Write the stream id first, so that the new offset is never paired with the stale id of a deleted cursor.
+        if read(&self.stream_id_path)? != position.stream_id {
             let changed = match &position.stream_id {
-                Some(id) => self.replace(&self.identity, id),
-                None => fs::remove_file(&self.identity),
+                Some(id) => self.replace(&self.stream_id_path, id),
+                None => fs::remove_file(&self.stream_id_path),
             };
-            changed.map_err(|source| CursorError::Write { path: self.identity.clone(), source })?;
+            changed.map_err(|source| CursorError::Write { path: self.stream_id_path.clone(), source })?;
         }
         let replaced = self.replace(&self.path, &position.offset.to_string());
         replaced.map_err(|source| CursorError::Write { path: self.path.clone(), source })
     }
 
     fn replace(&self, path: &Path, line: &str) -> io::Result<()> {
-        let mut file = writing().truncate(true).open(&self.temporary)?;
+        let mut file = write_options().truncate(true).open(&self.temporary)?;
         file.write_all(format!("{line}\n").as_bytes())?;
         file.sync_data()?;
         fs::rename(&self.temporary, path)?;
-        sync_name(path)
+        sync_parent_directory(path)
     }
 }
 
-/// Options for a file beside a cursor. They open no link: whoever else has the directory could lead to any file with one.
-fn writing() -> OpenOptions {
+/// Returns open options with `O_NOFOLLOW`, so that a symlink planted in a shared directory cannot redirect the write.
+fn write_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
     options
 }
 
-/// Waits until the name of a file is on disk, unless its directory cannot be synced: one that may be written and not read, or
-/// one of a file system that has no such call.
+/// Syncs the directory that contains `path`, making a rename or file creation durable. Does nothing if the directory is
+/// unreadable or its file system cannot sync directories.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn sync_name(path: &Path) -> io::Result<()> {
+/// If `fsync` fails for any other reason.
+pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     match File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all()) {
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
@@ -193,7 +194,7 @@ pub fn sync_name(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The text of a small file without the space around it; `None` when there is no such file.
+/// Reads a small text file and trims whitespace; `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<String>, CursorError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
@@ -208,53 +209,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_stays_one() {
+    fn symlinked_cursor_stays_a_symlink() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (link, position) = (directory.path().join("link"), Position { offset: 7, stream_id: None });
+        let (link, position) = (directory.path().join("link"), CursorPosition { offset: 7, stream_id: None });
         std::os::unix::fs::symlink("c", &link).expect("linked");
-        Cursor::new(&link).save(&position).expect("saved");
+        CursorFile::new(&link).save(&position).expect("saved");
         assert!(link.is_symlink());
-        assert_eq!(Cursor::new(&directory.path().join("c")).load().expect("read"), Some(position));
+        assert_eq!(CursorFile::new(&directory.path().join("c")).load().expect("read"), Some(position));
     }
 
     #[test]
-    fn nothing_is_written_by_way_of_a_link_beside_it() {
+    fn sibling_symlinks_are_not_followed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (cursor, other) = (Cursor::new(&directory.path().join("c")), directory.path().join("other"));
+        let (cursor, other) = (CursorFile::new(&directory.path().join("c")), directory.path().join("other"));
         for link in [&cursor.lock, &cursor.temporary] {
             std::os::unix::fs::symlink(&other, link).expect("linked");
         }
         assert!(matches!(cursor.lock(), Err(CursorError::Write { .. })));
         assert!(!other.exists());
         fs::write(&other, "kept").expect("written");
-        assert!(matches!(cursor.save(&Position { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
+        assert!(matches!(cursor.save(&CursorPosition { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
         assert_eq!(fs::read_to_string(&other).expect("read"), "kept");
     }
 
     #[test]
-    fn what_is_saved_is_loaded() {
+    fn position_round_trips() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("c");
-        let cursor = Cursor::new(&path);
+        let cursor = CursorFile::new(&path);
         assert_eq!(cursor.load().expect("no file is fine"), None);
         for (offset, stream_id) in [(0, None), (41, Some("x".to_owned())), (7, None)] {
-            let position = Position { offset, stream_id };
+            let position = CursorPosition { offset, stream_id };
             cursor.save(&position).expect("saved");
             assert_eq!(cursor.load().expect("loaded"), Some(position));
             assert_eq!(fs::read_to_string(&path).expect("read"), format!("{offset}\n"));
         }
         fs::write(&path, "400").expect("written");
-        assert_eq!(cursor.load().expect("a plain number"), Some(Position { offset: 400, stream_id: None }));
+        assert_eq!(cursor.load().expect("a plain number"), Some(CursorPosition { offset: 400, stream_id: None }));
         let left: Vec<_> = fs::read_dir(directory.path()).expect("listed").collect();
         assert_eq!(left.len(), 1);
     }
 
     #[test]
-    fn the_identity_outlasts_another_client_s_number_but_not_the_cursor() {
+    fn stream_id_survives_external_offset_update_but_not_deletion() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("c");
-        let cursor = Cursor::new(&path);
-        let at = |offset, id: &str| Position { offset, stream_id: Some(id.to_owned()) };
+        let cursor = CursorFile::new(&path);
+        let at = |offset, id: &str| CursorPosition { offset, stream_id: Some(id.to_owned()) };
         fs::write(&path, r#"{"offset":3,"stream_id":"x"}"#).expect("written");
         assert_eq!(cursor.load().expect("an earlier version's"), Some(at(3, "x")));
         cursor.save(&at(4, "x")).expect("saved");
@@ -267,28 +268,28 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_identity_is_not_that_of_another_stream() {
+    fn empty_stream_id_file_is_an_error() {
         let directory = tempfile::tempdir().expect("a directory");
-        let cursor = Cursor::new(&directory.path().join("c"));
-        cursor.save(&Position { offset: 4, stream_id: Some("x".to_owned()) }).expect("saved");
-        fs::write(&cursor.identity, "").expect("emptied");
-        assert!(matches!(cursor.load(), Err(CursorError::NoIdentity { path }) if path == cursor.identity));
-        fs::remove_file(&cursor.identity).expect("removed");
-        assert_eq!(cursor.load().expect("read"), Some(Position { offset: 4, stream_id: None }));
+        let cursor = CursorFile::new(&directory.path().join("c"));
+        cursor.save(&CursorPosition { offset: 4, stream_id: Some("x".to_owned()) }).expect("saved");
+        fs::write(&cursor.stream_id_path, "").expect("emptied");
+        assert!(matches!(cursor.load(), Err(CursorError::EmptyStreamId { path }) if path == cursor.stream_id_path));
+        fs::remove_file(&cursor.stream_id_path).expect("removed");
+        assert_eq!(cursor.load().expect("read"), Some(CursorPosition { offset: 4, stream_id: None }));
     }
 
     #[test]
-    fn a_cursor_is_one_client_s_at_a_time() {
+    fn lock_is_exclusive() {
         let directory = tempfile::tempdir().expect("a directory");
-        let cursor = Cursor::new(&directory.path().join("c"));
+        let cursor = CursorFile::new(&directory.path().join("c"));
         for _ in 0..2 {
             let lock = cursor.lock().expect("free");
-            cursor.save(&Position { offset: 1, stream_id: None }).expect("saved");
+            cursor.save(&CursorPosition { offset: 1, stream_id: None }).expect("saved");
             assert!(matches!(cursor.lock(), Err(CursorError::InUse { .. })));
             drop(lock);
             assert_eq!(fs::read_dir(directory.path()).expect("listed").count(), 1);
         }
-        // What a killed client leaves.
+        // Simulate the lock file left by a killed client.
         fs::write(&cursor.lock, "").expect("written");
         cursor.lock().expect("free");
         fs::write(&cursor.lock, "another program's").expect("written");
@@ -297,15 +298,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_cursor_is_refused() {
+    fn malformed_cursor_is_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("c");
         for bad in ["", "-1", "{}", "1.5", "[1]", "trades\n", "{\"offset\":-1}"] {
             fs::write(&path, bad).expect("written");
-            assert!(matches!(Cursor::new(&path).load(), Err(CursorError::Foreign { .. })), "{bad}");
+            assert!(matches!(CursorFile::new(&path).load(), Err(CursorError::Malformed { .. })), "{bad}");
         }
-        assert!(matches!(Cursor::new(directory.path()).load(), Err(CursorError::Read { .. })));
-        let nowhere = Cursor::new(&directory.path().join("no/such"));
-        assert!(matches!(nowhere.save(&Position { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
+        assert!(matches!(CursorFile::new(directory.path()).load(), Err(CursorError::Read { .. })));
+        let nowhere = CursorFile::new(&directory.path().join("no/such"));
+        assert!(matches!(nowhere.save(&CursorPosition { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
     }
 }

@@ -1,102 +1,103 @@
-//! Everything that can end a client's connection.
+//! The client's error type.
 
 use std::io;
 use std::time::Duration;
 
-use super::close::{CloseKind, Closed};
+use super::close::{CloseKind, ReceivedClose};
 
-/// Why a connection was not made or did not last.
+/// Error from connecting to a broker or using the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The text is no address of a stream.
-    #[error("`{uri}`: {why}")]
-    Address {
-        /// The text.
+    /// The broker or stream URL is invalid.
+    #[error("`{uri}`: {reason}")]
+    InvalidUrl {
+        /// The URL, with credentials redacted.
         uri: String,
-        /// What is wrong with it and what is right.
-        why: String,
+        /// Description of the problem.
+        reason: String,
     },
-    /// Nobody listens there, or the way is closed.
-    #[error("cannot reach {at}: {source}{}", hint(.source))]
+    /// The TCP connection to the broker failed.
+    #[error("cannot reach {authority}: {source}{}", hint(.source))]
     Connect {
-        /// `host:port`.
-        at: String,
-        /// What the system said.
+        /// The broker's `host:port`.
+        authority: String,
+        /// Underlying I/O error.
         source: io::Error,
     },
-    /// There is a broker and no secure way to it.
-    #[error("no secure connection to {at}: {why}")]
-    Insecure {
-        /// `host:port`.
-        at: String,
-        /// What is wrong, and the way out.
-        why: String,
+    /// The TLS handshake with the broker failed.
+    #[error("no secure connection to {authority}: {reason}")]
+    Tls {
+        /// The broker's `host:port`.
+        authority: String,
+        /// Description of the TLS failure.
+        reason: String,
     },
-    /// Something took too long.
-    #[error("{what} took longer than {} s", .after.as_secs_f64())]
+    /// An operation timed out.
+    #[error("{operation} took longer than {} s", .after.as_secs_f64())]
     TimedOut {
-        /// What it was.
-        what: &'static str,
-        /// How long was waited.
+        /// Description of the operation that timed out.
+        operation: &'static str,
+        /// Timeout that elapsed.
         after: Duration,
     },
-    /// An HTTP answer instead of an upgrade, or of a page.
-    #[error("the server answered HTTP {status} instead of {wanted}{}", status_hint(*.status))]
+    /// The server answered a WebSocket upgrade or a page request with an unexpected HTTP status.
+    #[error("the server answered HTTP {status} instead of {expected}{}", status_hint(*.status))]
     Http {
-        /// Status code.
+        /// HTTP status code.
         status: u16,
-        /// What was asked for.
-        wanted: &'static str,
+        /// Description of the expected response.
+        expected: &'static str,
     },
-    /// The connection broke without a close.
+    /// The connection ended without a close frame.
     #[error("the connection was lost: {0}")]
-    Lost(String),
-    /// The broker closed it and said why.
+    ConnectionLost(String),
+    /// The broker closed the connection with a close frame.
     #[error("{0}")]
-    Closed(#[from] Closed),
-    /// The other side does not keep to the protocol.
+    Closed(#[from] ReceivedClose),
+    /// The server violated the protocol.
     #[error("not a streamcast broker, or a newer one: {0}")]
     Protocol(String),
-    /// The address leads to another stream than the offset is of.
+    /// The stream's id differs from the id that the offset belongs to.
     #[error(
-        "another stream: it is {found}, and the offset is of {known}. Either it was made anew, or the cursor is of another \
+        "another stream: it is {found}, and the offset is of {expected}. Either it was made anew, or the cursor is of another \
          one; offsets mean other rows here"
     )]
-    AnotherStream {
-        /// `stream_id` seen first.
-        known: String,
-        /// `stream_id` seen now.
+    StreamIdMismatch {
+        /// Stream id that the offset belongs to.
+        expected: String,
+        /// Stream id in the broker's greeting.
         found: String,
     },
-    /// The broker cannot store rows, and the time for attempts is over.
+    /// The broker kept failing to commit rows until the retry timeout elapsed.
     #[error("the broker could not store rows: {0}")]
-    Storing(String),
-    /// The broker's mark of an exactly-once publisher does not fit what was sent.
+    CommitFailed(String),
+    /// The broker's mark for an exactly-once publisher is inconsistent with the rows that were sent.
     #[error("{0}")]
-    Mark(String),
+    MarkMismatch(String),
 }
 
 impl ClientError {
-    /// Whether connecting again after a while can help (wire.md section 9.3).
+    /// Returns whether reconnecting after a delay can succeed (docs/reference/protocol.md#close-codes).
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Connect { .. } | Self::TimedOut { .. } | Self::Lost(_) | Self::Storing(_) => true,
+            Self::Connect { .. } | Self::TimedOut { .. } | Self::ConnectionLost(_) | Self::CommitFailed(_) => true,
             Self::Closed(closed) => closed.is_retryable(),
-            // A proxy or a broker that is just starting or stopping.
+            // These statuses come from a proxy, or from a broker that is overloaded, starting or stopping.
             Self::Http { status, .. } => matches!(status, 429 | 502 | 503 | 504),
-            Self::Address { .. }
-            | Self::Insecure { .. }
+            Self::InvalidUrl { .. }
+            | Self::Tls { .. }
             | Self::Protocol(_)
-            | Self::AnotherStream { .. }
-            | Self::Mark(_) => false,
+            | Self::StreamIdMismatch { .. }
+            | Self::MarkMismatch(_) => false,
         }
     }
 
-    /// The same for somebody who was connected before: a stream that is stopped for a while comes back.
+    /// Like [`ClientError::is_retryable`], for a client that has connected before. A missing stream is then retryable
+    /// too, since it may only be stopped temporarily.
     #[must_use]
-    pub fn is_retryable_later(&self) -> bool {
-        self.is_retryable() || matches!(self, Self::Closed(Closed { kind: CloseKind::NoSuchStream(_), .. }))
+    pub fn is_retryable_after_connect(&self) -> bool {
+        self.is_retryable() || matches!(self, Self::Closed(ReceivedClose { kind: CloseKind::NoSuchStream(_), .. }))
     }
 }
 

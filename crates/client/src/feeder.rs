@@ -1,142 +1,146 @@
-//! Publishing an input to its end: batches into the window, replies out of it, and a new connection when one is lost.
+//! Publishes an entire input, with pipelining and reconnects.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_proto::wire::Run;
+use streamcast_proto::wire::PublisherRun;
 use tokio::time::{Instant, sleep_until};
 
-use super::address::Address;
-use super::backoff::Backoff;
-use super::batch::{Batches, Next};
-use super::close::{CloseKind, Closed};
-use super::connection::Options;
+use super::address::StreamAddress;
+use super::backoff::RetryBackoff;
+use super::batch::{BatchEvent, InputBatcher};
+use super::close::{CloseKind, ReceivedClose};
+use super::connection::ConnectionOptions;
 use super::error::ClientError;
 use super::follow::seed;
 use super::greeting::Greeting;
-use super::publisher::Publisher;
-use super::window::{Outcome, Refused, Window};
+use super::publisher::PublisherConnection;
+use super::window::{PublishWindow, RejectedLine, ReplyOutcome};
 
-/// The number of all runs that begin with the first row. They have the same rows under the same numbers, so each may go on where
-/// another has ended; one that continues has other rows.
-const FROM_FIRST_ROW: u64 = u64::MAX;
+/// Run id shared by all runs that publish the input from its first row. Such runs assign the same sequence numbers to
+/// the same rows, so one may resume another. A run that continues with new rows needs its own id.
+const FROM_START_RUN_ID: u64 = u64::MAX;
 
-/// What to publish to, and how.
+/// Destination and retry settings for publishing an input.
 #[derive(Debug, Clone)]
-pub struct Feed {
-    /// The stream.
-    pub address: Address,
-    /// Publisher id: rows are numbered and stored once (wire.md section 5).
+pub struct PublishOptions {
+    /// URL of the stream to publish to.
+    pub address: StreamAddress,
+    /// Publisher id, which enables exactly-once publishing (docs/reference/protocol.md#exactly-once).
     pub publisher: Option<String>,
-    /// `stream_id` of the stream that earlier runs have numbered this input for, if that is known.
+    /// UUID of the stream that earlier runs published this input to, if known.
     pub stream_id: Option<String>,
-    /// The input continues what was published before, instead of beginning with the publisher's first row.
+    /// Whether the input holds new rows that follow the publisher's mark. If false, the input starts at sequence number
+    /// 1 and rows up to the mark are skipped.
     pub continued: bool,
-    /// Most frames unanswered.
+    /// Maximum number of unacknowledged frames.
     pub window_frames: usize,
-    /// How long to try for the first connection; zero tries once.
-    pub wait: Duration,
-    /// How long to try after a connection was lost, or while storing fails; `None` is for ever, zero never.
-    pub retry: Option<Duration>,
-    /// How connections behave.
-    pub options: Options,
+    /// How long to retry the first connection; zero makes a single attempt.
+    pub connect_retry_timeout: Duration,
+    /// How long to retry after a lost connection or failed commit; `None` retries forever, and zero never retries.
+    pub reconnect_timeout: Option<Duration>,
+    /// Timeouts and TLS settings for each connection.
+    pub connection: ConnectionOptions,
 }
 
-/// What happened on the way.
+/// Progress event reported while publishing an input.
 #[derive(Debug)]
-pub enum FeedEvent<'e> {
-    /// A connection stands.
+pub enum PublishEvent<'e> {
+    /// A connection was established. Holds the broker's greeting.
     Connected(&'e Greeting),
-    /// The broker has the first rows of the input already: they are skipped.
-    Known(u64),
-    /// Rows were stored; `dup` of them were before.
+    /// The broker already has this many leading rows of the input, which are skipped.
+    AlreadyStored(u64),
+    /// The broker acknowledged rows.
     Stored {
-        /// How many.
+        /// Number of rows acknowledged.
         rows: u64,
-        /// How many of those the broker had already.
+        /// Number of acknowledged rows that were duplicates.
         dup: u64,
     },
-    /// A row is refused; nothing of it is stored. Break ends the run.
-    Refused(&'e Refused),
-    /// Storing failed at the broker, or the connection was lost; `unsure` rows may be stored twice now.
+    /// A row was rejected and not stored. Returning `Break` from the callback ends the run.
+    Refused(&'e RejectedLine),
+    /// A commit failed or the connection was lost, and the publisher will retry.
     Retrying {
-        /// Why.
+        /// Description of the failure.
         error: &'e str,
-        /// How long until the next attempt.
-        pause: Duration,
-        /// Rows that are sent again although they may have been stored.
-        unsure: u64,
+        /// Delay before the next attempt.
+        delay: Duration,
+        /// Number of rows that will be resent although they may already be stored. Always 0 with exactly-once.
+        possible_duplicates: u64,
     },
 }
 
-/// Why a run ended before the end of its input.
+/// Error that ends publishing before the end of the input.
 #[derive(Debug, thiserror::Error)]
-pub enum FeedError {
-    /// The broker or the way to it.
+pub enum PublishError {
+    /// Connecting to or communicating with the broker failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The input broke.
+    /// Reading the input failed.
     #[error("the input cannot be read: {0}")]
     Input(String),
-    /// The caller ended it at a refused row. Those before it are settled.
+    /// The callback stopped the run at a rejected row. All earlier rows were acknowledged or rejected.
     #[error("stopped at the refused row in line {line}")]
     Stopped {
-        /// Where it stands in the input.
+        /// Line number of the rejected row in the input.
         line: u64,
     },
-    /// Among the rows that the broker has is a line that is none, and that was not set aside.
+    /// An invalid line lies among the rows that the broker already has, but is missing from the dead-letter file.
     #[error("line {line} is no row, and the run that stored the rows behind it has not set it aside")]
     Unlisted {
-        /// Where it stands in the input.
+        /// Number of the invalid line in the input.
         line: u64,
     },
 }
 
-/// A run.
-struct Feeder<'f, F> {
-    feed: &'f Feed,
-    batches: &'f mut Batches,
-    window: Window,
-    backoff: Backoff,
-    begun: bool,
-    /// Tells this run from those with other rows under the same publisher id.
+/// State of one publishing run across reconnects.
+struct ReconnectingPublisher<'f, F> {
+    feed: &'f PublishOptions,
+    batches: &'f mut InputBatcher,
+    window: PublishWindow,
+    backoff: RetryBackoff,
+    has_connected: bool,
+    /// Distinguishes this run from runs that send different rows under the same publisher id.
     run_id: u64,
-    /// Of the stream that rows are numbered for.
+    /// UUID of the stream that the sequence numbers refer to.
     stream_id: Option<String>,
-    /// When the connection was made, if no row waited for it.
+    /// Time at which the connection was established, if no rows were pending and no reply has arrived since.
     idle_since: Option<Instant>,
-    /// No more input is taken.
+    /// Whether the run has stopped reading input.
     ended: bool,
-    /// Why, if the input has more: what comes before that is settled still.
-    stopped: Option<FeedError>,
+    /// Error to return once the rows in flight are acknowledged, if input stopped early.
+    stopped: Option<PublishError>,
     report: F,
 }
 
-/// Publishes `batches` to their end and tells `report` what happens. `None` if `interrupted` comes first; once everything is settled
-/// that only shortens the close.
+/// Publishes all of `batches`, reconnecting as needed, and passes progress events to `report`.
+///
+/// Returns `None` if `interrupted` completes first. After the last acknowledgement, `interrupted` only cuts the close
+/// handshake short.
 ///
 /// # Errors
-/// When no further attempt can help. What was reported as stored is stored.
+/// [`PublishError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
+/// stored.
 pub async fn feed<F>(
-    feed: &Feed,
-    batches: &mut Batches,
+    feed: &PublishOptions,
+    batches: &mut InputBatcher,
     interrupted: impl Future<Output = ()>,
     report: F,
-) -> Option<Result<(), FeedError>>
+) -> Option<Result<(), PublishError>>
 where
-    F: FnMut(FeedEvent<'_>) -> ControlFlow<()>,
+    F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    let window = Window::new(feed.publisher.is_some(), feed.window_frames);
-    let backoff = Backoff::new(Some(feed.wait), seed());
-    let mut feeder = Feeder {
+    let window = PublishWindow::new(feed.publisher.is_some(), feed.window_frames);
+    let backoff = RetryBackoff::new(Some(feed.connect_retry_timeout), seed());
+    let mut publisher_run = ReconnectingPublisher {
         feed,
         batches,
         window,
         backoff,
-        begun: false,
-        run_id: if feed.continued { seed().max(1) } else { FROM_FIRST_ROW },
+        has_connected: false,
+        run_id: if feed.continued { seed().max(1) } else { FROM_START_RUN_ID },
         stream_id: feed.stream_id.clone(),
         idle_since: None,
         ended: false,
@@ -145,7 +149,7 @@ where
     };
     let mut interrupted = pin!(interrupted);
     let ended = tokio::select! {
-        ended = feeder.until_settled() => ended,
+        ended = publisher_run.run_to_completion() => ended,
         () = &mut interrupted => return None,
     };
     match ended {
@@ -156,15 +160,15 @@ where
         Ok(None) => {}
         Err(error) => return Some(Err(error)),
     }
-    Some(feeder.stopped.map_or(Ok(()), Err))
+    Some(publisher_run.stopped.map_or(Ok(()), Err))
 }
 
-impl<F> Feeder<'_, F>
+impl<F> ReconnectingPublisher<'_, F>
 where
-    F: FnMut(FeedEvent<'_>) -> ControlFlow<()>,
+    F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    /// Connects as often as it takes. Gives the last connection, if that still stands.
-    async fn until_settled(&mut self) -> Result<Option<Publisher>, FeedError> {
+    /// Publishes and reconnects until all rows are acknowledged. Returns the last connection if it is still open.
+    async fn run_to_completion(&mut self) -> Result<Option<PublisherConnection>, PublishError> {
         loop {
             let error = match self.connect().await {
                 Ok(mut publisher) => match self.run(&mut publisher).await {
@@ -179,33 +183,33 @@ where
         }
     }
 
-    async fn connect(&mut self) -> Result<Publisher, ClientError> {
-        let Feed { address, options, publisher, .. } = self.feed;
-        let after = self.begun.then_some(self.window.last_settled());
-        let run = publisher.is_some().then_some(Run { id: self.run_id, after });
-        let options = Options { run, ..options.clone() };
-        let publisher = Publisher::open(address, &options, publisher.as_deref()).await?;
+    async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
+        let PublishOptions { address, connection: options, publisher, .. } = self.feed;
+        let after = self.has_connected.then_some(self.window.last_acked_seq());
+        let run = publisher.is_some().then_some(PublisherRun { id: self.run_id, after });
+        let options = ConnectionOptions { run, ..options.clone() };
+        let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
-            && let known = self.stream_id.get_or_insert_with(|| found.clone())
-            && known != found
+            && let expected = self.stream_id.get_or_insert_with(|| found.clone())
+            && expected != found
         {
-            return Err(ClientError::Mark(format!(
-                "another stream: it is {found}, and the rows were numbered for {known}. If it was made anew, publish the input from \
+            return Err(ClientError::MarkMismatch(format!(
+                "another stream: it is {found}, and the rows were numbered for {expected}. If it was made anew, publish the input from \
                  its beginning, and set refused rows aside in another file"
             )));
         }
-        let _ = (self.report)(FeedEvent::Connected(publisher.greeting()));
-        match (publisher.mark(), self.begun) {
+        let _ = (self.report)(PublishEvent::Connected(publisher.greeting()));
+        match (publisher.mark(), self.has_connected) {
             (Some(mark), false) => {
                 self.window.begin(mark.last_seq);
                 if mark.last_seq > 0 && !self.feed.continued {
                     self.batches.skip(mark.last_seq);
-                    let _ = (self.report)(FeedEvent::Known(mark.last_seq));
+                    let _ = (self.report)(PublishEvent::AlreadyStored(mark.last_seq));
                 }
             }
-            // Not every broker knows runs.
+            // Detect a competing publisher here, because not every broker supports the run header.
             (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
-                return Err(ClientError::Mark(format!(
+                return Err(ClientError::MarkMismatch(format!(
                     "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \
                      under the same id",
                     mark.last_seq
@@ -213,130 +217,135 @@ where
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
-                // They were stored and only the replies were lost.
+                // These rows were stored, but their acknowledgements were lost with the connection.
                 rows => {
-                    self.backoff.succeeded();
-                    let _ = (self.report)(FeedEvent::Stored { rows, dup: 0 });
+                    self.backoff.reset();
+                    let _ = (self.report)(PublishEvent::Stored { rows, dup: 0 });
                 }
             },
             (None, _) => {}
         }
-        if !self.begun {
-            self.begun = true;
-            self.backoff = Backoff::new(self.feed.retry, seed());
+        if !self.has_connected {
+            self.has_connected = true;
+            self.backoff = RetryBackoff::new(self.feed.reconnect_timeout, seed());
         }
-        self.idle_since = self.window.is_settled().then(Instant::now);
+        self.idle_since = self.window.is_drained().then(Instant::now);
         Ok(publisher)
     }
 
-    /// Until everything is settled or the connection ends.
-    async fn run(&mut self, publisher: &mut Publisher) -> Result<(), ClientError> {
-        let mut held_until: Option<Instant> = None;
+    /// Sends frames and handles replies until all rows are acknowledged or the connection fails.
+    async fn run(&mut self, publisher: &mut PublisherConnection) -> Result<(), ClientError> {
+        let mut paused_until: Option<Instant> = None;
         loop {
-            while held_until.is_none()
-                && let Some(frame) = self.window.take()
+            while paused_until.is_none()
+                && let Some(frame) = self.window.next_frame()
             {
                 publisher.send(frame);
             }
-            if self.ended && self.window.is_settled() {
+            if self.ended && self.window.is_drained() {
                 return Ok(());
             }
-            let wants_input = !self.ended && self.window.has_room();
+            let wants_input = !self.ended && self.window.has_capacity();
             tokio::select! {
                 reply = publisher.reply() => {
-                    let outcome = self.window.reply(reply?)?;
-                    held_until = self.settle(outcome)?.or(held_until);
+                    let outcome = self.window.handle_reply(reply?)?;
+                    paused_until = self.handle_outcome(outcome)?.or(paused_until);
                 }
                 next = self.batches.next(), if wants_input => self.accept(next),
-                () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => held_until = None,
+                () = sleep_until(paused_until.unwrap_or_else(Instant::now)), if paused_until.is_some() => paused_until = None,
             }
         }
     }
 
-    /// Takes what the input has next.
-    fn accept(&mut self, next: Next) {
+    /// Handles the next event from the input batcher.
+    fn accept(&mut self, next: BatchEvent) {
         match next {
-            Next::Batch(lines) => {
+            BatchEvent::Batch(lines) => {
                 let refused = self.window.push(lines);
-                self.refuse(&refused);
+                self.report_rejected(&refused);
             }
-            Next::Refused(refused) => self.refuse(&[refused]),
-            Next::Unlisted(line) => self.stop(FeedError::Unlisted { line }),
-            Next::End => self.ended = true,
-            Next::Failed(error) => self.stop(FeedError::Input(error)),
+            BatchEvent::Refused(refused) => self.report_rejected(&[refused]),
+            BatchEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
+            BatchEvent::End => self.ended = true,
+            BatchEvent::Failed(error) => self.stop(PublishError::Input(error)),
         }
     }
 
-    fn stop(&mut self, why: FeedError) {
-        (self.ended, self.stopped) = (true, Some(why));
+    fn stop(&mut self, cause: PublishError) {
+        (self.ended, self.stopped) = (true, Some(cause));
     }
 
-    /// Takes what a reply came to; the time until which nothing may be sent, if there is one.
-    fn settle(&mut self, outcome: Outcome) -> Result<Option<Instant>, ClientError> {
-        // From here on replies tell whether it works.
+    /// Handles the outcome of a reply. After a failed commit, returns the time until which sending is paused.
+    fn handle_outcome(&mut self, outcome: ReplyOutcome) -> Result<Option<Instant>, ClientError> {
+        // The first reply on an idle connection resets the backoff; later replies decide success or failure.
         if self.idle_since.take().is_some() {
-            self.backoff.succeeded();
+            self.backoff.reset();
         }
         match outcome {
-            Outcome::Stored { rows, dup } => {
-                self.backoff.succeeded();
-                let _ = (self.report)(FeedEvent::Stored { rows, dup });
+            ReplyOutcome::Stored { rows, dup } => {
+                self.backoff.reset();
+                let _ = (self.report)(PublishEvent::Stored { rows, dup });
                 Ok(None)
             }
-            Outcome::Refused(refused) => {
-                self.backoff.succeeded();
-                self.refuse(&[refused]);
+            ReplyOutcome::Rejected(refused) => {
+                self.backoff.reset();
+                self.report_rejected(&[refused]);
                 Ok(None)
             }
-            Outcome::Again => Ok(None),
-            Outcome::Wait(detail) => {
+            ReplyOutcome::Requeued => Ok(None),
+            ReplyOutcome::RetryLater(detail) => {
                 let error = format!("the broker could not store rows: {detail}");
                 let now = Instant::now();
-                let Some(pause) = self.backoff.failed(now.into_std()) else {
-                    return Err(ClientError::Storing(detail));
+                let Some(pause) = self.backoff.next_delay(now.into_std()) else {
+                    return Err(ClientError::CommitFailed(detail));
                 };
-                let _ = (self.report)(FeedEvent::Retrying { error: &error, pause, unsure: 0 });
+                let _ = (self.report)(PublishEvent::Retrying { error: &error, delay: pause, possible_duplicates: 0 });
                 Ok(Some(now + pause))
             }
-            Outcome::Reconnect(why) => Err(ClientError::Lost(why)),
+            ReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
         }
     }
 
-    /// Reports rows, in the order of their lines, up to one at which the caller stops.
-    fn refuse(&mut self, refused: &[Refused]) {
-        if let Some(refused) = refused.iter().find(|refused| (self.report)(FeedEvent::Refused(refused)).is_break()) {
+    /// Reports rejected rows in line order, and stops the run at the first for which the callback returns `Break`.
+    fn report_rejected(&mut self, refused: &[RejectedLine]) {
+        if let Some(refused) = refused.iter().find(|refused| (self.report)(PublishEvent::Refused(refused)).is_break()) {
             let line = refused.line.number;
-            self.window.give_up_behind(line);
-            self.stop(FeedError::Stopped { line });
+            self.window.discard_unsent_after(line);
+            self.stop(PublishError::Stopped { line });
         }
     }
 
-    /// After a lost connection: waits until it is time to try again, or gives up. Break if there is nothing more to store.
-    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, FeedError> {
+    /// Handles a lost connection by waiting for the next attempt or returning the error. Returns `Break` if nothing is
+    /// left to publish.
+    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, PublishError> {
         if let Some(since) = self.idle_since.take() {
-            self.backoff.held(since.elapsed());
+            self.backoff.record_uptime(since.elapsed());
         }
         let unsure = self.window.disconnected();
-        let is_settled = self.begun && self.window.is_settled();
+        let is_settled = self.has_connected && self.window.is_drained();
         if is_settled && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
             return Ok(ControlFlow::Break(()));
         }
-        if let ClientError::Closed(Closed { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
-            if self.window.is_settled() {
+        if let ClientError::Closed(ReceivedClose { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
+            if self.window.is_drained() {
                 return Err(error.into());
             }
             let refused = self.window.shrink(*limit);
-            self.refuse(&refused);
+            self.report_rejected(&refused);
             return Ok(ControlFlow::Continue(()));
         }
-        self.window.forget_limit();
-        if !(error.is_retryable() || self.begun && error.is_retryable_later()) {
+        self.window.reset_frame_limit();
+        if !(error.is_retryable() || self.has_connected && error.is_retryable_after_connect()) {
             return Err(error.into());
         }
         let now = Instant::now();
-        let Some(pause) = self.backoff.failed(now.into_std()) else { return Err(error.into()) };
+        let Some(pause) = self.backoff.next_delay(now.into_std()) else { return Err(error.into()) };
         let unsure = if self.feed.publisher.is_none() { unsure } else { 0 };
-        let _ = (self.report)(FeedEvent::Retrying { error: &error.to_string(), pause, unsure });
+        let _ = (self.report)(PublishEvent::Retrying {
+            error: &error.to_string(),
+            delay: pause,
+            possible_duplicates: unsure,
+        });
         tokio::select! {
             () = sleep_until(now + pause) => Ok(ControlFlow::Continue(())),
             () = self.batches.exhausted(), if is_settled => Ok(ControlFlow::Break(())),

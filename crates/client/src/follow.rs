@@ -1,115 +1,116 @@
-//! A subscription that outlives its connections: it comes back where it left off, without a gap or a duplicate.
+//! A subscriber that reconnects and resumes at its last offset, without gaps or duplicates.
 
 use std::time::{Duration, Instant};
 
-use super::address::Address;
-use super::backoff::Backoff;
-use super::close::{CloseKind, Closed, NotReplayable};
-use super::connection::Options;
+use super::address::StreamAddress;
+use super::backoff::RetryBackoff;
+use super::close::{CloseKind, NotReplayableReason, ReceivedClose};
+use super::connection::ConnectionOptions;
 use super::error::ClientError;
 use super::greeting::Greeting;
-use super::pages::Pages;
-use super::row::Row;
-use super::subscription::Subscription;
+use super::pages::PageReader;
+use super::row::RowFrame;
+use super::subscription::SubscriberConnection;
 
-/// What to follow.
+/// Stream, start position and retry settings of a [`ResumingSubscriber`].
 #[derive(Debug, Clone)]
-pub struct Follow {
-    /// The stream.
-    pub address: Address,
-    /// First offset wanted; 0 is the earliest row, `None` is what comes from now on.
+pub struct SubscribeOptions {
+    /// URL of the stream to subscribe to.
+    pub address: StreamAddress,
+    /// First offset to receive; 0 means the earliest row, and `None` only new rows.
     pub offset: Option<u64>,
-    /// JSON text of a `where`.
+    /// The `where=` filter, as JSON text.
     pub filter: Option<String>,
-    /// `stream_id` the offset belongs to, when it is known from before.
+    /// UUID of the stream that `offset` belongs to, if known. A stream with another id is refused.
     pub stream_id: Option<String>,
-    /// How long to try for the first connection; zero tries once.
-    pub wait: Duration,
-    /// How long to try after a connection was lost; `None` is for ever, zero never.
-    pub retry: Option<Duration>,
-    /// How connections behave.
-    pub options: Options,
+    /// How long to retry the first connection; zero makes a single attempt.
+    pub connect_retry_timeout: Duration,
+    /// How long to retry after a lost connection; `None` retries forever, and zero never retries.
+    pub reconnect_timeout: Option<Duration>,
+    /// Timeouts and TLS settings for each connection.
+    pub connection: ConnectionOptions,
 }
 
-impl Follow {
-    /// What the stream says of itself now, if it is the one that is known.
-    async fn greeting(&self) -> Result<Greeting, ClientError> {
-        let subscription = Subscription::open(&self.address, &self.options, None, self.filter.as_deref()).await?;
+impl SubscribeOptions {
+    /// Opens a short-lived subscription to read the stream's current greeting, and checks the stream id.
+    async fn fetch_greeting(&self) -> Result<Greeting, ClientError> {
+        let subscription =
+            SubscriberConnection::open(&self.address, &self.connection, None, self.filter.as_deref()).await?;
         let greeting = subscription.greeting().clone();
         subscription.close().await;
-        check_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
+        check_stream_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
     }
 }
 
-/// What happened on a followed stream.
+/// Event yielded by a [`ResumingSubscriber`].
 #[derive(Debug)]
-pub enum Event {
-    /// A connection stands.
+pub enum SubscriberEvent {
+    /// A connection was established. Holds the broker's greeting.
     Connected(Box<Greeting>),
-    /// A row came.
-    Row(Row),
-    /// Replays do not reach that far back: rows are read over HTTP first.
-    Behind {
-        /// First offset wanted.
+    /// A row was received.
+    Row(RowFrame),
+    /// The offset is too old for a replay, so the subscriber first catches up over HTTP.
+    CatchingUp {
+        /// First offset to read over HTTP.
         from: u64,
-        /// Where the stream ends now.
+        /// The stream's frontier when the catch-up started.
         end: u64,
     },
-    /// The connection was lost, or could not be made; another attempt follows after the pause.
+    /// Connecting failed or the connection was lost, and the subscriber will retry.
     Retrying {
-        /// Why.
+        /// Cause of the failure.
         error: ClientError,
-        /// How long until the next attempt.
-        pause: Duration,
+        /// Delay before the next attempt.
+        delay: Duration,
     },
 }
 
-/// A followed stream.
-pub struct Follower {
-    follow: Follow,
-    subscription: Option<Subscription>,
-    /// Rows before those that a subscription could begin with.
-    pages: Option<Pages>,
-    /// Whether there ever was a connection.
-    started: bool,
-    /// Since when there is the present one, until it has given a row.
+/// A subscriber that reconnects after failures and resumes at the next offset.
+pub struct ResumingSubscriber {
+    options: SubscribeOptions,
+    subscription: Option<SubscriberConnection>,
+    /// HTTP reader for rows that are too old for a replay, while catching up.
+    pages: Option<PageReader>,
+    /// Whether any connection has succeeded so far.
+    has_connected: bool,
+    /// Time at which the current connection was established; cleared when it delivers its first row.
     connected_at: Option<Instant>,
-    /// First offset that has not been handed out yet.
+    /// Offset of the next row to yield.
     next: Option<u64>,
-    backoff: Backoff,
-    pause_until: Option<tokio::time::Instant>,
+    backoff: RetryBackoff,
+    retry_at: Option<tokio::time::Instant>,
 }
 
-impl Follower {
-    /// Nothing is connected before the first [`Follower::next`].
+impl ResumingSubscriber {
+    /// Creates a subscriber. It connects on the first call to [`ResumingSubscriber::next`].
     #[must_use]
-    pub fn new(follow: Follow) -> Self {
-        let backoff = Backoff::new(Some(follow.wait), seed());
+    pub fn new(follow: SubscribeOptions) -> Self {
+        let backoff = RetryBackoff::new(Some(follow.connect_retry_timeout), seed());
         let next = follow.offset;
         Self {
-            follow,
+            options: follow,
             subscription: None,
             pages: None,
-            started: false,
+            has_connected: false,
             connected_at: None,
             next,
             backoff,
-            pause_until: None,
+            retry_at: None,
         }
     }
 
-    /// The next event. Cancel-safe.
+    /// Returns the next row or connection event. Cancel-safe.
     ///
     /// # Errors
-    /// What no further attempt can mend, or the last error when the time for attempts is over.
-    pub async fn next(&mut self) -> Result<Event, ClientError> {
+    /// A permanent [`ClientError`], or the last transient one when the retry timeout elapses.
+    pub async fn next(&mut self) -> Result<SubscriberEvent, ClientError> {
         loop {
             if let Some(pages) = &mut self.pages {
                 match pages.next().await {
                     Ok(Some(row)) => {
-                        self.works();
+                        self.on_row();
                         self.next = row.offset.map(|offset| offset + 1).or(self.next);
-                        return Ok(Event::Row(row));
+                        return Ok(SubscriberEvent::Row(row));
                     }
                     Ok(None) => {
                         self.next = self.next.max(Some(pages.end()));
@@ -117,10 +118,11 @@ impl Follower {
                     }
                     Err(error) => {
                         self.pages = None;
-                        return self.failed(match error {
-                            // Stopped, migrated or cut meanwhile: a subscription is told which.
+                        return self.on_error(match error {
+                            // The stream was stopped, migrated or trimmed during the catch-up. Resubscribing reveals
+                            // which.
                             ClientError::Http { status: status @ (404 | 410), .. } => {
-                                ClientError::Lost(format!("no further rows come over HTTP (status {status})"))
+                                ClientError::ConnectionLost(format!("no further rows come over HTTP (status {status})"))
                             }
                             other => other,
                         });
@@ -130,68 +132,68 @@ impl Follower {
             let Some(subscription) = &mut self.subscription else { return self.connect().await };
             match subscription.next().await {
                 Ok(row) => {
-                    self.works();
+                    self.on_row();
                     if let Some(offset) = row.offset {
                         if self.next.is_some_and(|next| offset < next) {
                             continue;
                         }
                         self.next = Some(offset + 1);
                     }
-                    return Ok(Event::Row(row));
+                    return Ok(SubscriberEvent::Row(row));
                 }
                 Err(error) => {
                     self.subscription = None;
-                    return self.failed(error);
+                    return self.on_error(error);
                 }
             }
         }
     }
 
-    /// The first offset that has not been handed out, once the broker has agreed to it.
+    /// Returns the offset of the next row to yield, once the broker has accepted a connection.
     #[must_use]
     pub fn position(&self) -> Option<u64> {
-        self.next.filter(|_| self.started)
+        self.next.filter(|_| self.has_connected)
     }
 
-    /// `stream_id` of the stream, once it is known.
+    /// Returns the stream's UUID, once it is known.
     #[must_use]
     pub fn stream_id(&self) -> Option<&str> {
-        self.follow.stream_id.as_deref()
+        self.options.stream_id.as_deref()
     }
 
-    /// Ends the connection in order.
+    /// Closes the current connection with a close handshake.
     pub async fn close(self) {
         if let Some(subscription) = self.subscription {
             subscription.close().await;
         }
     }
 
-    async fn connect(&mut self) -> Result<Event, ClientError> {
-        if let Some(until) = self.pause_until {
+    async fn connect(&mut self) -> Result<SubscriberEvent, ClientError> {
+        if let Some(until) = self.retry_at {
             tokio::time::sleep_until(until).await;
-            self.pause_until = None;
+            self.retry_at = None;
         }
-        let Follow { address, options, filter, .. } = &self.follow;
-        let opened = Subscription::open(address, options, self.next, filter.as_deref()).await;
-        match opened.and_then(|subscription| self.check(subscription)) {
-            Ok(greeting) => Ok(Event::Connected(Box::new(greeting))),
-            Err(ClientError::Closed(refusal @ Closed { kind: CloseKind::NotReplayable(_), .. })) => {
-                self.not_replayable(refusal).await
+        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
+        let opened = SubscriberConnection::open(address, options, self.next, filter.as_deref()).await;
+        match opened.and_then(|subscription| self.accept_subscription(subscription)) {
+            Ok(greeting) => Ok(SubscriberEvent::Connected(Box::new(greeting))),
+            Err(ClientError::Closed(refusal @ ReceivedClose { kind: CloseKind::NotReplayable(_), .. })) => {
+                self.handle_replay_refusal(refusal).await
             }
-            Err(error) => self.failed(error),
+            Err(error) => self.on_error(error),
         }
     }
 
-    /// The offset is refused. That may be because it is another stream's; and rows that are only too far back are there
-    /// still.
-    async fn not_replayable(&mut self, mut refusal: Closed) -> Result<Event, ClientError> {
-        let greeting = match self.follow.greeting().await {
+    /// Handles close code 4416. Reports a stream id mismatch if that is the cause, and falls back to HTTP if the offset
+    /// is only too old.
+    async fn handle_replay_refusal(&mut self, mut refusal: ReceivedClose) -> Result<SubscriberEvent, ClientError> {
+        let greeting = match self.options.fetch_greeting().await {
             Ok(greeting) => greeting,
-            Err(error) => return self.failed(error),
+            Err(error) => return self.on_error(error),
         };
-        let Follow { address, options, filter, .. } = &self.follow;
-        let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayable::TooOld { .. }));
-        // At the end pages bring nothing, and the same refusal would follow without a pause.
+        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
+        let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayableReason::TooOld { .. }));
+        // At the frontier an HTTP read returns nothing, and the same refusal would repeat in a busy loop.
         let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
         let (true, Some(from), Some((end, id))) =
             (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
@@ -199,42 +201,44 @@ impl Follower {
             return Err(refusal.into());
         };
         let mut pages =
-            Pages::new(address, &options.trust, id, (from, end), filter.as_deref()).conflated(greeting.conflate);
-        match pages.turn().await {
+            PageReader::new(address, &options.trust, id, (from, end), filter.as_deref()).conflated(greeting.conflate);
+        match pages.fetch_page().await {
             Ok(()) => {}
-            Err(error) if error.is_retryable() => return self.failed(error),
+            Err(error) if error.is_retryable() => return self.on_error(error),
             Err(_) => {
-                // Rows that are gone are called too old as well, if many have come since. No larger bound brings them back.
+                // The broker also reports evicted rows as too old if many rows follow them. Report the eviction, since
+                // raising `max_replay` would not help.
                 if let earliest @ Some(_) = pages.earliest() {
-                    refusal.kind = CloseKind::NotReplayable(NotReplayable::Evicted { offset: Some(from), earliest });
+                    refusal.kind =
+                        CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(from), earliest });
                 }
-                return match self.follow.greeting().await.and_then(|now| check_id(Some(id), &now)) {
-                    // Not a broker that serves them, or not to this client.
+                return match self.options.fetch_greeting().await.and_then(|now| check_stream_id(Some(id), &now)) {
+                    // The broker does not serve HTTP reads, or not to this client.
                     Ok(()) => Err(refusal.into()),
-                    // The stream has gone meanwhile.
-                    Err(error) => self.failed(error),
+                    // The stream was deleted or replaced in the meantime.
+                    Err(error) => self.on_error(error),
                 };
             }
         }
         self.pages = Some(pages);
-        self.follow.stream_id = greeting.stream_id;
-        self.connected();
-        Ok(Event::Behind { from, end })
+        self.options.stream_id = greeting.stream_id;
+        self.on_connected();
+        Ok(SubscriberEvent::CatchingUp { from, end })
     }
 
-    /// Takes a new connection, unless it leads to other rows than the ones before.
-    fn check(&mut self, subscription: Subscription) -> Result<Greeting, ClientError> {
+    /// Adopts a new subscription after checking its stream id and replay start.
+    fn accept_subscription(&mut self, subscription: SubscriberConnection) -> Result<Greeting, ClientError> {
         let greeting = subscription.greeting().clone();
-        check_id(self.follow.stream_id.as_deref(), &greeting)?;
-        if self.follow.stream_id.is_none() {
-            self.follow.stream_id.clone_from(&greeting.stream_id);
+        check_stream_id(self.options.stream_id.as_deref(), &greeting)?;
+        if self.options.stream_id.is_none() {
+            self.options.stream_id.clone_from(&greeting.stream_id);
         }
-        let asked = self.next.filter(|next| *next != 0);
-        if let (Some(asked), Some((start, _))) = (asked, greeting.replay)
-            && start > asked
+        let requested = self.next.filter(|next| *next != 0);
+        if let (Some(requested), Some((start, _))) = (requested, greeting.replay)
+            && start > requested
         {
             return Err(ClientError::Protocol(format!(
-                "offset {asked} was asked for and the replay begins at {start}"
+                "offset {requested} was asked for and the replay begins at {start}"
             )));
         }
         if self.next.is_none() {
@@ -242,51 +246,51 @@ impl Follower {
         } else if self.next == Some(0) {
             self.next = greeting.replay.map(|(start, _)| start);
         }
-        self.connected();
+        self.on_connected();
         self.subscription = Some(subscription);
         Ok(greeting)
     }
 
-    fn connected(&mut self) {
-        if !self.started {
-            self.started = true;
-            self.backoff = Backoff::new(self.follow.retry, seed());
+    fn on_connected(&mut self) {
+        if !self.has_connected {
+            self.has_connected = true;
+            self.backoff = RetryBackoff::new(self.options.reconnect_timeout, seed());
         }
         self.connected_at = Some(Instant::now());
     }
 
-    /// A row has come.
-    fn works(&mut self) {
+    /// Resets the backoff when a connection delivers its first row.
+    fn on_row(&mut self) {
         if self.connected_at.take().is_some() {
-            self.backoff.succeeded();
+            self.backoff.reset();
         }
     }
 
-    fn failed(&mut self, error: ClientError) -> Result<Event, ClientError> {
+    fn on_error(&mut self, error: ClientError) -> Result<SubscriberEvent, ClientError> {
         if let Some(at) = self.connected_at.take() {
-            self.backoff.held(at.elapsed());
+            self.backoff.record_uptime(at.elapsed());
         }
-        if !(error.is_retryable() || self.started && error.is_retryable_later()) {
+        if !(error.is_retryable() || self.has_connected && error.is_retryable_after_connect()) {
             return Err(error);
         }
         let now = Instant::now();
-        let Some(pause) = self.backoff.failed(now) else { return Err(error) };
-        self.pause_until = Some((now + pause).into());
-        Ok(Event::Retrying { error, pause })
+        let Some(pause) = self.backoff.next_delay(now) else { return Err(error) };
+        self.retry_at = Some((now + pause).into());
+        Ok(SubscriberEvent::Retrying { error, delay: pause })
     }
 }
 
-/// Refuses a stream that is not the one whose offsets are known.
-fn check_id(known: Option<&str>, greeting: &Greeting) -> Result<(), ClientError> {
-    match (known, greeting.stream_id.as_deref()) {
-        (Some(known), Some(found)) if known != found => {
-            Err(ClientError::AnotherStream { known: known.to_owned(), found: found.to_owned() })
+/// Fails if the greeting's stream id differs from the `expected` one.
+fn check_stream_id(expected: Option<&str>, greeting: &Greeting) -> Result<(), ClientError> {
+    match (expected, greeting.stream_id.as_deref()) {
+        (Some(expected), Some(found)) if expected != found => {
+            Err(ClientError::StreamIdMismatch { expected: expected.to_owned(), found: found.to_owned() })
         }
         _ => Ok(()),
     }
 }
 
-/// Something that differs between processes, to spread their attempts.
+/// Returns a seed that differs between processes, derived from the clock and the process id.
 pub(super) fn seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     now.as_nanos() as u64 ^ (u64::from(std::process::id()) << 32)

@@ -1,4 +1,4 @@
-//! A client of the wire: subscribe, follow across reconnects, publish with a window. It knows nothing of the server.
+//! Client for the streamcast protocol.
 
 mod address;
 mod backoff;
@@ -20,22 +20,22 @@ mod subscription;
 mod transport;
 mod window;
 
-pub use address::{Address, encode};
-pub use backoff::Backoff;
-pub use batch::{BatchLimits, Batches, Next, SetAside};
-pub use close::{CloseKind, Closed, NotReplayable};
-pub use connection::Options;
-pub use control::{Control, ControlAnswer, Precondition};
-pub use cursor::{Cursor, CursorError, CursorLock, Position, sync_name};
+pub use address::{StreamAddress, percent_encode};
+pub use backoff::RetryBackoff;
+pub use batch::{BatchEvent, BatchLimits, DeadLetterLines, InputBatcher};
+pub use close::{CloseKind, NotReplayableReason, ReceivedClose};
+pub use connection::ConnectionOptions;
+pub use control::{ControlClient, ControlResponse, RevisionPrecondition};
+pub use cursor::{CursorError, CursorFile, CursorLock, CursorPosition, sync_parent_directory};
 pub use error::ClientError;
-pub use feeder::{Feed, FeedError, FeedEvent, feed};
-pub use follow::{Event, Follow, Follower};
-pub use greeting::{Greeting, Mark};
+pub use feeder::{PublishError, PublishEvent, PublishOptions, feed};
+pub use follow::{ResumingSubscriber, SubscribeOptions, SubscriberEvent};
+pub use greeting::{Greeting, PublisherMark};
 pub use hyper::Method;
-pub use input::{Input, MAX_LINE_BYTES, read_lines};
-pub use publisher::{Publisher, Reply};
+pub use input::{InputItem, MAX_LINE_BYTES, read_lines};
+pub use publisher::{PublishReply, PublisherConnection};
 pub use roots::TrustError;
-pub use row::Row;
-pub use subscription::Subscription;
-pub use transport::Trust;
-pub use window::{Line, Outcome, Refused, Window};
+pub use row::RowFrame;
+pub use subscription::SubscriberConnection;
+pub use transport::TrustStore;
+pub use window::{InputLine, PublishWindow, RejectedLine, ReplyOutcome};

@@ -1,4 +1,4 @@
-//! Rows that lie further back than a replay reaches, page by page over HTTP (batches.md, "Reading").
+//! Paginated HTTP reads of rows that are too old for a replay (docs/reference/http-api.md#reading).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::Pin;
@@ -9,104 +9,112 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use streamcast_proto::schema::json;
 
-use super::address::Address;
-use super::control::Control;
+use super::address::StreamAddress;
+use super::control::ControlClient;
 use super::error::ClientError;
-use super::row::Row;
-use super::transport::Trust;
+use super::row::RowFrame;
+use super::transport::TrustStore;
 
-/// So many pages in a row may end where they began. A broker gives one when it has stood still for seconds.
+/// Maximum number of consecutive pages whose cursor does not advance. A broker that stalls for seconds can return such
+/// a page.
 const MAX_IDLE_PAGES: usize = 5;
 
-type Fetch = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Send>>;
+type PageFuture = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Send>>;
 
-/// The rows of a stream from an offset on, up to its end.
-pub(super) struct Pages {
-    control: Control,
-    /// The target of every page, but for where it begins.
+/// Reads a stream's rows over HTTP, page by page, from an offset up to the frontier.
+pub(super) struct PageReader {
+    control: ControlClient,
+    /// Request target for all pages, without the start position.
     target: String,
-    /// The page that is on its way. Kept here, so that nobody who stops waiting has it sent again.
-    fetch: Option<Fetch>,
-    /// Rows that have come.
-    rows: VecDeque<Row>,
-    /// Where the next page begins, as its query says it; `None` behind the last one.
+    /// The page request in flight. Stored here so that cancelling `next` does not restart the request.
+    fetch: Option<PageFuture>,
+    /// Rows received but not yet returned.
+    rows: VecDeque<RowFrame>,
+    /// Query parameter with the next page's start position; `None` after the last page.
     next: Option<String>,
-    /// Offset behind the last row when reading began.
+    /// The stream's frontier when reading started.
     end: u64,
-    /// The least offset that the next row may have.
-    least: u64,
-    /// How many of the last pages have ended where they began.
+    /// Lowest offset that the next row may have.
+    min_offset: u64,
+    /// Number of consecutive pages whose cursor did not advance.
     idle_pages: usize,
-    /// Where rows begin, if the broker has said that those asked for are not kept any more.
+    /// Earliest available offset, if the broker reported that the requested rows were evicted.
     earliest: Option<u64>,
-    /// The columns of a key, if only the latest row of each is wanted.
+    /// Conflation key columns, if the subscription is conflated.
     conflate: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
-struct Page<'p> {
+struct PageResponse<'p> {
     #[serde(borrow)]
-    entries: Vec<Entry<'p>>,
+    entries: Vec<PageEntry<'p>>,
     cursor: String,
     head: String,
 }
 
 #[derive(Deserialize)]
-struct Entry<'p> {
+struct PageEntry<'p> {
     offset: u64,
     ts: i64,
     #[serde(borrow)]
     entry: &'p RawValue,
 }
 
-impl Pages {
-    /// The rows that match `filter` from `offset` on, of the stream with this `id`; `end` is where it ends now.
-    pub fn new(address: &Address, trust: &Trust, id: &str, (offset, end): (u64, u64), filter: Option<&str>) -> Self {
+impl PageReader {
+    /// Creates a reader for the rows in `offset..end` that match `filter`, on the stream with UUID `id`.
+    pub fn new(
+        address: &StreamAddress,
+        trust: &TrustStore,
+        id: &str,
+        (offset, end): (u64, u64),
+        filter: Option<&str>,
+    ) -> Self {
         Self {
-            control: Control::at(address.clone(), trust.clone()),
-            target: Address::page_target(id, filter),
+            control: ControlClient::for_address(address.clone(), trust.clone()),
+            target: StreamAddress::page_target(id, filter),
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),
             end,
-            least: offset,
+            min_offset: offset,
             idle_pages: 0,
             earliest: None,
             conflate: None,
         }
     }
 
-    /// Of the rows of a page that have the same in these `columns` only the last, as in a conflated replay (wire.md section 6.4).
+    /// Keeps only the last row per conflation key within each page, like a conflated replay
+    /// (docs/reference/protocol.md#conflation).
     pub fn conflated(self, columns: Option<Vec<String>>) -> Self {
         Self { conflate: columns, ..self }
     }
 
-    /// Offset behind the last row when reading began: every row before it has been handed out when there are no more.
+    /// Returns the frontier at the start of reading. All rows below it have been returned once `next` yields `None`.
     pub fn end(&self) -> u64 {
         self.end
     }
 
-    /// The first offset that can be read, once a page was refused for lying before it.
+    /// Returns the earliest available offset, if a page request failed because its rows were evicted.
     pub fn earliest(&self) -> Option<u64> {
         self.earliest
     }
 
-    /// The next row, or `None` at the end. Cancel-safe.
+    /// Returns the next row, or `None` after the last page. Cancel-safe.
     ///
     /// # Errors
-    /// When the broker cannot be reached or refuses.
-    pub async fn next(&mut self) -> Result<Option<Row>, ClientError> {
+    /// [`ClientError`] if the broker is unreachable or rejects the request.
+    pub async fn next(&mut self) -> Result<Option<RowFrame>, ClientError> {
         while self.rows.is_empty() && self.next.is_some() {
-            self.turn().await?;
+            self.fetch_page().await?;
         }
         Ok(self.rows.pop_front())
     }
 
-    /// Fetches the next page, if there is one. Cancel-safe.
+    /// Fetches the next page, if any. Cancel-safe.
     ///
     /// # Errors
-    /// As [`Pages::next`].
-    pub async fn turn(&mut self) -> Result<(), ClientError> {
+    /// As [`PageReader::next`].
+    pub async fn fetch_page(&mut self) -> Result<(), ClientError> {
         let Some(from) = &self.next else { return Ok(()) };
         let fetch = self.fetch.get_or_insert_with(|| {
             let (control, target) = (self.control.clone(), format!("{}&{from}", self.target));
@@ -115,24 +123,24 @@ impl Pages {
         let fetched = fetch.await;
         self.fetch = None;
         match fetched? {
-            (200, body) => self.take(&body),
+            (200, body) => self.accept_page(&body),
             (status, body) => {
-                let refusal: Value = json::deserialize(&body).unwrap_or_default();
-                self.earliest = refusal["error"]["details"]["earliestOffset"].as_u64();
-                Err(ClientError::Http { status, wanted: "a page of rows" })
+                let error_body: Value = json::deserialize(&body).unwrap_or_default();
+                self.earliest = error_body["error"]["details"]["earliestOffset"].as_u64();
+                Err(ClientError::Http { status, expected: "a page of rows" })
             }
         }
     }
 
-    fn take(&mut self, body: &[u8]) -> Result<(), ClientError> {
-        let page: Page<'_> = serde_json::from_slice(body)
+    fn accept_page(&mut self, body: &[u8]) -> Result<(), ClientError> {
+        let page: PageResponse<'_> = serde_json::from_slice(body)
             .map_err(|error| ClientError::Protocol(format!("no page of rows ({error})")))?;
-        for Entry { offset, ts, entry } in &page.entries {
-            if *offset < self.least {
-                return Err(goes_round(&format!("offset {offset} came where {} was due", self.least)));
+        for PageEntry { offset, ts, entry } in &page.entries {
+            if *offset < self.min_offset {
+                return Err(no_progress_error(&format!("offset {offset} came where {} was due", self.min_offset)));
             }
-            self.rows.push_back(Row::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
-            self.least = offset + 1;
+            self.rows.push_back(RowFrame::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
+            self.min_offset = offset + 1;
         }
         if let Some(columns) = &self.conflate {
             keep_latest(&mut self.rows, columns);
@@ -141,16 +149,16 @@ impl Pages {
         let next = (!is_last).then(|| format!("after={}", page.cursor));
         self.idle_pages = if next == self.next { self.idle_pages + 1 } else { 0 };
         if self.idle_pages > MAX_IDLE_PAGES {
-            return Err(goes_round("the cursor stays the same"));
+            return Err(no_progress_error("the cursor stays the same"));
         }
         self.next = next;
         Ok(())
     }
 }
 
-/// Leaves out every row behind which there is one with the same text in `columns`. What is absent is null.
-fn keep_latest(rows: &mut VecDeque<Row>, columns: &[String]) {
-    let key = |row: &Row| -> Option<Vec<String>> {
+/// Keeps only the last row for each combination of values in `columns`. An absent value equals null.
+fn keep_latest(rows: &mut VecDeque<RowFrame>, columns: &[String]) {
+    let key = |row: &RowFrame| -> Option<Vec<String>> {
         let values: HashMap<String, &RawValue> = serde_json::from_str(row.json()).ok()?;
         Some(columns.iter().map(|column| values.get(column).map_or("null", |value| value.get()).to_owned()).collect())
     };
@@ -162,6 +170,8 @@ fn keep_latest(rows: &mut VecDeque<Row>, columns: &[String]) {
     }
 }
 
-fn goes_round(how: &str) -> ClientError {
-    ClientError::Protocol(format!("pages of rows do not get on: {how} (is there a cache that leaves out the query?)"))
+fn no_progress_error(detail: &str) -> ClientError {
+    ClientError::Protocol(format!(
+        "pages of rows do not get on: {detail} (is there a cache that leaves out the query?)"
+    ))
 }

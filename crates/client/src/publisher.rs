@@ -1,118 +1,128 @@
-//! One connection that writes a stream: frames out, replies in their order (wire.md section 4).
+//! A single publisher connection, which sends frames and receives their replies in order
+//! (docs/reference/protocol.md#publishing).
 
 use serde::Deserialize;
 
-use super::address::Address;
-use super::connection::{Connection, Options};
+use super::address::StreamAddress;
+use super::connection::{BrokerConnection, ConnectionOptions};
 use super::error::ClientError;
-use super::greeting::{Greeting, Mark};
+use super::greeting::{Greeting, PublisherMark};
 
-/// A publisher. At most as many frames as the caller's window are unanswered.
-pub struct Publisher {
-    connection: Connection,
+/// A WebSocket connection for publishing. It does not reconnect, and the caller limits the number of unacknowledged
+/// frames.
+pub struct PublisherConnection {
+    connection: BrokerConnection,
     greeting: Greeting,
 }
 
-/// The broker's answer to one frame.
+/// The broker's reply to one publish frame (docs/reference/protocol.md#replies).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
-    /// Stored, or handed on when the stream has no log; one entry a row. The first `dup` rows were there already.
+pub enum PublishReply {
+    /// The rows were stored, or forwarded to subscribers on a live-only stream.
     Ok {
-        /// Offsets of the rows, `None` where the broker does not know or keep them.
+        /// Offset of each row; `None` on a live-only stream, or for a duplicate whose offset the broker no longer
+        /// knows.
         offsets: Vec<Option<u64>>,
-        /// How many of them were stored before.
+        /// Number of leading rows that were duplicates.
         dup: u64,
     },
-    /// The frame or one of its rows is not acceptable; nothing was stored.
+    /// The frame or one of its rows is invalid, and nothing was stored. Holds the broker's explanation.
     Rejected(String),
-    /// Storing failed, nothing was stored; trying again may help.
+    /// The commit failed and nothing was stored. A retry may succeed.
     CommitFailed(String),
-    /// A numbered frame does not follow on.
+    /// An exactly-once frame skipped sequence numbers.
     Gap {
-        /// Number the broker expects.
+        /// Sequence number that the broker expected.
         expected: u64,
-        /// Number the frame had.
+        /// Sequence number that the frame started with.
         got: u64,
     },
 }
 
-impl Publisher {
-    /// Connects to publish. With an `id` the rows are numbered and the greeting has the id's mark.
+impl PublisherConnection {
+    /// Connects as a publisher. With an `id`, publishing is exactly-once and the greeting includes the publisher's
+    /// mark.
     ///
     /// # Errors
-    /// Whatever keeps the connection from being made, the broker's refusal included.
-    pub async fn open(address: &Address, options: &Options, id: Option<&str>) -> Result<Self, ClientError> {
-        let (connection, greeting) = Connection::open(address, &address.publish_target(id), options).await?;
+    /// [`ClientError`] if connecting fails or the broker refuses the request.
+    pub async fn open(
+        address: &StreamAddress,
+        options: &ConnectionOptions,
+        id: Option<&str>,
+    ) -> Result<Self, ClientError> {
+        let (connection, greeting) = BrokerConnection::open(address, &address.publish_target(id), options).await?;
         if id.is_some() && greeting.publisher.is_none() {
             return Err(ClientError::Protocol("the broker knows no numbered rows".to_owned()));
         }
         Ok(Self { connection, greeting })
     }
 
-    /// What the broker said first.
+    /// Returns the greeting received on connect.
     #[must_use]
     pub fn greeting(&self) -> &Greeting {
         &self.greeting
     }
 
-    /// The mark of the id this publisher connected with.
+    /// Returns the publisher's mark from the greeting; `None` without exactly-once.
     #[must_use]
-    pub fn mark(&self) -> Option<&Mark> {
+    pub fn mark(&self) -> Option<&PublisherMark> {
         self.greeting.publisher.as_ref()
     }
 
-    /// Queues a frame; it is written while [`Publisher::reply`] is awaited.
+    /// Queues a publish frame. It is written while [`PublisherConnection::reply`] is being polled.
     pub fn send(&mut self, frame: String) {
         self.connection.queue(frame);
     }
 
-    /// The reply to the oldest unanswered frame. Cancel-safe. Await it also when nothing is owed: it answers pings
-    /// and tells when the connection ends.
+    /// Receives the reply to the oldest unacknowledged frame. Cancel-safe.
+    ///
+    /// Poll this even when no reply is outstanding: it answers pings and detects a closed connection.
     ///
     /// # Errors
-    /// The end of the connection, or a frame that is no reply.
-    pub async fn reply(&mut self) -> Result<Reply, ClientError> {
-        Reply::parse(&self.connection.next().await?)
+    /// [`ClientError`] if the connection ends or a frame is not a valid reply.
+    pub async fn reply(&mut self) -> Result<PublishReply, ClientError> {
+        PublishReply::parse(&self.connection.next().await?)
     }
 
-    /// Ends the connection in order. Frames that are not answered yet may be lost: await their replies first.
+    /// Closes the connection with a close handshake. Await all replies first, because unacknowledged frames may be
+    /// lost.
     pub async fn close(self) {
         self.connection.close().await;
     }
 }
 
-impl Reply {
-    /// Reads a reply.
+impl PublishReply {
+    /// Parses a reply frame.
     ///
     /// # Errors
-    /// [`ClientError::Protocol`] when the frame is none.
+    /// [`ClientError::Protocol`] if the frame is not a valid reply.
     pub fn parse(frame: &str) -> Result<Self, ClientError> {
         #[derive(Deserialize)]
-        struct Fields {
+        struct RawReply {
             ok: Option<Vec<Option<u64>>>,
             #[serde(default)]
             dup: u64,
             error: Option<String>,
             detail: Option<String>,
             expected: Option<u64>,
-            /// May be beyond 64 bits, being an echo.
+            /// Echoes the publisher's sequence number, which may exceed 64 bits.
             got: Option<serde_json::Number>,
         }
-        let unknown = |why: String| ClientError::Protocol(format!("no reply to a frame ({why})"));
+        let invalid = |reason: String| ClientError::Protocol(format!("no reply to a frame ({reason})"));
         if !frame.starts_with('{') {
-            return Err(unknown("no object".to_owned()));
+            return Err(invalid("no object".to_owned()));
         }
-        let fields: Fields = serde_json::from_str(frame).map_err(|error| unknown(error.to_string()))?;
+        let fields: RawReply = serde_json::from_str(frame).map_err(|error| invalid(error.to_string()))?;
         let detail = |code: &str| fields.detail.clone().unwrap_or_else(|| code.to_owned());
         match (fields.error.as_deref(), fields.ok) {
             (Some("gap"), _) => match (fields.expected, fields.got.and_then(|got| got.as_u64())) {
                 (Some(expected), Some(got)) => Ok(Self::Gap { expected, got }),
-                _ => Err(unknown("a gap without its numbers".to_owned())),
+                _ => Err(invalid("a gap without its numbers".to_owned())),
             },
             (Some("commit_failed"), _) => Ok(Self::CommitFailed(detail("commit_failed"))),
             (Some(code), _) => Ok(Self::Rejected(detail(code))),
             (None, Some(offsets)) => Ok(Self::Ok { offsets, dup: fields.dup }),
-            (None, None) => Err(unknown("neither ok nor error".to_owned())),
+            (None, None) => Err(invalid("neither ok nor error".to_owned())),
         }
     }
 }
@@ -122,20 +132,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_every_reply() {
+    fn parses_every_reply_type() {
         for (frame, reply) in [
-            (r#"{"ok":[1,2]}"#, Reply::Ok { offsets: vec![Some(1), Some(2)], dup: 0 }),
-            (r#"{"ok":[null,5],"dup":1}"#, Reply::Ok { offsets: vec![None, Some(5)], dup: 1 }),
-            (r#"{"error":"bad_frame","detail":"d"}"#, Reply::Rejected("d".into())),
-            (r#"{"error":"rejected"}"#, Reply::Rejected("rejected".into())),
-            (r#"{"error":"news"}"#, Reply::Rejected("news".into())),
-            (r#"{"error":"commit_failed","detail":"full"}"#, Reply::CommitFailed("full".into())),
-            (r#"{"error":"gap","expected":5,"got":6}"#, Reply::Gap { expected: 5, got: 6 }),
+            (r#"{"ok":[1,2]}"#, PublishReply::Ok { offsets: vec![Some(1), Some(2)], dup: 0 }),
+            (r#"{"ok":[null,5],"dup":1}"#, PublishReply::Ok { offsets: vec![None, Some(5)], dup: 1 }),
+            (r#"{"error":"bad_frame","detail":"d"}"#, PublishReply::Rejected("d".into())),
+            (r#"{"error":"rejected"}"#, PublishReply::Rejected("rejected".into())),
+            (r#"{"error":"news"}"#, PublishReply::Rejected("news".into())),
+            (r#"{"error":"commit_failed","detail":"full"}"#, PublishReply::CommitFailed("full".into())),
+            (r#"{"error":"gap","expected":5,"got":6}"#, PublishReply::Gap { expected: 5, got: 6 }),
         ] {
-            assert_eq!(Reply::parse(frame).ok(), Some(reply), "{frame}");
+            assert_eq!(PublishReply::parse(frame).ok(), Some(reply), "{frame}");
         }
         for bad in ["", "1", "{}", r#"{"ok":1}"#, r#"{"error":"gap"}"#, "[1,2,{}]"] {
-            assert!(Reply::parse(bad).is_err(), "{bad}");
+            assert!(PublishReply::parse(bad).is_err(), "{bad}");
         }
     }
 }

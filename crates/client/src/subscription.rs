@@ -1,60 +1,60 @@
-//! One connection that reads a stream.
+//! A single subscriber connection.
 
-use super::address::Address;
-use super::connection::{Connection, Options};
+use super::address::StreamAddress;
+use super::connection::{BrokerConnection, ConnectionOptions};
 use super::error::ClientError;
 use super::greeting::Greeting;
-use super::row::Row;
+use super::row::RowFrame;
 
-/// A subscription: the greeting, then rows in the order of their offsets.
-pub struct Subscription {
-    connection: Connection,
+/// A WebSocket connection that receives a stream's rows in offset order. It does not reconnect.
+pub struct SubscriberConnection {
+    connection: BrokerConnection,
     greeting: Greeting,
-    last: Option<u64>,
+    last_offset: Option<u64>,
 }
 
-impl Subscription {
-    /// Subscribes from `offset` on (0 is the earliest row; `None` is what comes from now on), to the rows that match
-    /// `filter`, the JSON text of a `where` (wire.md section 6).
+impl SubscriberConnection {
+    /// Subscribes to a stream. `offset` is the first offset to receive: 0 for the earliest row, or `None` for new rows
+    /// only. `filter` is a `where=` filter as JSON text (docs/reference/protocol.md#filters).
     ///
     /// # Errors
-    /// Whatever keeps the connection from being made, the broker's refusal included.
+    /// [`ClientError`] if connecting fails or the broker refuses the request.
     pub async fn open(
-        address: &Address,
-        options: &Options,
+        address: &StreamAddress,
+        options: &ConnectionOptions,
         offset: Option<u64>,
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
         let target = address.subscribe_target(offset, filter);
-        let (connection, greeting) = Connection::open(address, &target, options).await?;
+        let (connection, greeting) = BrokerConnection::open(address, &target, options).await?;
         if offset.is_some() && greeting.replay.is_none() {
             return Err(ClientError::Protocol("an offset was asked for and the greeting has no replay".to_owned()));
         }
-        Ok(Self { connection, greeting, last: None })
+        Ok(Self { connection, greeting, last_offset: None })
     }
 
-    /// What the broker said first.
+    /// Returns the greeting received on connect.
     #[must_use]
     pub fn greeting(&self) -> &Greeting {
         &self.greeting
     }
 
-    /// The next row. Cancel-safe.
+    /// Receives the next row. Cancel-safe.
     ///
     /// # Errors
-    /// The end of the connection, or a frame that breaks the rules of wire.md section 3.1.
-    pub async fn next(&mut self) -> Result<Row, ClientError> {
-        let row = Row::parse(self.connection.next().await?)?;
-        if let (Some(last), Some(offset)) = (self.last, row.offset)
+    /// [`ClientError`] if the connection ends, a frame is malformed or offsets do not increase.
+    pub async fn next(&mut self) -> Result<RowFrame, ClientError> {
+        let row = RowFrame::parse(self.connection.next().await?)?;
+        if let (Some(last), Some(offset)) = (self.last_offset, row.offset)
             && offset <= last
         {
             return Err(ClientError::Protocol(format!("offset {offset} came after {last}")));
         }
-        self.last = row.offset.or(self.last);
+        self.last_offset = row.offset.or(self.last_offset);
         Ok(row)
     }
 
-    /// Ends the subscription in order.
+    /// Closes the connection with a close handshake.
     pub async fn close(self) {
         self.connection.close().await;
     }

@@ -1,4 +1,4 @@
-//! The bytes below a client: a socket in clear, or one under TLS.
+//! The TCP or TLS socket underneath a WebSocket connection.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -15,33 +15,33 @@ use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::address::Address;
+use super::address::StreamAddress;
 use super::error::ClientError;
 use super::roots::{self, TrustError};
 
-/// Whose certificates are taken for good: those the system trusts, and those of a file besides. Read when it is first
-/// needed, and once. Clones are the same one.
+/// Root certificates for TLS: those of the system, plus an optional CA file. Loaded once, on first use; clones share
+/// the result.
 #[derive(Debug, Clone, Default)]
-pub struct Trust(Arc<Inner>);
+pub struct TrustStore(Arc<TrustStoreState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct TrustStoreState {
     ca: Option<PathBuf>,
     config: OnceLock<Arc<ClientConfig>>,
 }
 
-impl Trust {
-    /// Trusts the certificates of a PEM file as well.
+impl TrustStore {
+    /// Creates a trust store that also trusts the certificates in the PEM file `ca`.
     #[must_use]
-    pub fn with_file(ca: &Path) -> Self {
-        Self(Arc::new(Inner { ca: Some(ca.to_owned()), config: OnceLock::new() }))
+    pub fn with_ca_file(ca: &Path) -> Self {
+        Self(Arc::new(TrustStoreState { ca: Some(ca.to_owned()), config: OnceLock::new() }))
     }
 
-    /// Reads the certificates now instead of at the first connection.
+    /// Loads the certificates now rather than on the first connection.
     ///
     /// # Errors
-    /// When the file cannot be read, or has no certificate.
-    pub fn read(&self) -> Result<(), TrustError> {
+    /// [`TrustError`] if the CA file is unreadable or contains no certificate.
+    pub fn load(&self) -> Result<(), TrustError> {
         self.config().map(drop)
     }
 
@@ -55,68 +55,69 @@ impl Trust {
     }
 }
 
-/// A connected socket.
-pub(super) struct Transport {
-    socket: Socket,
-    /// When bytes came last, be they a part of a long message.
-    pub heard: Instant,
+/// A TCP or TLS connection to the broker that records the time of its last read.
+pub(super) struct BrokerSocket {
+    socket: MaybeTlsStream,
+    /// Time of the last successful read, even if it was only part of a message.
+    pub last_read: Instant,
 }
 
-/// What has become of the bytes that were written.
+/// Snapshot of a TCP socket's send progress, from `TCP_INFO`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Upload {
-    /// Those that the broker's host has said it has.
-    taken_bytes: u64,
-    /// Whether more than a packet is still on its way.
-    has_queue: bool,
+pub(super) struct SendProgress {
+    /// Total bytes acknowledged by the peer's TCP stack.
+    acked_bytes: u64,
+    /// Whether more than one segment is unacknowledged, or data is still unsent.
+    has_backlog: bool,
 }
 
-impl Upload {
-    /// Whether bytes have waited for the line since `before`, and got on. The host of a broker that stands still takes
-    /// a trickle as well, but at once.
-    pub fn is_under_way(self, before: Self) -> bool {
-        self.taken_bytes > before.taken_bytes && (self.has_queue || before.has_queue)
+impl SendProgress {
+    /// Returns whether a send backlog has made progress since `before`. Acknowledged bytes alone prove nothing: the
+    /// kernel of a hung broker still acknowledges small writes.
+    pub fn is_draining(self, before: Self) -> bool {
+        self.acked_bytes > before.acked_bytes && (self.has_backlog || before.has_backlog)
     }
 }
 
-enum Socket {
-    Clear(TcpStream),
-    Secured(Box<TlsStream<TcpStream>>),
+enum MaybeTlsStream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl Transport {
-    /// Connects to an address, under TLS if it asks for that.
-    pub async fn open(address: &Address, trust: &Trust) -> Result<Self, ClientError> {
-        let (host, port) = address.socket();
+impl BrokerSocket {
+    /// Connects to the broker, with a TLS handshake for `wss://`.
+    pub async fn open(address: &StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+        let (host, port) = address.host_and_port();
         let at = || if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let unreachable = |source| ClientError::Connect { at: at(), source };
+        let unreachable = |source| ClientError::Connect { authority: at(), source };
         let socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
         socket.set_nodelay(true).map_err(unreachable)?;
         if !address.is_secure() {
-            return Ok(Self { socket: Socket::Clear(socket), heard: Instant::now() });
+            return Ok(Self { socket: MaybeTlsStream::Plain(socket), last_read: Instant::now() });
         }
-        let insecure = |why: String| ClientError::Insecure { at: at(), why };
+        let insecure = |reason: String| ClientError::Tls { authority: at(), reason };
         let config = trust.config().map_err(|error| insecure(error.to_string()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(|error| insecure(error.to_string()))?;
         match TlsConnector::from(config).connect(name, socket).await {
-            Ok(secured) => Ok(Self { socket: Socket::Secured(Box::new(secured)), heard: Instant::now() }),
+            Ok(secured) => Ok(Self { socket: MaybeTlsStream::Tls(Box::new(secured)), last_read: Instant::now() }),
             Err(error) => match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                Some(error) => Err(insecure(explained(error))),
-                None => Err(ClientError::Lost(error.to_string())),
+                Some(error) => Err(insecure(describe_tls_error(error))),
+                None => Err(ClientError::ConnectionLost(error.to_string())),
             },
         }
     }
 
-    /// How sending stands; all zero if the kernel does not tell.
-    pub fn upload(&self) -> Upload {
+    /// Returns the socket's send progress; all zero if `TCP_INFO` is unavailable.
+    pub fn send_progress(&self) -> SendProgress {
         let socket = match &self.socket {
-            Socket::Clear(socket) => socket,
-            Socket::Secured(socket) => socket.get_ref().0,
+            MaybeTlsStream::Plain(socket) => socket,
+            MaybeTlsStream::Tls(socket) => socket.get_ref().0,
         };
-        // SAFETY: any bytes are a `tcp_info`, which is nothing but integers.
+        // SAFETY: `tcp_info` consists of integers only, so all-zero bytes are a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: both pointers are good for writes of `length` bytes and of a length. A call that fails writes nothing.
+        // SAFETY: `info` is valid for writes of `length` bytes, and `length` is valid for reads and writes. A failed
+        // call writes nothing.
         unsafe {
             libc::getsockopt(
                 socket.as_raw_fd(),
@@ -126,25 +127,28 @@ impl Transport {
                 &raw mut length,
             )
         };
-        Upload { taken_bytes: info.tcpi_bytes_acked, has_queue: info.tcpi_unacked > 1 || info.tcpi_notsent_bytes > 0 }
+        SendProgress {
+            acked_bytes: info.tcpi_bytes_acked,
+            has_backlog: info.tcpi_unacked > 1 || info.tcpi_notsent_bytes > 0,
+        }
     }
 }
 
-/// What went wrong, and the way out where people meet it.
-fn explained(error: &rustls::Error) -> String {
+/// Describes a TLS handshake error, with specific texts for common misconfigurations.
+fn describe_tls_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => {
             "nobody that this host trusts has signed the broker's certificate; name its authority with --ca FILE"
                 .to_owned()
         }
         rustls::Error::InvalidMessage(_) => "the other side does not speak TLS; try ws:// or http://".to_owned(),
-        // Made with `openssl req -x509`, which marks it as an authority's unless told otherwise.
+        // `openssl req -x509` marks a certificate as a CA by default.
         rustls::Error::InvalidCertificate(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
             "the broker's certificate is marked as an authority's (CA:TRUE), and a server needs one of its own: make it \
              with -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:HOST"
                 .to_owned()
         }
-        // Another certificate of the same name is trusted, as Debian's for `localhost` is.
+        // A different certificate with the same subject is trusted, such as Debian's for `localhost`.
         rustls::Error::InvalidCertificate(
             rustls::CertificateError::BadSignature
             | rustls::CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
@@ -155,47 +159,49 @@ fn explained(error: &rustls::Error) -> String {
     }
 }
 
-impl AsyncRead for Transport {
+impl AsyncRead for BrokerSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let read = match &mut this.socket {
-            Socket::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
-            Socket::Secured(socket) => Pin::new(socket).poll_read(cx, buf),
+            MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
+            MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_read(cx, buf),
         };
-        read.map_ok(|()| this.heard = Instant::now())
+        read.map_ok(|()| this.last_read = Instant::now())
     }
 }
 
-/// What is written to a broker that has gone counts as `taken`. Reading finds the end as well, behind the replies that came before it
-/// and its reason, which would be lost to an error here.
-fn unless_gone<T>(written: io::Result<T>, taken: T) -> io::Result<T> {
+/// Treats a write to a disconnected peer as successful, returning `fallback`. The read side reports the disconnect
+/// after delivering the replies and close frame already received, which a write error would discard.
+fn ignore_disconnect<T>(written: io::Result<T>, fallback: T) -> io::Result<T> {
     match written {
-        Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => Ok(taken),
+        Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
+            Ok(fallback)
+        }
         written => written,
     }
 }
 
-impl AsyncWrite for Transport {
+impl AsyncWrite for BrokerSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = match &mut self.get_mut().socket {
-            Socket::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
-            Socket::Secured(socket) => Pin::new(socket).poll_write(cx, buf),
+            MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_write(cx, buf),
+            MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_write(cx, buf),
         };
-        written.map(|written| unless_gone(written, buf.len()))
+        written.map(|written| ignore_disconnect(written, buf.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = match &mut self.get_mut().socket {
-            Socket::Clear(socket) => Pin::new(socket).poll_flush(cx),
-            Socket::Secured(socket) => Pin::new(socket).poll_flush(cx),
+            MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_flush(cx),
         };
-        flushed.map(|flushed| unless_gone(flushed, ()))
+        flushed.map(|flushed| ignore_disconnect(flushed, ()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.get_mut().socket {
-            Socket::Clear(socket) => Pin::new(socket).poll_shutdown(cx),
-            Socket::Secured(socket) => Pin::new(socket).poll_shutdown(cx),
+            MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_shutdown(cx),
         }
     }
 }

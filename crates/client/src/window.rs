@@ -1,222 +1,229 @@
-//! What a publisher has to send and what it is owed: batches of lines in order, a bounded number of them unanswered.
+//! The publisher's sliding window: queued batches in order, with a bounded number of unacknowledged frames.
 //!
-//! A pure state machine: frames come out of [`Window::take`], replies go into [`Window::reply`]. With numbered rows it
-//! keeps to wire.md section 14.4: after a refusal everything that was in flight behind it comes back as a gap and is
-//! sent again with the numbers it has then.
+//! A state machine without I/O: [`PublishWindow::next_frame`] yields frames and [`PublishWindow::handle_reply`]
+//! consumes replies. With exactly-once, all frames in flight after a rejected one get `gap` replies and are resent with
+//! new sequence numbers (docs/reference/protocol.md#marks).
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use super::error::ClientError;
-use super::publisher::Reply;
+use super::publisher::PublishReply;
 
-/// One row of input.
+/// One line of JSON Lines input.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
-    /// Where it stands in the input, from 1.
+pub struct InputLine {
+    /// One-based line number in the input.
     pub number: u64,
-    /// The row: one JSON object without line breaks.
+    /// Text of the line, without the line ending.
     pub text: String,
 }
 
-/// A row that cannot be published.
+/// An input line that the client or the broker rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
-    /// The row.
-    pub line: Line,
-    /// Why, in the broker's words.
+pub struct RejectedLine {
+    /// The rejected line and its number.
+    pub line: InputLine,
+    /// Reason for the rejection.
     pub detail: String,
 }
 
-/// What a reply came to.
+/// Effect of one broker reply on the publish window.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Rows are stored; `dup` of them were before.
+pub enum ReplyOutcome {
+    /// The broker acknowledged the oldest batch.
     Stored {
-        /// How many.
+        /// Number of rows acknowledged.
         rows: u64,
-        /// How many of those the broker had already.
+        /// Number of acknowledged rows that were duplicates.
         dup: u64,
     },
-    /// A row is refused for good.
-    Refused(Refused),
-    /// Nothing to report: the reply belongs to a frame that is sent again.
-    Again,
-    /// Storing failed at the broker; wait a while before [`Window::take`].
-    Wait(String),
-    /// The numbers do not fit: connect anew to learn the broker's mark.
+    /// A row was rejected permanently.
+    Rejected(RejectedLine),
+    /// The frame's rows were requeued and will be resent; there is nothing to report.
+    Requeued,
+    /// The broker's commit failed. Back off before calling [`PublishWindow::next_frame`] again.
+    RetryLater(String),
+    /// The sequence numbers are out of sync. Reconnect to read the broker's mark.
     Reconnect(String),
 }
 
-/// The frames of one publisher.
+/// Sliding window over a publisher's batches, which tracks unacknowledged frames and resends them after failures.
 #[derive(Debug)]
-pub struct Window {
-    /// Whether rows are numbered (exactly once).
-    numbered: bool,
-    /// Most frames unanswered.
-    most_frames: usize,
-    /// Batches not settled yet, the first `sent` of them sent.
-    queue: VecDeque<Vec<Line>>,
+pub struct PublishWindow {
+    /// Whether frames carry sequence numbers.
+    exactly_once: bool,
+    /// Maximum number of unacknowledged frames.
+    max_frames: usize,
+    /// Unacknowledged batches. The first `sent` of them are in flight.
+    queue: VecDeque<Vec<InputLine>>,
     sent: usize,
-    /// Rows in those.
+    /// Number of rows in the batches that are in flight.
     sent_rows: u64,
-    /// Replies owed. Differs from `sent` only while replies to frames that will be sent again are awaited.
-    owed: usize,
-    /// Replies are discarded until none is owed.
+    /// Number of outstanding replies. Differs from `sent` only while draining.
+    awaited_replies: usize,
+    /// Whether outstanding replies are being discarded, because their frames will be resent.
     draining: bool,
-    /// Replies owed to frames that were on their way when storing failed: more failures among them are the same one.
-    before_failure: usize,
-    /// Number of the last row that is settled.
-    settled: u64,
-    /// Rows that may have been stored without the reply having arrived.
-    unsure_rows: u64,
-    /// Largest frame the broker is known to take, in bytes.
-    most_bytes: usize,
+    /// Outstanding replies to frames that were in flight when a commit failed. Their failures count as the same failure
+    /// for backoff.
+    replies_before_failure: usize,
+    /// Sequence number of the last acknowledged row.
+    acked_seq: u64,
+    /// Number of rows that may have been stored although no reply arrived.
+    in_doubt_rows: u64,
+    /// Frame size limit learned from the broker, in bytes.
+    max_frame_bytes: usize,
 }
 
-impl Window {
-    /// A window of at most `most_frames` unanswered frames.
+impl PublishWindow {
+    /// Creates a window of at most `max_frames` unacknowledged frames.
     #[must_use]
-    pub fn new(numbered: bool, most_frames: usize) -> Self {
+    pub fn new(exactly_once: bool, max_frames: usize) -> Self {
         Self {
-            numbered,
-            most_frames: most_frames.max(1),
+            exactly_once,
+            max_frames: max_frames.max(1),
             queue: VecDeque::new(),
             sent: 0,
             sent_rows: 0,
-            owed: 0,
+            awaited_replies: 0,
             draining: false,
-            before_failure: 0,
-            settled: 0,
-            unsure_rows: 0,
-            most_bytes: usize::MAX,
+            replies_before_failure: 0,
+            acked_seq: 0,
+            in_doubt_rows: 0,
+            max_frame_bytes: usize::MAX,
         }
     }
 
-    /// Sets the number of the last row that is stored, before anything is pushed.
+    /// Sets the sequence number of the last stored row, from the first greeting.
+    ///
+    /// # Panics
+    /// If a batch is already queued.
     pub fn begin(&mut self, last_seq: u64) {
         assert!(self.queue.is_empty(), "numbering begins before rows are queued");
-        self.settled = last_seq;
+        self.acked_seq = last_seq;
     }
 
-    /// The number of the last row that is known to be stored.
+    /// Returns the sequence number of the last row known to be stored.
     #[must_use]
-    pub fn last_settled(&self) -> u64 {
-        self.settled
+    pub fn last_acked_seq(&self) -> u64 {
+        self.acked_seq
     }
 
-    /// Whether another batch may be pushed.
+    /// Returns whether the window can take another batch.
     #[must_use]
-    pub fn has_room(&self) -> bool {
-        self.queue.len() < self.most_frames
+    pub fn has_capacity(&self) -> bool {
+        self.queue.len() < self.max_frames
     }
 
-    /// Whether everything that was pushed is settled.
+    /// Returns whether no batch is queued and no reply is outstanding.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.queue.is_empty() && self.owed == 0
+    pub fn is_drained(&self) -> bool {
+        self.queue.is_empty() && self.awaited_replies == 0
     }
 
-    /// Adds a batch behind the others. A batch too large for the broker is divided; rows too large for it come back.
-    pub fn push(&mut self, batch: Vec<Line>) -> Vec<Refused> {
+    /// Queues a batch, splitting it if it exceeds the broker's frame size limit. Returns the rows that exceed the limit
+    /// on their own.
+    pub fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
         let mut refused = Vec::new();
         let mut pieces = Vec::new();
-        let mut number = self.number_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
-        divide(batch, &mut number, self.most_bytes, &mut pieces, &mut refused);
+        let mut number = self.sequence_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
+        split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
         self.queue.extend(pieces);
         refused
     }
 
-    /// Forgets the rows behind a refused line, as far as they are not on their way.
-    pub fn give_up_behind(&mut self, line: u64) {
+    /// Discards the unsent batches that contain input line `line` or later lines.
+    pub fn discard_unsent_after(&mut self, line: u64) {
         let unsent = self.queue.split_off(self.sent);
         self.queue.extend(unsent.into_iter().filter(|batch| batch.iter().all(|row| row.number < line)));
     }
 
-    /// The next frame to send, if the window allows one.
-    pub fn take(&mut self) -> Option<String> {
-        if self.draining || self.owed >= self.most_frames {
+    /// Returns the next frame to send, or `None` if the window is full or has nothing to send.
+    pub fn next_frame(&mut self) -> Option<String> {
+        if self.draining || self.awaited_replies >= self.max_frames {
             return None;
         }
         let batch = self.queue.get(self.sent)?;
-        let frame = frame(batch, self.number_after(self.sent_rows));
+        let frame = encode_frame(batch, self.sequence_after(self.sent_rows));
         self.sent += 1;
         self.sent_rows += batch.len() as u64;
-        self.owed += 1;
+        self.awaited_replies += 1;
         Some(frame)
     }
 
-    /// Takes the reply to the oldest unanswered frame.
+    /// Handles the reply to the oldest unacknowledged frame.
     ///
     /// # Errors
-    /// A reply that nothing was sent for, or that does not fit what was sent.
-    pub fn reply(&mut self, reply: Reply) -> Result<Outcome, ClientError> {
-        if self.owed == 0 {
+    /// [`ClientError::Protocol`] if no reply is outstanding, or the reply has the wrong number of offsets.
+    pub fn handle_reply(&mut self, reply: PublishReply) -> Result<ReplyOutcome, ClientError> {
+        if self.awaited_replies == 0 {
             return Err(ClientError::Protocol("a reply although every frame is answered".to_owned()));
         }
-        self.owed -= 1;
+        self.awaited_replies -= 1;
         if self.draining {
             return Ok(self.drain(&reply));
         }
-        let is_known = self.before_failure > 0;
-        self.before_failure = self.before_failure.saturating_sub(1);
+        let is_repeat_failure = self.replies_before_failure > 0;
+        self.replies_before_failure = self.replies_before_failure.saturating_sub(1);
         let rows = self.queue.front().map_or(0, Vec::len);
         match reply {
-            Reply::Ok { offsets, dup } => {
+            PublishReply::Ok { offsets, dup } => {
                 if offsets.len() != rows {
                     let found = offsets.len();
                     return Err(ClientError::Protocol(format!("{found} offsets in the reply to {rows} rows")));
                 }
                 self.drop_front();
-                self.settled += rows as u64;
-                Ok(Outcome::Stored { rows: rows as u64, dup })
+                self.acked_seq += rows as u64;
+                Ok(ReplyOutcome::Stored { rows: rows as u64, dup })
             }
-            Reply::Rejected(detail) => {
+            PublishReply::Rejected(detail) => {
                 let batch = self.drop_front();
-                let outcome = match <[Line; 1]>::try_from(batch) {
-                    Ok([line]) => Outcome::Refused(Refused { line, detail }),
+                let outcome = match <[InputLine; 1]>::try_from(batch) {
+                    Ok([line]) => ReplyOutcome::Rejected(RejectedLine { line, detail }),
                     Err(batch) => {
-                        self.again(batch.into_iter().map(|line| vec![line]).collect());
-                        Outcome::Again
+                        self.requeue(batch.into_iter().map(|line| vec![line]).collect());
+                        ReplyOutcome::Requeued
                     }
                 };
                 self.start_draining();
                 Ok(outcome)
             }
-            Reply::CommitFailed(detail) => {
+            PublishReply::CommitFailed(detail) => {
                 let batch = self.drop_front();
-                self.again(vec![batch]);
+                self.requeue(vec![batch]);
                 self.start_draining();
-                if is_known {
-                    return Ok(Outcome::Again);
+                if is_repeat_failure {
+                    return Ok(ReplyOutcome::Requeued);
                 }
-                self.before_failure = if self.draining { 0 } else { self.owed };
-                Ok(Outcome::Wait(detail))
+                self.replies_before_failure = if self.draining { 0 } else { self.awaited_replies };
+                Ok(ReplyOutcome::RetryLater(detail))
             }
-            Reply::Gap { expected, got } => {
-                Ok(Outcome::Reconnect(format!("the broker expects row number {expected} and got {got}")))
+            PublishReply::Gap { expected, got } => {
+                Ok(ReplyOutcome::Reconnect(format!("the broker expects row number {expected} and got {got}")))
             }
         }
     }
 
-    /// The connection is gone: everything unanswered is sent again on the next one. Returns the rows of which nobody
-    /// knows whether they were stored.
+    /// Requeues all unacknowledged frames after a disconnect. Returns the number of rows that may or may not have been
+    /// stored.
     pub fn disconnected(&mut self) -> u64 {
-        // Frames behind a refused one were not stored. Attempts to connect that fail change nothing.
-        let unsure = if self.draining { 0 } else { self.sent_rows };
-        self.unsure_rows = self.unsure_rows.max(unsure);
+        // While draining, the frames in flight are known not to be stored. Taking the maximum keeps the count across
+        // failed connection attempts.
+        let in_doubt = if self.draining { 0 } else { self.sent_rows };
+        self.in_doubt_rows = self.in_doubt_rows.max(in_doubt);
         self.sent = 0;
         self.sent_rows = 0;
-        self.owed = 0;
+        self.awaited_replies = 0;
         self.draining = false;
-        self.before_failure = 0;
-        unsure
+        self.replies_before_failure = 0;
+        in_doubt
     }
 
-    /// Whether a mark lies inside a queued batch. A frame is stored as a whole, so no frame of this window has left it there.
+    /// Returns whether `last_seq` falls strictly inside a queued batch. Frames are stored atomically, so such a mark
+    /// must come from another publisher.
     #[must_use]
     pub fn is_inside_batch(&self, last_seq: u64) -> bool {
-        let mut end = self.settled;
+        let mut end = self.acked_seq;
         self.queue.iter().any(|batch| {
             let start = end;
             end += batch.len() as u64;
@@ -224,146 +231,157 @@ impl Window {
         })
     }
 
-    /// Takes the mark of a new connection: rows up to it are settled. Returns how many those are.
+    /// Applies the mark from a new connection's greeting, dropping the rows it covers. Returns the number of those
+    /// rows.
     ///
     /// # Errors
-    /// [`ClientError::Mark`] when the mark cannot come from what this publisher sent.
+    /// If the mark is below the acknowledged rows or above the rows that were sent.
     pub fn resume(&mut self, last_seq: u64) -> Result<u64, ClientError> {
-        let Some(stored) = last_seq.checked_sub(self.settled) else {
-            return Err(ClientError::Mark(format!(
+        let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
+            return Err(ClientError::MarkMismatch(format!(
                 "the broker knows {last_seq} rows of this publisher and had acknowledged {}: it has lost rows",
-                self.settled
+                self.acked_seq
             )));
         };
-        if stored > self.unsure_rows {
-            return Err(ClientError::Mark(format!(
+        if stored > self.in_doubt_rows {
+            return Err(ClientError::MarkMismatch(format!(
                 "the broker knows {last_seq} rows of this publisher and at most {} were sent: somebody else publishes \
                  under the same id",
-                self.settled + self.unsure_rows
+                self.acked_seq + self.in_doubt_rows
             )));
         }
-        let mut left = stored;
-        while left > 0
+        let mut remaining = stored;
+        while remaining > 0
             && let Some(front) = self.queue.front_mut()
         {
-            let taken = front.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+            let taken = front.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
             front.drain(..taken);
-            left -= taken as u64;
+            remaining -= taken as u64;
             if front.is_empty() {
                 self.queue.pop_front();
             }
         }
-        self.settled = last_seq;
-        self.unsure_rows = 0;
+        self.acked_seq = last_seq;
+        self.in_doubt_rows = 0;
         Ok(stored)
     }
 
-    /// The broker closed because a frame is too large; `limit` is the most it takes, if it said. Divides what is
-    /// queued and returns the rows that are too large alone. Call after [`Window::disconnected`].
-    pub fn shrink(&mut self, limit: Option<u64>) -> Vec<Refused> {
+    /// Handles close code 1009 by splitting the queued batches to fit `limit`, the broker's frame size limit if known.
+    /// Returns the rows that exceed the limit on their own. Call after [`PublishWindow::disconnected`].
+    pub fn shrink(&mut self, limit: Option<u64>) -> Vec<RejectedLine> {
         let (mut rows, mut largest) = (0, 0);
         for batch in &self.queue {
-            largest = size(batch, self.number_after(rows)).max(largest);
+            largest = frame_size(batch, self.sequence_after(rows)).max(largest);
             rows += batch.len() as u64;
         }
         let unknown = largest.saturating_sub(1);
-        // A limit that everything keeps to already explains nothing; the largest frame has to be the one.
+        // Ignore a limit that every frame already meets, and assume that the largest frame was the cause.
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
-        self.most_bytes = self.most_bytes.min(limit.unwrap_or(unknown));
+        self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
         let mut refused = Vec::new();
         let mut pieces = Vec::new();
-        let mut number = self.number_after(0);
+        let mut number = self.sequence_after(0);
         for batch in std::mem::take(&mut self.queue) {
-            divide(batch, &mut number, self.most_bytes, &mut pieces, &mut refused);
+            split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
         }
         self.queue = pieces.into();
         refused
     }
 
-    /// The broker may come back with another limit.
-    pub fn forget_limit(&mut self) {
-        self.most_bytes = usize::MAX;
+    /// Clears the learned frame size limit, since a restarted broker may have a different one.
+    pub fn reset_frame_limit(&mut self) {
+        self.max_frame_bytes = usize::MAX;
     }
 
-    /// The number of the row that is queued behind so many others, if rows are numbered.
-    fn number_after(&self, rows: u64) -> Option<u64> {
-        self.numbered.then(|| self.settled + 1 + rows)
+    /// Returns the sequence number of the row queued after `rows` others; `None` without exactly-once.
+    fn sequence_after(&self, rows: u64) -> Option<u64> {
+        self.exactly_once.then(|| self.acked_seq + 1 + rows)
     }
 
-    fn drop_front(&mut self) -> Vec<Line> {
+    fn drop_front(&mut self) -> Vec<InputLine> {
         let batch = self.queue.pop_front().unwrap_or_default();
         self.sent -= 1;
         self.sent_rows -= batch.len() as u64;
         batch
     }
 
-    /// Puts batches where they are sent next: numbered ones first of all, so that their numbers follow on; plain ones
-    /// behind those that are on their way, and behind earlier ones that came back as well.
-    fn again(&mut self, batches: Vec<Vec<Line>>) {
-        let first_line = |batch: &Vec<Line>| batch.first().map(|line| line.number);
-        let is_earlier = |batch: &&Vec<Line>| first_line(batch) < batches.first().and_then(first_line);
-        let at =
-            if self.numbered { 0 } else { self.sent + self.queue.range(self.sent..).take_while(is_earlier).count() };
+    /// Requeues batches for resending. Exactly-once batches go to the front, to keep sequence numbers contiguous. Other
+    /// batches go after those in flight, in line order.
+    fn requeue(&mut self, batches: Vec<Vec<InputLine>>) {
+        let first_line = |batch: &Vec<InputLine>| batch.first().map(|line| line.number);
+        let is_earlier = |batch: &&Vec<InputLine>| first_line(batch) < batches.first().and_then(first_line);
+        let at = if self.exactly_once {
+            0
+        } else {
+            self.sent + self.queue.range(self.sent..).take_while(is_earlier).count()
+        };
         for (index, batch) in batches.into_iter().enumerate() {
             self.queue.insert(at + index, batch);
         }
     }
 
-    /// Numbered frames behind a refused one come back as gaps; wait for all of them, then go on from the front.
+    /// With exactly-once, frames in flight after a rejected one get `gap` replies. Discard those replies, then resend
+    /// from the front of the queue.
     fn start_draining(&mut self) {
-        if self.numbered {
+        if self.exactly_once {
             self.sent = 0;
             self.sent_rows = 0;
-            self.draining = self.owed > 0;
+            self.draining = self.awaited_replies > 0;
         }
     }
 
-    fn drain(&mut self, reply: &Reply) -> Outcome {
-        self.draining = self.owed > 0;
+    fn drain(&mut self, reply: &PublishReply) -> ReplyOutcome {
+        self.draining = self.awaited_replies > 0;
         match reply {
-            Reply::Ok { .. } => Outcome::Reconnect("the broker stored a row behind one it had refused".to_owned()),
-            Reply::Rejected(_) | Reply::CommitFailed(_) | Reply::Gap { .. } => Outcome::Again,
+            PublishReply::Ok { .. } => {
+                ReplyOutcome::Reconnect("the broker stored a row behind one it had refused".to_owned())
+            }
+            PublishReply::Rejected(_) | PublishReply::CommitFailed(_) | PublishReply::Gap { .. } => {
+                ReplyOutcome::Requeued
+            }
         }
     }
 }
 
-/// Bytes a batch has as a frame, behind its first row's number if there is one.
-fn size(batch: &[Line], number: Option<u64>) -> usize {
+/// Returns the encoded size of a batch's publish frame, including the sequence number if given.
+fn frame_size(batch: &[InputLine], number: Option<u64>) -> usize {
     let commas = batch.len().saturating_sub(1);
     let brackets = if batch.len() == 1 { 0 } else { 2 };
     let number = number.map_or(0, |number| number.ilog10() as usize + 1 + "[,]".len());
     number + brackets + commas + batch.iter().map(|line| line.text.len()).sum::<usize>()
 }
 
-/// Halves a batch until every piece is within the limit. `number` is that of its first row, and afterwards that of the next batch's.
-fn divide(
-    mut batch: Vec<Line>,
+/// Recursively halves a batch until each piece fits `max_frame_bytes`. `number` is the first row's sequence number, and
+/// is advanced past the accepted rows.
+fn split_to_fit(
+    mut batch: Vec<InputLine>,
     number: &mut Option<u64>,
-    most_bytes: usize,
-    pieces: &mut Vec<Vec<Line>>,
-    refused: &mut Vec<Refused>,
+    max_frame_bytes: usize,
+    pieces: &mut Vec<Vec<InputLine>>,
+    refused: &mut Vec<RejectedLine>,
 ) {
-    if size(&batch, *number) <= most_bytes {
+    if frame_size(&batch, *number) <= max_frame_bytes {
         *number = number.map(|first| first + batch.len() as u64);
         pieces.push(batch);
     } else if batch.len() > 1 {
         let rest = batch.split_off(batch.len() / 2);
-        divide(batch, number, most_bytes, pieces, refused);
-        divide(rest, number, most_bytes, pieces, refused);
+        split_to_fit(batch, number, max_frame_bytes, pieces, refused);
+        split_to_fit(rest, number, max_frame_bytes, pieces, refused);
     } else if let Some(line) = batch.pop() {
         let detail = format!(
             "a row of {} bytes is larger than a frame may be, by the broker's max_message_bytes or transport_max_bytes",
             line.text.len()
         );
-        refused.push(Refused { line, detail });
+        refused.push(RejectedLine { line, detail });
     }
 }
 
-/// A publish frame (wire.md section 4.1): the row or the array of rows, behind the first row's number if there is one.
-fn frame(batch: &[Line], number: Option<u64>) -> String {
-    let mut frame = String::with_capacity(size(batch, number));
+/// Encodes a publish frame: one row or an array of rows, paired with the first sequence number if given
+/// (docs/reference/protocol.md#publishing).
+fn encode_frame(batch: &[InputLine], number: Option<u64>) -> String {
+    let mut frame = String::with_capacity(frame_size(batch, number));
     if let Some(number) = number {
-        // Writing to a string cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(frame, "[{number},");
     }
     if let [line] = batch {

@@ -1,7 +1,8 @@
-//! Streams that come from elsewhere, and ends that move without rows: what a restore and a bulk load leave in the journal.
+//! Journal updates made by a restore or a bulk load: adopting a stream, and advancing its end offset without writing
+//! rows.
 
 use rusqlite::{Connection, params};
-use streamcast_proto::stream::holes::{Erasure, Hole};
+use streamcast_proto::stream::holes::{ErasureRecord, OffsetHole};
 use streamcast_proto::stream::name::check_durable_name;
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::telemetry::now_us;
@@ -10,48 +11,50 @@ use super::error::JournalError;
 use super::registry::Journal;
 use super::{records, sql};
 
-/// A stream that was written elsewhere until now.
+/// State of a stream that was written in another data root, as passed to [`Journal::adopt`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Adopted {
-    /// Its name.
+pub struct AdoptedStream {
+    /// Name of the stream.
     pub name: String,
-    /// Its UUID, which it keeps.
+    /// UUID of the stream, which adoption preserves.
     pub stream_id: String,
-    /// The log that takes rows now.
+    /// Name of the stream's current log.
     pub log: String,
-    /// Its columns in the canonical form of wire.md section 12.4.
+    /// Schema in canonical form (docs/reference/column-types.md, "Canonical schema").
     pub schema_canonical: String,
-    /// Columns that sealed files are sorted by.
+    /// Columns by which sealed Parquet files are sorted.
     pub sort_by: Vec<String>,
-    /// Whether publishers may name themselves.
+    /// Whether the stream accepts exactly-once publishers.
     pub exactly_once: bool,
-    /// The offset of its first row ever.
+    /// Offset of the first row the stream ever had.
     pub first_offset: i64,
-    /// Where the current log starts, if the stream was migrated.
+    /// First offset of the current log, if the stream was migrated.
     pub floor: Option<i64>,
-    /// Offsets before the next row's that hold no row.
-    pub holes: Vec<Hole>,
-    /// The erasures that left some of them; what holds their rows' bytes is looked for again.
-    pub erasures: Vec<Erasure>,
-    /// The offset of the next row.
+    /// Offset ranges below `end_offset` that contain no row.
+    pub holes: Vec<OffsetHole>,
+    /// Erasures that created some of the holes. They are recorded as unpurged, so the purge runs again.
+    pub erasures: Vec<ErasureRecord>,
+    /// Offset that the next row will get.
     pub end_offset: i64,
-    /// The stamp of the last row that is known, in microseconds; later ones are not below it.
+    /// Timestamp of the last known row in microseconds; a lower bound for the timestamps of new rows.
     pub last_ts_us: Option<i64>,
 }
 
 impl Journal {
-    /// Records a stream that comes from elsewhere. One of that name that never had a row is replaced.
+    /// Records a stream restored from another data root. An existing stream of the same name is replaced if it never
+    /// had a row.
     ///
     /// # Errors
-    /// When the name cannot be a durable stream's, a stream of that name has rows, or SQLite refuses.
-    pub fn adopt(&mut self, adopted: &Adopted) -> Result<StreamRecord, JournalError> {
+    /// Fails if the name is invalid for a durable stream, if a stream of that name already has rows, or if SQLite
+    /// fails.
+    pub fn adopt(&mut self, adopted: &AdoptedStream) -> Result<StreamRecord, JournalError> {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "take up a stream", path: path.clone(), source };
-        if let Some(there) = self.record(&adopted.name)
-            && there.end_offset > there.first_offset
+        if let Some(existing) = self.record(&adopted.name)
+            && existing.end_offset > existing.first_offset
         {
-            return Err(JournalError::Taken { name: adopted.name.clone() });
+            return Err(JournalError::StreamExists { name: adopted.name.clone() });
         }
         let transaction = self.connection.transaction().map_err(fail)?;
         let write = || -> rusqlite::Result<i64> {
@@ -80,11 +83,11 @@ impl Journal {
                 ],
                 |row| row.get(0),
             )?;
-            // It may be a stream that was deleted here, and has come back from a backup.
+            // The stream may have been deleted in this data root and now be restored from a backup.
             transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
             write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
-            let there = self.streams.iter().any(|record| i64::from(record.id) == id);
-            if let (false, Ok(id)) = (there, u32::try_from(id)) {
+            let existing = self.streams.iter().any(|record| i64::from(record.id) == id);
+            if let (false, Ok(id)) = (existing, u32::try_from(id)) {
                 transaction.execute_batch(&sql::create_batches(id))?;
             }
             Ok(id)
@@ -94,45 +97,45 @@ impl Journal {
         self.reload(&adopted.name)
     }
 
-    /// The rows up to `end`, the last of them stamped `last_ts_us`, are in files that the journal never had: the next
-    /// row gets `end`. Nothing happens if that is known already.
+    /// Advances a stream's end offset to `end` after rows were loaded directly into Parquet files. `last_ts_us` is the
+    /// timestamp of the last loaded row. Idempotent: neither value ever decreases.
     ///
     /// # Errors
-    /// When the stream is unknown or SQLite refuses.
-    pub fn advance(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
-        let name = self.name(stream)?;
+    /// Fails if the stream is unknown or SQLite fails.
+    pub fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
+        let name = self.stream_name(stream)?;
         let fail = |source| JournalError::Sql { action: "move the end of a stream", path: self.path.clone(), source };
-        move_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
+        advance_stream_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
         self.reload(&name)
     }
 
-    /// Forgets how far the publishers of a stream are: each begins at 1 again.
+    /// Deletes all publisher marks of a stream, so that every publisher restarts at sequence number 1.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
+    /// Fails if SQLite fails.
+    pub fn clear_marks(&mut self, stream: u32) -> Result<(), JournalError> {
         let fail = |source| JournalError::Sql { action: "forget publishers", path: self.path.clone(), source };
         self.connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(|_| ()).map_err(fail)
     }
 
-    pub(super) fn name(&self, stream: u32) -> Result<String, JournalError> {
-        Ok(self.streams[self.place_of(stream)?].name.clone())
+    pub(super) fn stream_name(&self, stream: u32) -> Result<String, JournalError> {
+        Ok(self.streams[self.position_of(stream)?].name.clone())
     }
 
-    /// Reads a stream's record again.
+    /// Refreshes the cached record of a stream from the database.
     pub(super) fn reload(&mut self, name: &str) -> Result<StreamRecord, JournalError> {
         let found = records::find(&self.connection, &self.path, name)?;
-        let (record, last_ts_us) = found.ok_or(JournalError::Unknown { stream: 0 })?;
+        let (record, last_ts_us) = found.ok_or(JournalError::UnknownStream { stream: 0 })?;
         if let Some(ts_us) = last_ts_us {
             self.last_ts_us.insert(record.id, ts_us);
         }
-        self.note(record.clone());
+        self.cache_record(record.clone());
         Ok(record)
     }
 }
 
-/// Neither the end of a stream nor its last stamp ever falls.
-pub(super) fn move_end(
+/// Raises a stream's end offset and last timestamp; neither ever decreases.
+pub(super) fn advance_stream_end(
     connection: &Connection,
     stream: u32,
     end: i64,
@@ -146,18 +149,18 @@ pub(super) fn move_end(
 pub(super) fn write_holes(
     connection: &Connection,
     id: i64,
-    holes: &[Hole],
-    erasures: &[Erasure],
+    holes: &[OffsetHole],
+    erasures: &[ErasureRecord],
 ) -> rusqlite::Result<()> {
     let mut hole = connection.prepare_cached(
         "INSERT OR REPLACE INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for Hole { first, end, marker } in holes {
+    for OffsetHole { first, end, marker } in holes {
         hole.execute(params![id, first, end, marker])?;
     }
     let mut erasure = connection
         .prepare_cached("INSERT OR REPLACE INTO erasures (stream, marker, records, ts_us) VALUES (?1, ?2, ?3, ?4)")?;
-    for Erasure { marker, records, ts_us } in erasures {
+    for ErasureRecord { marker, records, ts_us } in erasures {
         erasure.execute(params![id, marker, records, ts_us])?;
     }
     Ok(())
@@ -166,10 +169,10 @@ pub(super) fn write_holes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{JournalSettings, StreamSpec, open};
+    use crate::{JournalSettings, StreamSpec, open_journal};
 
-    fn adopted(end_offset: i64) -> Adopted {
-        Adopted {
+    fn adopted(end_offset: i64) -> AdoptedStream {
+        AdoptedStream {
             name: "t".to_owned(),
             stream_id: "79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14".to_owned(),
             log: "t-v2".to_owned(),
@@ -179,19 +182,19 @@ mod tests {
             first_offset: 1,
             floor: Some(5),
             holes: vec![
-                Hole { first: 3, end: 5, marker: Some(8) },
-                Hole { first: 9, end: end_offset.max(10), marker: None },
+                OffsetHole { first: 3, end: 5, marker: Some(8) },
+                OffsetHole { first: 9, end: end_offset.max(10), marker: None },
             ],
-            erasures: vec![Erasure { marker: 8, records: 2, ts_us: 70 }],
+            erasures: vec![ErasureRecord { marker: 8, records: 2, ts_us: 70 }],
             end_offset,
             last_ts_us: Some(77),
         }
     }
 
     #[test]
-    fn a_stream_from_elsewhere_goes_on_behind_its_fence() {
+    fn adopted_stream_continues_at_its_end_offset() {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut journal = open(dir.path(), JournalSettings::default()).expect("opened");
+        let mut journal = open_journal(dir.path(), JournalSettings::default()).expect("opened");
         let spec = StreamSpec {
             name: "t".to_owned(),
             schema_canonical: "{}".to_owned(),
@@ -200,17 +203,17 @@ mod tests {
             group_commit: true,
         };
         let empty = journal.declare(&spec).expect("created");
-        // It was created by mistake and never had a row.
+        // A stream that was created by mistake and has no rows is replaced.
         let record = journal.adopt(&adopted(1 << 40)).expect("taken up");
         assert_eq!((record.id, record.end_offset, record.floor), (empty.id, 1 << 40, Some(5)));
         assert_eq!((record.log.as_str(), journal.streams().len()), ("t-v2", 1));
         journal.adopt(&adopted(7)).expect_err("it has rows");
-        let record = journal.advance(record.id, (1 << 40) + 3, 70).expect("moved");
+        let record = journal.advance_end(record.id, (1 << 40) + 3, 70).expect("moved");
         assert_eq!((record.end_offset, journal.last_ts_us(record.id)), ((1 << 40) + 3, Some(77)));
-        assert_eq!(journal.advance(record.id, 4, 80).expect("known").end_offset, (1 << 40) + 3);
-        journal.forget_marks(record.id).expect("none");
+        assert_eq!(journal.advance_end(record.id, 4, 80).expect("known").end_offset, (1 << 40) + 3);
+        journal.clear_marks(record.id).expect("none");
         drop(journal);
-        let journal = open(dir.path(), JournalSettings::default()).expect("opened again");
+        let journal = open_journal(dir.path(), JournalSettings::default()).expect("opened again");
         assert_eq!(journal.streams(), [record]);
     }
 }

@@ -1,53 +1,54 @@
-//! Rows that have left the journal, as a replay sees them.
+//! The interface through which replays read rows that were evicted from the journal.
 
-/// Where rows of a stream are after they were deleted from the journal. Asked on the reader threads.
+/// Source of rows that were sealed and evicted from the journal. Called on the reader threads.
 ///
-/// A row is there before it is deleted from the journal. Who wants to know everything therefore asks the journal first
-/// and this afterwards.
-pub trait Archive: Send + Sync {
-    /// The lowest offset of the first stretch of rows that reaches `offset` or begins above it, and the offset after
-    /// that stretch. Single offsets within may have been skipped (docs/storage.md).
+/// A row is in the archive before it is deleted from the journal, so a reader that queries the journal first and the
+/// archive second never misses a row.
+pub trait RowArchive: Send + Sync {
+    /// Returns the first archived offset range `(start, end)` that contains `offset` or starts above it; `end` is
+    /// exclusive. The range may contain holes.
     ///
     /// # Errors
-    /// When it cannot be told; the text is for the operator.
-    fn stretch_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String>;
+    /// Fails if the archive cannot be queried.
+    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String>;
 
-    /// Whether rows from `offset` on come from another machine, which may take as long as it likes to answer.
-    fn is_far(&self, stream: u32, offset: i64) -> bool {
+    /// Whether rows from `offset` on are in remote storage, where a read can block indefinitely.
+    fn is_remote(&self, stream: u32, offset: i64) -> bool {
         let _ = (stream, offset);
         false
     }
 
-    /// The name of the place that rows from `offset` on come from, for those who read what is far. All that is there falls silent
-    /// together.
-    fn far_place(&self, stream: u32, _offset: i64) -> String {
+    /// Name of the remote location that holds the rows from `offset` on. A location is a failure domain: the number of
+    /// reader threads per location is limited.
+    fn remote_location(&self, stream: u32, _offset: i64) -> String {
         stream.to_string()
     }
 
-    /// Gives rows of `[from, until)` in order, as offset, stamp in microseconds and canonical row, from the first one
-    /// there is on and until `take` returns false or an adjacent stretch ends. What is near ends where it is far.
+    /// Calls `visit` with the offset, timestamp in microseconds and canonical encoding of each archived row in `[from,
+    /// until)`, in order. Stops when `visit` returns false, at the end of a contiguous range, or where local rows end
+    /// and remote rows begin.
     ///
     /// # Errors
-    /// When they cannot be read; the text is for the operator.
-    fn rows(
+    /// Fails if the rows cannot be read.
+    fn read_rows(
         &self,
         stream: u32,
         from: i64,
         until: i64,
-        take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+        visit: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
     ) -> Result<(), String>;
 }
 
-/// No rows have left the journal.
+/// A [`RowArchive`] without rows, for a journal from which nothing is evicted.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NoArchive;
+pub struct EmptyArchive;
 
-impl Archive for NoArchive {
-    fn stretch_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
+impl RowArchive for EmptyArchive {
+    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
         Ok(None)
     }
 
-    fn rows(
+    fn read_rows(
         &self,
         _stream: u32,
         _from: i64,

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::SharedCore;
+use streamcast_sys::SharedCoreSignals;
 
-use super::thread::{only_when_idle, pin_to};
+use super::thread::{only_when_idle, try_pin_current_thread};
 
 /// Transactions follow each other closely when they begin less than this apart, on average.
 const DENSE: Duration = Duration::from_micros(700);
@@ -59,7 +59,7 @@ struct Shared {
     batches: AtomicU64,
     resting: AtomicBool,
     ends: AtomicBool,
-    core: Arc<SharedCore>,
+    core: Arc<SharedCoreSignals>,
 }
 
 impl Shared {
@@ -84,7 +84,7 @@ pub(super) struct Awake {
 
 impl Awake {
     /// Starts the thread for `core`. Without a core, or if it cannot start, nothing is kept awake.
-    pub(super) fn start(core: Option<usize>, shared_core: Arc<SharedCore>) -> Self {
+    pub(super) fn start(core: Option<usize>, shared_core: Arc<SharedCoreSignals>) -> Self {
         let epoch = Instant::now();
         let (until, batches) = (AtomicU64::new(0), AtomicU64::new(0));
         let (resting, ends) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -92,7 +92,7 @@ impl Awake {
         let thread = core.and_then(|core| {
             let shared = Arc::clone(&shared);
             let thread = std::thread::Builder::new().name("sc-awake".to_owned()).spawn(move || {
-                pin_to(&[core]);
+                try_pin_current_thread(&[core]);
                 if only_when_idle() {
                     stay(&shared);
                 }
@@ -195,7 +195,7 @@ mod tests {
         awake.thread.as_ref().expect("a thread").thread().unpark();
         std::thread::sleep(Duration::from_millis(5));
         assert!(!awake.shared.resting.load(Ordering::SeqCst), "it rests although it is wanted");
-        awake.shared.core.give_way();
+        awake.shared.core.yield_to_writer();
         rests(&awake);
         let shared = Arc::clone(&awake.shared);
         drop(awake);

@@ -1,12 +1,12 @@
-//! The journal's files as the thread uses them that moves the write-ahead log into the main one: piece by piece.
+//! VFS shim for the checkpointer's connection: coalesced, incrementally flushed checkpoint I/O.
 //!
-//! SQLite reads and writes page by page, writes all pages of a pass and then syncs. Through this file system pages that
-//! follow each other go together ([`Pass`]), and they are sent on their way to the disk while others are still written
-//! ([`streamcast_sys::writeback`]): else the disk gets megabytes at once, and the commits of that time wait behind them.
-//! In between the thread leaves its core to whoever wants it ([`give_way`]).
+//! SQLite copies the WAL page by page and syncs once at the end. This shim merges adjacent pages into larger reads and
+//! writes ([`CheckpointBuffer`]) and starts writeback while the checkpoint is still running. Otherwise the disk would
+//! receive megabytes at once and concurrent commits would queue behind them. The thread is throttled between writes.
 //!
-//! SQLite has no call for the descriptor of a file. In the structure of an open one it follows three pointers in the version
-//! that is built in; a file where a number stands there that is not a descriptor of it is written page by page.
+//! SQLite has no API for a file's descriptor. In the bundled version the descriptor follows three pointers in
+//! `unixFile`. The value found there is checked against the path, and a file that fails the check is written page by
+//! page.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_int, c_void};
@@ -22,99 +22,105 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rusqlite::ffi;
-use streamcast_sys::manner::{give_way, take_breaks};
-use streamcast_sys::writeback::Writeback;
+use streamcast_sys::manner::{enable_throttle, throttle};
+use streamcast_sys::writeback::IncrementalWriteback;
 
-use super::pass::{Pass, Target};
-use crate::vfs::emptied::end_at_once;
+use super::pass::{CheckpointBuffer, CheckpointTarget};
+use crate::vfs::emptied::exit_immediately;
 use crate::vfs::layer;
-use crate::vfs::layer::{Calls, Kind};
+use crate::vfs::layer::{BaseFileMethods, FileShim};
 
-/// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
-const NAME: &CStr = c"streamcast-checkpoint";
+/// Name under which the checkpoint VFS is registered with SQLite.
+const VFS_NAME: &CStr = c"streamcast-checkpoint";
 
-/// Where an open file of SQLite's own has its descriptor.
-const DESCRIPTOR_AT: usize = 3 * size_of::<*const c_void>();
+/// Byte offset of the file descriptor in SQLite's `unixFile` structure.
+const DESCRIPTOR_OFFSET: usize = 3 * size_of::<*const c_void>();
 
-/// How often the last pages of a pass are written again before we give up, and how long after the last time.
-const TRIES: usize = 50;
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// Attempts to write the last pages of a checkpoint before the process aborts.
+const FINAL_WRITE_ATTEMPTS: usize = 50;
+const FINAL_WRITE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-static MAIN: Kind<()> =
-    Kind::new(|theirs| ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..theirs });
-static LOG: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xRead: Some(read), ..theirs });
+static MAIN_FILE_SHIM: FileShim<()> =
+    FileShim::new(|base| ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..base });
+static WAL_SHIM: FileShim<()> = FileShim::new(|base| ffi::sqlite3_io_methods { xRead: Some(read), ..base });
 
-/// What a thread has in hand that moves a log.
-struct Hands {
-    pass: Pass,
-    writeback: Writeback,
-    /// Whether somebody waits for the pass.
-    awaited: Arc<AtomicBool>,
-    /// What is done when SQLite is about to rely on pages that could not be written.
-    give_up: fn(),
+/// Per-thread I/O state of the WAL checkpointer.
+struct CheckpointIo {
+    buffer: CheckpointBuffer,
+    writeback: IncrementalWriteback,
+    /// Set while another thread waits for the checkpoint, which disables throttling.
+    is_awaited: Arc<AtomicBool>,
+    /// Called when SQLite is about to rely on pages that could not be written. Tests replace it.
+    abort: fn(),
 }
 
-impl Default for Hands {
+impl Default for CheckpointIo {
     fn default() -> Self {
-        Self { pass: Pass::default(), writeback: Writeback::default(), awaited: Arc::default(), give_up: end_process }
+        Self {
+            buffer: CheckpointBuffer::default(),
+            writeback: IncrementalWriteback::default(),
+            is_awaited: Arc::default(),
+            abort: abort_process,
+        }
     }
 }
 
 thread_local! {
-    static HANDS: RefCell<Hands> = RefCell::default();
+    static CHECKPOINT_IO: RefCell<CheckpointIo> = RefCell::default();
 }
 
-/// The name to open the connection with; `None` where SQLite has no file system to build on.
+/// Registers the checkpoint VFS on first use and returns its name; `None` if SQLite has no default VFS.
 pub(super) fn vfs() -> Option<&'static CStr> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
-    *REGISTERED.get_or_init(|| layer::register(NAME, opened))
+    *REGISTERED.get_or_init(|| layer::register(VFS_NAME, on_open))
 }
 
-/// The calling thread, which moves logs, leaves its core to others in between unless `awaited` is set.
-pub(super) fn take_breaks_unless(awaited: Arc<AtomicBool>) {
-    HANDS.with_borrow_mut(|hands| hands.awaited = awaited);
-    take_breaks();
+/// Throttles the calling checkpointer thread between writes, except while `is_awaited` is set.
+pub(super) fn throttle_unless(is_awaited: Arc<AtomicBool>) {
+    CHECKPOINT_IO.with_borrow_mut(|io| io.is_awaited = is_awaited);
+    enable_throttle();
 }
 
-/// Nothing that reads the file from here on could be believed, and the log, which has all of it, might begin anew. So nobody gets
-/// to do anything; the next start moves the log from its beginning.
-fn end_process() {
-    end_at_once(
+/// Exits at once, because SQLite now considers unwritten pages checkpointed: readers would see stale data, and the WAL
+/// could be reset. The next start checkpoints the whole WAL again.
+fn abort_process() {
+    exit_immediately(
         "the last pages of a pass cannot be written to the journal; the next start has them in the write-ahead log",
     );
 }
 
-/// Has the main file written through this module, and the log read.
+/// Installs the write shim on a main database file, and the read shim on a WAL.
 ///
 /// # Safety
-/// As [`Kind::take`]; `file` was opened as `name`.
-unsafe fn opened(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
-    // SAFETY: the file is open, and its name ends with a zero.
-    let is_found = || unsafe { descriptor(file).is_some_and(|descriptor| is_of(descriptor, CStr::from_ptr(name))) };
-    let kind = if flags & ffi::SQLITE_OPEN_WAL != 0 {
-        &LOG
-    } else if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && !name.is_null() && is_found() {
-        &MAIN
+/// Same contract as [`FileShim::install`]; `file` was opened under `name`.
+unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
+    // SAFETY: the file is open, and its name is a NUL-terminated string.
+    let has_descriptor =
+        || unsafe { descriptor(file).is_some_and(|descriptor| refers_to_path(descriptor, CStr::from_ptr(name))) };
+    let shim = if flags & ffi::SQLITE_OPEN_WAL != 0 {
+        &WAL_SHIM
+    } else if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && !name.is_null() && has_descriptor() {
+        &MAIN_FILE_SHIM
     } else {
         return;
     };
-    // SAFETY: the caller says so.
-    unsafe { kind.take(file) };
+    // SAFETY: the caller upholds the contract of `install`.
+    unsafe { shim.install(file) };
 }
 
-/// The number that stands where an open file of SQLite's own has its descriptor.
+/// Reads the descriptor field of a `unixFile`; `None` if the value is negative.
 ///
 /// # Safety
 /// `file` is open.
 unsafe fn descriptor(file: *mut ffi::sqlite3_file) -> Option<c_int> {
-    // SAFETY: such a file is larger than three pointers and a number.
-    let number = unsafe { file.cast::<u8>().add(DESCRIPTOR_AT).cast::<c_int>().read() };
+    // SAFETY: a `unixFile` is larger than three pointers and an `int`.
+    let number = unsafe { file.cast::<u8>().add(DESCRIPTOR_OFFSET).cast::<c_int>().read() };
     (number >= 0).then_some(number)
 }
 
-/// Whether `descriptor` is one of the file of this name.
-fn is_of(descriptor: c_int, name: &CStr) -> bool {
-    // SAFETY: it is only asked what it is, and not closed.
+/// Whether `descriptor` refers to the same inode as the path `name`.
+fn refers_to_path(descriptor: c_int, name: &CStr) -> bool {
+    // SAFETY: the descriptor is only passed to `fstat`, and `ManuallyDrop` keeps it open.
     let open = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
     let path = Path::new(std::ffi::OsStr::from_bytes(name.to_bytes()));
     match (open.metadata(), path.metadata()) {
@@ -123,41 +129,45 @@ fn is_of(descriptor: c_int, name: &CStr) -> bool {
     }
 }
 
-/// The main file as a pass writes it.
-struct MainFile<'a> {
-    calls: &'static Calls,
+/// The main database file as the destination of a checkpoint.
+struct MainDatabaseFile<'a> {
+    calls: &'static BaseFileMethods,
     file: *mut ffi::sqlite3_file,
     descriptor: BorrowedFd<'a>,
-    /// `None` at the end of a pass: what the disk did not take is for the sync to tell then, because SQLite does not ask us.
-    writeback: Option<&'a mut Writeback>,
+    /// `None` for the final write of a checkpoint. SQLite ignores errors at that point, so a writeback error must be
+    /// left for the following sync to report.
+    writeback: Option<&'a mut IncrementalWriteback>,
 }
 
-impl MainFile<'_> {
-    /// Lets `act` go on with the pass of the calling thread.
+impl MainDatabaseFile<'_> {
+    /// Runs `action` with the calling thread's checkpoint buffer and the main file.
     ///
     /// # Safety
-    /// `file` came to [`opened`] as a main file and is not closed.
-    unsafe fn with(file: *mut ffi::sqlite3_file, act: impl FnOnce(&mut Pass, &mut MainFile<'_>) -> c_int) -> c_int {
-        // SAFETY: the caller says so.
-        let Some(((calls, ()), descriptor)) = (unsafe { MAIN.parts(file).zip(descriptor(file)) }) else {
+    /// `file` is an open main file on which [`on_open`] installed the shim.
+    unsafe fn with(
+        file: *mut ffi::sqlite3_file,
+        action: impl FnOnce(&mut CheckpointBuffer, &mut MainDatabaseFile<'_>) -> c_int,
+    ) -> c_int {
+        // SAFETY: the caller guarantees that the file is open and has the shim installed.
+        let Some(((calls, ()), descriptor)) = (unsafe { MAIN_FILE_SHIM.state(file).zip(descriptor(file)) }) else {
             return ffi::SQLITE_IOERR_WRITE;
         };
-        // SAFETY: SQLite closes it after its last call.
+        // SAFETY: SQLite closes the descriptor only after its last call on the file.
         let descriptor = unsafe { BorrowedFd::borrow_raw(descriptor) };
-        HANDS.with_borrow_mut(|Hands { pass, writeback, .. }| {
-            act(pass, &mut MainFile { calls, file, descriptor, writeback: Some(writeback) })
+        CHECKPOINT_IO.with_borrow_mut(|CheckpointIo { buffer, writeback, .. }| {
+            action(buffer, &mut MainDatabaseFile { calls, file, descriptor, writeback: Some(writeback) })
         })
     }
 }
 
-impl Target for MainFile<'_> {
-    fn write(&mut self, bytes: &[u8], at: i64) -> i32 {
-        // SAFETY: the file is open, and the bytes are there for the call.
-        let code = unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, at) };
+impl CheckpointTarget for MainDatabaseFile<'_> {
+    fn write(&mut self, bytes: &[u8], offset: i64) -> i32 {
+        // SAFETY: the file is open, and `bytes` outlives the call.
+        let code = unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) };
         let Some(writeback) = self.writeback.as_mut().filter(|_| code == ffi::SQLITE_OK) else { return code };
-        match writeback.wrote(self.descriptor, bytes.len()) {
+        match writeback.on_write(self.descriptor, bytes.len()) {
             Ok(()) => code,
-            // What did not reach the disk is not told twice: this is the sync that has failed.
+            // The kernel reports a writeback error only once, so this error counts as a failed sync.
             Err(error) => {
                 tracing::error!(%error, "the disk did not take what was written to the journal");
                 ffi::SQLITE_IOERR_FSYNC
@@ -167,80 +177,83 @@ impl Target for MainFile<'_> {
 
     fn reserve(&mut self, range: &Range<i64>) -> bool {
         let (descriptor, count) = (self.descriptor.as_raw_fd(), range.end - range.start);
-        ways_to_reserve(self.descriptor).is_some_and(|ways| {
-            // SAFETY: the call takes a descriptor and numbers.
-            ways.iter().all(|how| unsafe { libc::fallocate(descriptor, *how, range.start, count) } == 0)
+        fallocate_modes(self.descriptor).is_some_and(|modes| {
+            // SAFETY: `fallocate` takes only a descriptor and integers.
+            modes.iter().all(|mode| unsafe { libc::fallocate(descriptor, *mode, range.start, count) } == 0)
         })
     }
 }
 
-/// What gives a file room that writing over it does not need again; `None` where old bytes are not written over in place.
-fn ways_to_reserve(file: BorrowedFd<'_>) -> Option<&'static [c_int]> {
-    const ROOM: c_int = libc::FALLOC_FL_KEEP_SIZE;
+/// The `fallocate` modes after which overwriting a range cannot fail with `ENOSPC`; `None` on file systems not known to
+/// overwrite in place.
+fn fallocate_modes(file: BorrowedFd<'_>) -> Option<&'static [c_int]> {
+    const ALLOCATE: c_int = libc::FALLOC_FL_KEEP_SIZE;
     match rustix::fs::fstatfs(file).ok()?.f_type {
-        libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Some(&[ROOM]),
-        // A copy may have blocks in common with the file.
-        libc::XFS_SUPER_MAGIC => Some(&[ROOM, ROOM | libc::FALLOC_FL_UNSHARE_RANGE]),
+        libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Some(&[ALLOCATE]),
+        // On XFS, a reflink copy may share blocks with the file.
+        libc::XFS_SUPER_MAGIC => Some(&[ALLOCATE, ALLOCATE | libc::FALLOC_FL_UNSHARE_RANGE]),
         _ => None,
     }
 }
 
-unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, count: c_int, at: i64) -> c_int {
-    // SAFETY: SQLite gives `count` bytes.
+unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, count: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes `count` readable bytes.
     let page = unsafe { std::slice::from_raw_parts(data.cast(), count.max(0) as usize) };
-    // SAFETY: SQLite calls this for main files that came to `opened`.
-    let code = unsafe { MainFile::with(file, |pass, file| pass.write(page, at, file)) };
-    if !HANDS.with_borrow(|hands| hands.awaited.load(Ordering::Relaxed)) {
-        give_way();
+    // SAFETY: SQLite calls this method only for main files on which `on_open` installed the shim.
+    let code = unsafe { MainDatabaseFile::with(file, |buffer, file| buffer.write(page, offset, file)) };
+    if !CHECKPOINT_IO.with_borrow(|io| io.is_awaited.load(Ordering::Relaxed)) {
+        throttle();
     }
     code
 }
 
-/// Is told of the beginning and the end of a pass, among other things.
-unsafe extern "C" fn control(file: *mut ffi::sqlite3_file, what: c_int, argument: *mut c_void) -> c_int {
-    match what {
-        ffi::SQLITE_FCNTL_CKPT_START => HANDS.with_borrow_mut(|hands| hands.pass.begin()),
-        // SAFETY: as in `write`.
-        ffi::SQLITE_FCNTL_CKPT_DONE => unsafe { end(file) },
+/// `xFileControl` override that detects the start and the end of a checkpoint.
+unsafe extern "C" fn control(file: *mut ffi::sqlite3_file, opcode: c_int, argument: *mut c_void) -> c_int {
+    match opcode {
+        ffi::SQLITE_FCNTL_CKPT_START => CHECKPOINT_IO.with_borrow_mut(|io| io.buffer.begin()),
+        // SAFETY: SQLite calls this method only for main files on which `on_open` installed the shim.
+        ffi::SQLITE_FCNTL_CKPT_DONE => unsafe { finish_checkpoint(file) },
         _ => {}
     }
-    // SAFETY: as in `write`.
-    let Some((calls, ())) = (unsafe { MAIN.parts(file) }) else { return ffi::SQLITE_NOTFOUND };
-    // SAFETY: the arguments are passed on as they came.
-    unsafe { (calls.control)(file, what, argument) }
+    // SAFETY: SQLite calls this method only for main files on which `on_open` installed the shim.
+    let Some((calls, ())) = (unsafe { MAIN_FILE_SHIM.state(file) }) else { return ffi::SQLITE_NOTFOUND };
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    unsafe { (calls.control)(file, opcode, argument) }
 }
 
-/// Writes the last pages of a pass. There is room for them, and SQLite does not ask whether that went well.
+/// Flushes the last pages of a checkpoint, whose disk space is already allocated. SQLite ignores the result, so
+/// failures are retried and finally abort the process.
 ///
 /// # Safety
-/// `file` is as [`MainFile::with`] wants it.
-unsafe fn end(file: *mut ffi::sqlite3_file) {
-    for _ in 0..TRIES {
-        let last = |pass: &mut Pass, file: &mut MainFile<'_>| {
+/// Same contract as [`MainDatabaseFile::with`].
+unsafe fn finish_checkpoint(file: *mut ffi::sqlite3_file) {
+    for _ in 0..FINAL_WRITE_ATTEMPTS {
+        let last = |buffer: &mut CheckpointBuffer, file: &mut MainDatabaseFile<'_>| {
             file.writeback = None;
-            pass.end(file)
+            buffer.end(file)
         };
-        // SAFETY: the caller says so.
-        if unsafe { MainFile::with(file, last) } == ffi::SQLITE_OK {
+        // SAFETY: the caller upholds the contract of `MainDatabaseFile::with`.
+        if unsafe { MainDatabaseFile::with(file, last) } == ffi::SQLITE_OK {
             return;
         }
-        std::thread::sleep(TRY_AGAIN_AFTER);
+        std::thread::sleep(FINAL_WRITE_RETRY_DELAY);
     }
-    let give_up = HANDS.with_borrow_mut(|hands| {
-        hands.pass = Pass::default();
-        hands.give_up
+    let abort = CHECKPOINT_IO.with_borrow_mut(|io| {
+        io.buffer = CheckpointBuffer::default();
+        io.abort
     });
-    give_up();
+    abort();
 }
 
-unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
-    // SAFETY: SQLite calls this for logs that came to `opened`.
-    let Some((calls, ())) = (unsafe { LOG.parts(file) }) else { return ffi::SQLITE_IOERR_READ };
-    // SAFETY: SQLite has room for `count` bytes there.
+unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some((calls, ())) = (unsafe { WAL_SHIM.state(file) }) else { return ffi::SQLITE_IOERR_READ };
+    // SAFETY: SQLite passes a writable buffer of `count` bytes.
     let into = unsafe { std::slice::from_raw_parts_mut(data.cast::<u8>(), count.max(0) as usize) };
-    // SAFETY: the file is open, and there is room for as many bytes as are asked for.
-    let read = |into: &mut [u8], at| unsafe { (calls.read)(file, into.as_mut_ptr().cast(), into.len() as c_int, at) };
-    HANDS.with_borrow_mut(|hands| hands.pass.read(into, at, read))
+    // SAFETY: the file is open, and the length passed is that of the destination slice.
+    let read =
+        |into: &mut [u8], offset| unsafe { (calls.read)(file, into.as_mut_ptr().cast(), into.len() as c_int, offset) };
+    CHECKPOINT_IO.with_borrow_mut(|io| io.buffer.read(into, offset, read))
 }
 
 #[cfg(test)]
@@ -248,23 +261,24 @@ mod tests {
     use std::path::PathBuf;
 
     use rusqlite::Connection;
-    use streamcast_faults::{Call, arm_after};
+    use streamcast_faults::{FaultyCall, inject_fault_after};
 
     use super::*;
     use crate::settings::JournalSettings;
     use crate::{checkpoint, sql};
 
-    /// A journal with a table, and the connections that write to it and move its log.
+    /// Creates a journal with one table. Returns its directory, its path, a writer connection and a checkpointer
+    /// connection.
     fn journal() -> (tempfile::TempDir, PathBuf, Connection, Connection) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let writer = sql::open_writer(&path, &JournalSettings::default()).unwrap();
-        let mover = sql::open_checkpointer(&path).unwrap();
+        let checkpointer = sql::open_checkpointer(&path).unwrap();
         writer.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY, body TEXT)").unwrap();
-        (directory, path, writer, mover)
+        (directory, path, writer, checkpointer)
     }
 
-    /// Bytes that are in the table without the log, in the file alone.
+    /// Total length of the table's values in the main file alone, ignoring the WAL.
     fn stored_bytes(path: &Path) -> rusqlite::Result<Option<i64>> {
         let copy = path.with_file_name("copy.db");
         std::fs::copy(path, &copy).unwrap();
@@ -272,44 +286,44 @@ mod tests {
     }
 
     #[test]
-    fn the_file_has_what_was_moved_by_pieces() {
-        let (_directory, path, writer, mover) = journal();
-        let before = HANDS.with_borrow(|hands| format!("{:?}", hands.writeback));
+    fn coalesced_checkpoint_writes_reach_the_main_file() {
+        let (_directory, path, writer, checkpointer) = journal();
+        let before = CHECKPOINT_IO.with_borrow(|io| format!("{:?}", io.writeback));
         for _ in 0..3 {
             writer.execute("INSERT INTO t (body) VALUES (?1)", ["x".repeat(700_001)]).unwrap();
-            let (pages, moved) = checkpoint::passive(&mover).unwrap();
-            assert_eq!(pages, moved);
+            let (pages, checkpointed) = checkpoint::checkpoint_passive(&checkpointer).unwrap();
+            assert_eq!(pages, checkpointed);
         }
-        let after = HANDS.with_borrow(|hands| format!("{:?}", hands.writeback));
+        let after = CHECKPOINT_IO.with_borrow(|io| format!("{:?}", io.writeback));
         assert_ne!(before, after, "the file was not opened through this module");
         assert_eq!(stored_bytes(&path).unwrap(), Some(3 * 700_001));
     }
 
     thread_local! {
-        static GIVEN_UP: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+        static ABORTED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     }
 
-    /// A pass in which `times` writes fail after `spared`: whether SQLite noticed, whether we gave up, and whether
-    /// what was stored is in the file. `None` if there were fewer writes.
-    fn with_failures(spared: usize, times: usize) -> Option<(bool, bool, bool)> {
-        let (_directory, path, writer, mover) = journal();
-        checkpoint::passive(&mover).unwrap();
+    /// Runs a checkpoint in which `times` writes fail after `skipped` successful writes. Returns whether SQLite
+    /// reported an error, whether the shim aborted, and whether the main file has the data; `None` if no write failed.
+    fn with_failures(skipped: usize, times: usize) -> Option<(bool, bool, bool)> {
+        let (_directory, path, writer, checkpointer) = journal();
+        checkpoint::checkpoint_passive(&checkpointer).unwrap();
         writer.execute("INSERT INTO t (body) VALUES (?1)", ["x".repeat(30_000)]).unwrap();
-        GIVEN_UP.set(false);
-        HANDS.with_borrow_mut(|hands| hands.give_up = || GIVEN_UP.set(true));
-        let fault = arm_after(spared, Call::Write, &path, libc::EIO, times);
-        let noticed = checkpoint::passive(&mover).is_err();
-        let left = fault.left();
+        ABORTED.set(false);
+        CHECKPOINT_IO.with_borrow_mut(|io| io.abort = || ABORTED.set(true));
+        let fault = inject_fault_after(skipped, FaultyCall::Write, &path, libc::EIO, times);
+        let noticed = checkpoint::checkpoint_passive(&checkpointer).is_err();
+        let left = fault.remaining();
         drop(fault);
         let is_stored = stored_bytes(&path).is_ok_and(|sum| sum == Some(30_000));
-        (left < times).then(|| (noticed, GIVEN_UP.get(), is_stored))
+        (left < times).then(|| (noticed, ABORTED.get(), is_stored))
     }
 
     #[test]
-    fn a_write_that_fails_is_noticed_or_tried_again_until_we_give_up() {
-        let outcomes: Vec<_> = (0..).map_while(|spared| with_failures(spared, usize::MAX)).collect();
-        if ways_to_reserve(std::os::fd::AsFd::as_fd(&tempfile::tempfile().unwrap())).is_none() {
-            // Overlays and btrfs, say: no page is held back there.
+    fn failed_write_is_reported_retried_or_aborts() {
+        let outcomes: Vec<_> = (0..).map_while(|skipped| with_failures(skipped, usize::MAX)).collect();
+        if fallocate_modes(std::os::fd::AsFd::as_fd(&tempfile::tempfile().unwrap())).is_none() {
+            // On file systems such as overlayfs and btrfs, the shim buffers no pages.
             return assert!(
                 !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == (true, false, false)),
                 "{outcomes:?}"
@@ -322,13 +336,13 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_is_no_descriptor_of_the_file_is_not_taken_for_one() {
+    fn descriptor_of_another_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let (one, other) = (directory.path().join("one"), directory.path().join("other"));
         let (file, _other) = (File::create(&one).unwrap(), File::create(&other).unwrap());
         let name = |path: &Path| std::ffi::CString::new(path.as_os_str().as_bytes()).unwrap();
         let descriptor = std::os::fd::AsRawFd::as_raw_fd(&file);
-        assert!(is_of(descriptor, &name(&one)));
-        assert!(!is_of(descriptor, &name(&other)) && !is_of(c_int::MAX, &name(&one)));
+        assert!(refers_to_path(descriptor, &name(&one)));
+        assert!(!refers_to_path(descriptor, &name(&other)) && !refers_to_path(c_int::MAX, &name(&one)));
     }
 }

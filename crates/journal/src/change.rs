@@ -1,10 +1,10 @@
-//! What changes about a stream besides its rows: its validator, and that it is no more (docs/batches.md).
+//! Admin operations that delete a stream, purge its data in steps, or replace its validator.
 
 use rusqlite::{Connection, Transaction, params};
 
 use super::error::JournalError;
-use super::evict::STEP;
-use super::office::Office;
+use super::evict::ONLINE_STEP;
+use super::office::WriterContext;
 use super::sql;
 
 pub(super) const TABLES: &str = "
@@ -17,20 +17,20 @@ pub(super) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-/// Receipts or batches that one step of a deletion deletes, at most.
+/// Maximum number of receipts or batches deleted per purge step of a deleted stream.
 const STEP_BATCHES: i64 = 256;
-/// The same for marks of publishers, holes and erasures, which are small and lie side by side.
+/// Maximum number of marks, holes or erasures deleted per step. These records are small and stored contiguously.
 const STEP_RECORDS: i64 = 4096;
 
-/// Deletes some marks of a stream; false if it has none.
-pub(super) fn forget_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+/// Deletes up to [`STEP_RECORDS`] publisher marks of a stream. Returns false if none were left.
+pub(super) fn delete_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
     let sql = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
                (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
     Ok(connection.execute(sql, params![stream, STEP_RECORDS])? > 0)
 }
 
-/// Deletes some erasures or holes of a stream; false if it has none.
-fn forget_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+/// Deletes up to [`STEP_RECORDS`] erasures or holes of a stream. Returns false if none were left.
+fn delete_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
     let erasures = "DELETE FROM erasures WHERE stream = ?1 AND marker IN
                     (SELECT marker FROM erasures WHERE stream = ?1 LIMIT ?2)";
     let holes = "DELETE FROM skipped WHERE stream = ?1 AND first_offset IN
@@ -39,22 +39,22 @@ fn forget_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<b
     Ok(delete(erasures)? > 0 || delete(holes)? > 0)
 }
 
-/// A stream that is no more.
+/// Tombstone of a deleted stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deleted {
-    /// The UUID that it had.
+pub struct DeletedStream {
+    /// UUID of the deleted stream.
     pub stream_id: String,
-    /// The number that it had.
+    /// Journal id of the deleted stream.
     pub stream: u32,
-    /// The name that it had.
+    /// Name of the deleted stream, which a new stream may reuse.
     pub name: String,
-    /// When it was deleted, in microseconds.
+    /// Time of the deletion, in microseconds since the Unix epoch.
     pub deleted_us: i64,
-    /// When its storage was gone, in microseconds.
+    /// Time at which the stream's storage was fully removed, in microseconds; `None` while the purge is pending.
     pub purged_us: Option<i64>,
 }
 
-/// Records a stream's validator, or that it has none now; returns its version, 1 for the first.
+/// Stores or clears a stream's validator and returns the new validator version, starting at 1.
 pub(super) fn record_validator(
     transaction: &Transaction<'_>,
     stream: u32,
@@ -69,29 +69,30 @@ pub(super) fn record_validator(
     Ok(version as u64)
 }
 
-impl Office<'_> {
-    /// Gives a stream another validator, or none. Rows that were checked by the one before and are not committed yet
-    /// are sent back. Returns the new version.
+impl WriterContext<'_> {
+    /// Replaces or removes a stream's validator and returns the new version. Queued inserts that were checked against
+    /// an older version get [`AppendOutcome::StaleValidator`](crate::AppendOutcome::StaleValidator).
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// Fails if SQLite fails.
     pub fn set_validator(&mut self, stream: u32, source: Option<&str>) -> Result<u64, JournalError> {
-        let version = self.change("record a validator", |transaction| record_validator(transaction, stream, source))?;
-        if let Some(place) = self.index.get(&stream) {
-            self.streams[*place].validator_version = version;
+        let version =
+            self.transact("record a validator", |transaction| record_validator(transaction, stream, source))?;
+        if let Some(position) = self.index.get(&stream) {
+            self.streams[*position].validator_version = version;
         }
         Ok(version)
     }
 
-    /// Forgets a stream that is detached: its name is free, its number is never given again. Its rows, receipts, marks,
-    /// holes and erasures are still there and go with [`Office::purge_deleted`].
+    /// Deletes the record of a detached stream and writes its tombstone. The name becomes free; the id is never reused.
+    /// Rows, receipts, marks, holes and erasures remain until [`WriterContext::purge_deleted`] removes them.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn delete(&mut self, deleted: &Deleted) -> Result<(), JournalError> {
-        let Deleted { stream_id, stream, name, deleted_us, .. } = deleted;
-        self.change("delete a stream", |connection| {
-            // It may have been deleted before, and restored from a copy.
+    /// Fails if SQLite fails.
+    pub fn delete(&mut self, deleted: &DeletedStream) -> Result<(), JournalError> {
+        let DeletedStream { stream_id, stream, name, deleted_us, .. } = deleted;
+        self.transact("delete a stream", |connection| {
+            // A tombstone already exists if the stream was deleted before and then restored from a backup.
             connection.execute(
                 "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
@@ -101,29 +102,30 @@ impl Office<'_> {
         })
     }
 
-    /// The deleted streams of this name.
+    /// Returns the tombstones of all deleted streams that had this name.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn deletions_of(&self, name: &str) -> Result<Vec<Deleted>, JournalError> {
+    /// Fails if SQLite fails.
+    pub fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
         let fail = |source| JournalError::Sql { action: "read deletions", path: self.path.to_owned(), source };
         deleted(self.connection, Some(name)).map_err(fail)
     }
 
-    /// Deletes some rows, receipts, marks, holes or erasures of a deleted stream; true while there are more.
+    /// Deletes a bounded amount of a deleted stream's rows, receipts, marks, holes or erasures. Returns true while more
+    /// remain.
     ///
     /// # Errors
-    /// When SQLite refuses. The step may be repeated.
+    /// Fails if SQLite fails. The step can be retried.
     pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
         let mut receipts = 0;
-        let has_more = self.change("purge a deleted stream", |connection| {
-            // The SELECT in between keeps SQLite from reading all receipts, as in `receipts::forget`.
+        let has_more = self.transact("purge a deleted stream", |connection| {
+            // The extra `SELECT` level keeps SQLite from scanning the whole receipts table.
             receipts = connection.execute(
                 "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
                  (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",
                 params![stream, STEP_BATCHES],
             )?;
-            if receipts > 0 || forget_some_marks(connection, stream)? {
+            if receipts > 0 || delete_some_marks(connection, stream)? {
                 return Ok(true);
             }
             if !sql::has_batches(connection, stream)? {
@@ -133,11 +135,11 @@ impl Office<'_> {
                 "DELETE FROM batches_{stream} WHERE first_offset IN
                  (SELECT first_offset FROM batches_{stream} ORDER BY first_offset LIMIT ?1)"
             );
-            if connection.execute(&sql, [batches_of_step(connection, stream)?])? > 0 {
+            if connection.execute(&sql, [batches_per_step(connection, stream)?])? > 0 {
                 return Ok(true);
             }
-            // After the rows: a reader that is still at it would give those that were erased.
-            if forget_some_holes(connection, stream)? {
+            // Holes are deleted after the rows; otherwise a replay still in progress would return erased rows.
+            if delete_some_holes(connection, stream)? {
                 return Ok(true);
             }
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;
@@ -147,33 +149,34 @@ impl Office<'_> {
         Ok(has_more)
     }
 
-    /// Notes that nothing of a deleted stream is left.
+    /// Records in the tombstone that all storage of a deleted stream has been removed.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn note_deleted(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
+    /// Fails if SQLite fails.
+    pub fn mark_deletion_purged(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
         let sql = "UPDATE deleted SET purged_us = ?2 WHERE stream_id = ?1";
-        self.change("note a deletion", |connection| connection.execute(sql, params![stream_id, now_us]).map(drop))
+        self.transact("note a deletion", |connection| connection.execute(sql, params![stream_id, now_us]).map(drop))
     }
 }
 
-/// How many of the first batches of a stream one step deletes: commits wait for it by their bytes, as for an eviction.
-fn batches_of_step(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
+/// Number of leading batches to delete in one step. Commit latency depends on the bytes deleted, so the eviction byte
+/// budget applies.
+fn batches_per_step(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
     let sql = format!(
         "SELECT count(*) FROM
          (SELECT sum(bytes) OVER (ORDER BY first_offset) - bytes AS before FROM
           (SELECT first_offset, octet_length(body) AS bytes FROM batches_{stream} ORDER BY first_offset LIMIT ?1))
          WHERE before < ?2"
     );
-    connection.query_row(&sql, [STEP_BATCHES, STEP.bytes as i64], |row| row.get(0))
+    connection.query_row(&sql, [STEP_BATCHES, ONLINE_STEP.bytes as i64], |row| row.get(0))
 }
 
-/// The streams that are no more; those of one name if it is given.
-pub(super) fn deleted(connection: &Connection, name: Option<&str>) -> rusqlite::Result<Vec<Deleted>> {
+/// Reads the tombstones of deleted streams, optionally only those with the given name.
+pub(super) fn deleted(connection: &Connection, name: Option<&str>) -> rusqlite::Result<Vec<DeletedStream>> {
     let sql = "SELECT stream_id, stream, name, deleted_us, purged_us FROM deleted WHERE ?1 IS NULL OR name = ?1";
     let mut statement = connection.prepare(sql)?;
     let rows = statement.query_map([name], |row| {
-        Ok(Deleted {
+        Ok(DeletedStream {
             stream_id: row.get(0)?,
             stream: row.get(1)?,
             name: row.get(2)?,

@@ -1,12 +1,12 @@
-//! Keeping the write-ahead log short without making commits wait.
+//! Background WAL checkpointing, which bounds the size of the WAL without blocking commits.
 //!
-//! Moving pages from the log into the file takes long and is done by a thread of its own while commits go
-//! on. It never catches up with a busy writer, and SQLite starts the log over only when every page has been
-//! moved; so once little is left, the writer moves the rest between two commits. The file of the log keeps
-//! its length: commits overwrite it, which costs the disk less than extending it.
+//! A dedicated thread copies WAL pages into the main file while commits continue. That thread never catches up with a
+//! busy writer, and SQLite resets the WAL only once every page is checkpointed. So when few pages remain, the writer
+//! checkpoints them inline between two commits. The WAL file is not truncated, because overwriting is cheaper than
+//! extending.
 //!
-//! A sync of the main file that fails ends this for the life of the process: the system may have dropped
-//! pages that count as moved. The log then keeps everything until the next start reads it from the beginning.
+//! A failed sync of the main file disables checkpoints until the process exits: the kernel may have dropped pages that
+//! SQLite considers checkpointed. The WAL is then kept for recovery at the next start.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,26 +19,27 @@ use rusqlite::{Connection, ffi};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
-use super::thread::{CHECKPOINT_SLICE_NS, ask_for_slices, pin_to};
+use super::thread::{CHECKPOINT_SLICE_NS, request_time_slice, try_pin_current_thread};
 use super::{by_pieces, sql};
-use crate::vfs::emptied::end_if_emptied;
+use crate::vfs::emptied::exit_if_truncated;
 use crate::vfs::{index, layer};
 
-/// What the writer moves itself, at most, to finish what the thread began.
-const FINISH_BYTES: u64 = 512 << 10;
+/// Largest remainder of the WAL that the writer checkpoints inline, below the WAL size limit.
+const MAX_INLINE_BYTES: u64 = 512 << 10;
 
-/// Length of the log from which it is worth a warning that a reader keeps it from starting over.
-const WARN_BYTES: u64 = 64 << 20;
+/// WAL size at which a reader that blocks the WAL reset is first logged.
+const BLOCKED_WARN_BYTES: u64 = 64 << 20;
 
-/// By how much the log grows before something is tried again that a reader may have stood in the way of.
-const RETRY_BYTES: u64 = 64 << 10;
+/// WAL growth required before a checkpoint that a reader may have blocked is retried.
+const RETRY_GROWTH_BYTES: u64 = 64 << 10;
 
-/// Moves what it can without waiting for anyone. Returns the pages in the log and how many are moved.
-pub(super) fn passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
-    // Beforehand, as the pass may write the header anew.
+/// Runs a non-blocking (`PASSIVE`) checkpoint. Returns the number of pages in the WAL and how many of them are
+/// checkpointed.
+pub(super) fn checkpoint_passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
+    // Check for truncation first, because the checkpoint may rewrite the file header.
     layer::call_on_main_file(connection, |file, methods| {
-        // SAFETY: the methods are those of this open file, which no other thread uses.
-        unsafe { end_if_emptied(file, methods, || "journal.db".to_owned()) };
+        // SAFETY: `methods` belongs to this open file, which no other thread uses.
+        unsafe { exit_if_truncated(file, methods, || "journal.db".to_owned()) };
         Some(ffi::SQLITE_OK)
     })?;
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |row| {
@@ -47,60 +48,61 @@ pub(super) fn passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
     })
 }
 
-/// Pages that are in the file already, of the log with this number (it counts how often the log began anew).
+/// Number of checkpointed pages in one generation of the WAL. The generation counts WAL resets.
 #[derive(Clone, Copy)]
-struct Moved {
-    log: u32,
+struct CheckpointProgress {
+    wal_generation: u32,
     pages: u32,
 }
 
-impl Moved {
+impl CheckpointProgress {
     fn load(from: &AtomicU64) -> Self {
         let packed = from.load(Ordering::Acquire);
-        Self { log: (packed >> 32) as u32, pages: packed as u32 }
+        Self { wal_generation: (packed >> 32) as u32, pages: packed as u32 }
     }
 
     fn store(self, to: &AtomicU64) {
-        to.store(u64::from(self.log) << 32 | u64::from(self.pages), Ordering::Release);
+        to.store(u64::from(self.wal_generation) << 32 | u64::from(self.pages), Ordering::Release);
     }
 }
 
 #[derive(Default)]
-struct Shared {
+struct CheckpointerState {
     running: AtomicBool,
-    /// Somebody waits for the pass that is under way.
-    awaited: Arc<AtomicBool>,
-    /// A sync failed: the log must not start over any more.
-    broken: AtomicBool,
-    /// A failed sync of the log was made good: passes go on with another descriptor, or the system tells them of it again.
-    renewed: AtomicBool,
-    /// The log has no name any more: what is not in the file when the writer ends is lost.
-    nameless: AtomicBool,
-    /// The last pass failed, and that was said.
+    /// Set while a thread waits for the running checkpoint.
+    is_awaited: Arc<AtomicBool>,
+    /// A sync of the main file failed, so the WAL must never be reset again.
+    sync_failed: AtomicBool,
+    /// The writer recovered from a failed WAL sync. The checkpointer must reopen its connection, or its old descriptor
+    /// would report the same error again.
+    needs_reopen: AtomicBool,
+    /// The WAL file was unlinked, so commits not checkpointed before shutdown are lost.
+    wal_deleted: AtomicBool,
+    /// The last checkpoint failed and the failure was logged.
     failing: AtomicBool,
-    moved: AtomicU64,
-    passes: AtomicU64,
+    checkpointed: AtomicU64,
+    checkpoint_count: AtomicU64,
 }
 
-/// Whether the file can be relied on, for threads besides the writer's.
-pub(super) struct Condition(Arc<Shared>);
+/// Handle to the checkpointer's failure flags for threads other than the writer.
+pub(super) struct CheckpointerHealth(Arc<CheckpointerState>);
 
-impl Condition {
-    /// Whether a sync of the file has failed.
-    pub(super) fn is_broken(&self) -> bool {
-        self.0.broken.load(Ordering::Acquire)
+impl CheckpointerHealth {
+    /// Whether a sync of the main database file has failed.
+    pub(super) fn has_sync_failed(&self) -> bool {
+        self.0.sync_failed.load(Ordering::Acquire)
     }
 
-    /// The log was deleted, and no later process will find it.
-    pub(super) fn has_lost_its_log(&self) {
-        self.0.nameless.store(true, Ordering::Release);
+    /// Records that the WAL file was unlinked and cannot be recovered by a later process.
+    pub(super) fn set_wal_deleted(&self) {
+        self.0.wal_deleted.store(true, Ordering::Release);
     }
 }
 
-impl Shared {
-    fn failed(&self, error: &rusqlite::Error) {
+impl CheckpointerState {
+    fn record_failure(&self, error: &rusqlite::Error) {
         if is_failed_sync(error) {
-            self.broken.store(true, Ordering::Release);
+            self.sync_failed.store(true, Ordering::Release);
             tracing::error!(
                 %error,
                 "the journal could not be synced, and what it had may be lost; nothing more is committed until a start moves the \
@@ -111,58 +113,57 @@ impl Shared {
         }
     }
 
-    fn succeeded(&self) {
+    fn record_success(&self) {
         if self.failing.swap(false, Ordering::Relaxed) {
             tracing::info!("the write-ahead log can be moved into the journal again");
         }
     }
 }
 
-/// What whoever wants to commit is told once a sync of the file has failed.
-pub(super) const UNSYNCED: &str = "the journal could not be synced; the broker has to be started again";
+/// Error text for every commit attempted after a sync of the main file has failed.
+pub(super) const SYNC_FAILED_MESSAGE: &str = "the journal could not be synced; the broker has to be started again";
 
-/// Whether a sync failed, after which the system may have forgotten what was to be synced.
+/// Whether `error` is a failed sync, after which the kernel may have discarded the dirty pages.
 fn is_failed_sync(error: &rusqlite::Error) -> bool {
     error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_FSYNC)
 }
 
-/// The thread that moves the log into the file, and what the writer has to know of it.
-pub(super) struct Checkpointer {
-    shared: Arc<Shared>,
+/// The writer's handle to the checkpoint thread, with the state that decides when to checkpoint.
+pub(super) struct WalCheckpointer {
+    shared: Arc<CheckpointerState>,
     request: Option<Sender<u32>>,
     done: Receiver<()>,
     thread: Option<JoinHandle<()>>,
-    /// The number of the present log.
-    log: u32,
-    /// Pages in the log after the last commit.
+    /// Number of WAL resets observed so far.
+    wal_generation: u32,
+    /// Pages in the WAL after the last commit.
     pages: u64,
-    /// Bytes of a page in the log.
+    /// Size of one WAL frame, header included.
     page_bytes: u64,
-    /// Pages in the log when a pass was last asked for or the rest last moved; nothing is tried again before
-    /// the log has grown a little.
+    /// WAL size in pages at the last checkpoint attempt. The next attempt waits for [`RETRY_GROWTH_BYTES`] of growth.
     tried_at_pages: u64,
-    /// How often the writer moved the rest.
-    finished: u64,
-    /// Pages in the log when a reader was in the way the last time that the writer moved the rest; 0 if none was.
-    held_at_pages: u64,
-    /// Length of the log from which a reader in the way is worth a warning.
+    /// Number of checkpoints that the writer ran inline.
+    inline_count: u64,
+    /// WAL size in pages when a reader blocked the last inline checkpoint; 0 if it was not blocked.
+    blocked_at_pages: u64,
+    /// WAL size at which a blocking reader is logged next.
     warn_at_bytes: u64,
 }
 
-/// What the writer is to do for the log after a commit.
+/// The checkpoint work that the writer must do after a commit.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Duty {
-    Nothing,
-    /// Move the pages that are left.
-    Finish,
+pub(super) enum CheckpointAction {
+    Continue,
+    /// Checkpoint the remaining pages on the writer thread.
+    FinishInline,
 }
 
-impl Checkpointer {
+impl WalCheckpointer {
     pub(super) fn start(path: &Path, cores: &[usize]) -> Result<Self, JournalError> {
         let fail =
             |source| JournalError::Sql { action: "open the file for checkpoints", path: path.to_owned(), source };
         let connection = sql::open_checkpointer(path).map_err(fail)?;
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(CheckpointerState::default());
         let (request, requests) = bounded(1);
         let (finished, done) = bounded(1);
         let name = "sc-checkpoint".to_owned();
@@ -172,141 +173,150 @@ impl Checkpointer {
                 let shared = Arc::clone(&shared);
                 let (cores, path) = (cores.to_vec(), path.to_owned());
                 move || {
-                    pin_to(&cores);
-                    ask_for_slices(CHECKPOINT_SLICE_NS);
-                    by_pieces::take_breaks_unless(Arc::clone(&shared.awaited));
+                    try_pin_current_thread(&cores);
+                    request_time_slice(CHECKPOINT_SLICE_NS);
+                    by_pieces::throttle_unless(Arc::clone(&shared.is_awaited));
                     run(connection, &path, &requests, &finished, &shared);
                 }
             })
-            .map_err(|source| JournalError::Thread { name, source })?;
+            .map_err(|source| JournalError::ThreadSpawn { name, source })?;
         Ok(Self {
             shared,
             request: Some(request),
             done,
             thread: Some(thread),
-            log: 0,
+            wal_generation: 0,
             pages: 0,
             page_bytes: 0,
             tried_at_pages: 0,
-            finished: 0,
-            held_at_pages: 0,
-            warn_at_bytes: WARN_BYTES,
+            inline_count: 0,
+            blocked_at_pages: 0,
+            warn_at_bytes: BLOCKED_WARN_BYTES,
         })
     }
 
-    /// Decides what is due now that the log has `pages` pages of `page_bytes` bytes; asks the thread for a
-    /// pass where one is.
-    pub(super) fn after_commit(&mut self, pages: u64, page_bytes: u64, settings: &JournalSettings) -> Duty {
-        // The writer ends with it, and the broker with the writer: the log would never be short again.
+    /// Applies the checkpoint policy to a WAL of `pages` frames of `page_bytes` each, and starts a background
+    /// checkpoint if one is due.
+    pub(super) fn after_commit(&mut self, pages: u64, page_bytes: u64, settings: &JournalSettings) -> CheckpointAction {
+        // Without the checkpoint thread the WAL would grow without bound. The panic stops the writer, and with it the
+        // broker.
         assert!(!self.thread.as_ref().is_some_and(JoinHandle::is_finished), "the thread that moves the log has ended");
         if pages < self.pages {
-            self.log = self.log.wrapping_add(1);
+            self.wal_generation = self.wal_generation.wrapping_add(1);
             self.tried_at_pages = 0;
-            self.held_at_pages = 0;
-            self.warn_at_bytes = WARN_BYTES;
+            self.blocked_at_pages = 0;
+            self.warn_at_bytes = BLOCKED_WARN_BYTES;
         }
         (self.pages, self.page_bytes) = (pages, page_bytes);
-        let left = pages.saturating_sub(self.moved_pages());
-        let long = pages * page_bytes >= settings.wal_checkpoint_bytes;
-        // Every try costs the more the longer the log is, and one right after the other finds the same reader.
-        let is_held = pages < self.held_at_pages + self.held_at_pages / 64;
-        let overdue = pages * page_bytes >= settings.wal_limit_bytes && !is_held;
-        if overdue {
+        let remaining = pages.saturating_sub(self.checkpointed_pages());
+        let is_long = pages * page_bytes >= settings.wal_checkpoint_bytes;
+        // Back off in proportion to the WAL size: attempts get more expensive, and an immediate retry meets the same
+        // reader.
+        let is_blocked = pages < self.blocked_at_pages + self.blocked_at_pages / 64;
+        let is_over_limit = pages * page_bytes >= settings.wal_limit_bytes && !is_blocked;
+        if is_over_limit {
             self.wait();
-        } else if self.is_running() || pages * page_bytes < self.tried_at_pages * page_bytes + RETRY_BYTES {
-            return Duty::Nothing;
+        } else if self.is_running() || pages * page_bytes < self.tried_at_pages * page_bytes + RETRY_GROWTH_BYTES {
+            return CheckpointAction::Continue;
         }
-        // What the last pass found is known once it no longer runs.
-        if self.is_broken() {
-            return Duty::Nothing;
+        // The sync result of a background checkpoint is known only after that checkpoint has ended.
+        if self.has_sync_failed() {
+            return CheckpointAction::Continue;
         }
-        if overdue || (long && left * page_bytes <= FINISH_BYTES) {
+        if is_over_limit || (is_long && remaining * page_bytes <= MAX_INLINE_BYTES) {
             self.tried_at_pages = pages;
-            return Duty::Finish;
+            return CheckpointAction::FinishInline;
         }
-        if long || left * page_bytes >= settings.wal_step_bytes {
+        if is_long || remaining * page_bytes >= settings.wal_step_bytes {
             self.tried_at_pages = pages;
-            self.ask();
+            self.request_checkpoint();
         }
-        Duty::Nothing
+        CheckpointAction::Continue
     }
 
-    /// What came of moving the rest: pages in the log and how many of them are moved.
-    pub(super) fn finished(&mut self, outcome: rusqlite::Result<(u64, u64)>, settings: &JournalSettings) {
-        self.finished += 1;
+    /// Records the result of an inline checkpoint: pages in the WAL and pages checkpointed.
+    pub(super) fn inline_count(&mut self, outcome: rusqlite::Result<(u64, u64)>, settings: &JournalSettings) {
+        self.inline_count += 1;
         match outcome {
-            Ok((_, moved)) => {
-                self.shared.succeeded();
-                Moved { log: self.log, pages: moved as u32 }.store(&self.shared.moved);
-                self.held_at_pages = if moved < self.pages { self.pages } else { 0 };
+            Ok((_, checkpointed)) => {
+                self.shared.record_success();
+                CheckpointProgress { wal_generation: self.wal_generation, pages: checkpointed as u32 }
+                    .store(&self.shared.checkpointed);
+                self.blocked_at_pages = if checkpointed < self.pages { self.pages } else { 0 };
                 let log_bytes = self.pages * self.page_bytes;
-                if moved < self.pages && log_bytes >= self.warn_at_bytes {
+                if checkpointed < self.pages && log_bytes >= self.warn_at_bytes {
                     self.warn_at_bytes = log_bytes.saturating_mul(2);
                     let (pages, limit_bytes) = (self.pages, settings.wal_limit_bytes);
-                    tracing::warn!(pages, moved, limit_bytes, "a reader keeps the write-ahead log from starting over");
+                    tracing::warn!(
+                        pages,
+                        checkpointed,
+                        limit_bytes,
+                        "a reader keeps the write-ahead log from starting over"
+                    );
                 }
             }
-            Err(error) => self.shared.failed(&error),
+            Err(error) => self.shared.record_failure(&error),
         }
     }
 
-    /// Whether the log was deleted.
-    pub(super) fn is_nameless(&self) -> bool {
-        self.shared.nameless.load(Ordering::Acquire)
+    /// Whether the WAL file was unlinked while the journal was open.
+    pub(super) fn is_wal_deleted(&self) -> bool {
+        self.shared.wal_deleted.load(Ordering::Acquire)
     }
 
-    /// What tells others whether the log must stay as it is.
-    pub(super) fn condition(&self) -> Condition {
-        Condition(Arc::clone(&self.shared))
+    /// Returns a handle to the checkpointer's failure flags.
+    pub(super) fn health(&self) -> CheckpointerHealth {
+        CheckpointerHealth(Arc::clone(&self.shared))
     }
 
-    /// Whether the log must stay as it is.
-    pub(super) fn is_broken(&self) -> bool {
-        self.shared.broken.load(Ordering::Acquire)
+    /// Whether a sync of the main file has failed, which forbids resetting the WAL.
+    pub(super) fn has_sync_failed(&self) -> bool {
+        self.shared.sync_failed.load(Ordering::Acquire)
     }
 
-    /// A commit that failed was made void, and what comes later is synced: only a new descriptor does not report it again.
-    pub(super) fn made_good(&self) {
-        self.shared.renewed.store(true, Ordering::Release);
+    /// Makes the checkpoint thread reopen its connection after a failed commit was voided. Only a new descriptor does
+    /// not report the old sync error.
+    pub(super) fn request_reopen(&self) {
+        self.shared.needs_reopen.store(true, Ordering::Release);
     }
 
-    /// Whether the log may begin anew now.
-    pub(super) fn may_renew(&self) -> bool {
-        // In this order: a pass says that it has failed before it ends.
-        !self.is_running() && !self.is_broken()
+    /// Whether the WAL may be reset now: no checkpoint is running and no sync has failed.
+    pub(super) fn can_reset_wal(&self) -> bool {
+        // The order matters: a checkpoint sets `sync_failed` before it clears `running`.
+        !self.is_running() && !self.has_sync_failed()
     }
 
-    /// Beginning the log anew failed.
-    pub(super) fn renewal_failed(&self, error: &rusqlite::Error) {
-        self.shared.failed(error);
+    /// Records the error of a failed WAL reset.
+    pub(super) fn record_reset_failure(&self, error: &rusqlite::Error) {
+        self.shared.record_failure(error);
     }
 
-    /// Asks for a pass if anything is left to move.
-    pub(super) fn when_idle(&mut self) {
-        if self.pages > self.moved_pages() && !self.is_running() && !self.is_broken() {
-            self.ask();
+    /// Starts a background checkpoint if the WAL has pages that are not checkpointed yet.
+    pub(super) fn on_idle(&mut self) {
+        if self.pages > self.checkpointed_pages() && !self.is_running() && !self.has_sync_failed() {
+            self.request_checkpoint();
         }
     }
 
-    /// Ends the thread and closes its connection.
+    /// Stops the checkpoint thread and closes its connection.
     pub(super) fn close(&mut self) {
         self.request = None;
-        self.shared.awaited.store(true, Ordering::Relaxed);
+        self.shared.is_awaited.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic there has been printed already and there is nothing left to do.
+            // A panic of the checkpoint thread was already printed.
             let _ = thread.join();
         }
     }
 
-    /// Passes completed, by the thread and by the writer.
-    pub(super) fn passes(&self) -> u64 {
-        self.shared.passes.load(Ordering::Relaxed) + self.finished
+    /// Number of checkpoints so far, background and inline.
+    pub(super) fn checkpoint_count(&self) -> u64 {
+        self.shared.checkpoint_count.load(Ordering::Relaxed) + self.inline_count
     }
 
-    fn ask(&self) {
+    fn request_checkpoint(&self) {
         self.shared.running.store(true, Ordering::Release);
-        let asked = self.request.as_ref().is_some_and(|request| request.try_send(self.log).is_ok());
-        if !asked {
+        let requested = self.request.as_ref().is_some_and(|request| request.try_send(self.wal_generation).is_ok());
+        if !requested {
             self.shared.running.store(false, Ordering::Release);
         }
     }
@@ -315,56 +325,64 @@ impl Checkpointer {
         self.shared.running.load(Ordering::Acquire)
     }
 
-    /// Waits until no pass is under way.
+    /// Blocks until no background checkpoint is running.
     pub(super) fn wait(&self) {
-        self.shared.awaited.store(true, Ordering::Relaxed);
+        self.shared.is_awaited.store(true, Ordering::Relaxed);
         while self.is_running() {
-            // Only a hint: the thread may have said so for an earlier pass, or be gone.
+            // The `done` message is only a wake-up: it may belong to an earlier checkpoint, and the thread may have
+            // exited.
             if let Err(RecvTimeoutError::Disconnected) = self.done.recv_timeout(Duration::from_millis(10)) {
                 break;
             }
         }
-        self.shared.awaited.store(false, Ordering::Relaxed);
+        self.shared.is_awaited.store(false, Ordering::Relaxed);
     }
 
-    fn moved_pages(&self) -> u64 {
-        let moved = Moved::load(&self.shared.moved);
-        if moved.log == self.log { u64::from(moved.pages) } else { 0 }
+    fn checkpointed_pages(&self) -> u64 {
+        let checkpointed = CheckpointProgress::load(&self.shared.checkpointed);
+        if checkpointed.wal_generation == self.wal_generation { u64::from(checkpointed.pages) } else { 0 }
     }
 }
 
-impl Drop for Checkpointer {
+impl Drop for WalCheckpointer {
     fn drop(&mut self) {
         self.close();
     }
 }
 
-fn run(mut connection: Connection, path: &Path, requests: &Receiver<u32>, finished: &Sender<()>, shared: &Shared) {
-    for log in requests {
+fn run(
+    mut connection: Connection,
+    path: &Path,
+    requests: &Receiver<u32>,
+    finished: &Sender<()>,
+    shared: &CheckpointerState,
+) {
+    for wal_generation in requests {
         let mut reopened = Ok(());
-        if shared.renewed.swap(false, Ordering::AcqRel) {
+        if shared.needs_reopen.swap(false, Ordering::AcqRel) {
             reopened = sql::open_checkpointer(path)
                 .map(|opened| connection = opened)
-                .inspect_err(|_| shared.renewed.store(true, Ordering::Release));
+                .inspect_err(|_| shared.needs_reopen.store(true, Ordering::Release));
         }
-        // SQLite syncs the file only in the pass that moves the last page, which is the writer's: what is
-        // synced here does not wait for it there.
-        let moved = reopened.and_then(|()| {
-            let (_, moved) = passive(&connection)?;
-            sync_file(&connection).map(|()| moved)
+        // SQLite syncs the main file only in the checkpoint that copies the last page, which runs on the writer.
+        // Syncing here keeps that sync short.
+        let checkpointed = reopened.and_then(|()| {
+            let (_, checkpointed) = checkpoint_passive(&connection)?;
+            sync_file(&connection).map(|()| checkpointed)
         });
-        match moved {
-            Ok(moved) => {
-                Moved { log, pages: moved as u32 }.store(&shared.moved);
-                shared.passes.fetch_add(1, Ordering::Relaxed);
-                shared.succeeded();
+        match checkpointed {
+            Ok(checkpointed) => {
+                CheckpointProgress { wal_generation, pages: checkpointed as u32 }.store(&shared.checkpointed);
+                shared.checkpoint_count.fetch_add(1, Ordering::Relaxed);
+                shared.record_success();
             }
             Err(error) => {
-                // On this connection a write may tell of it as well. First, for the process ends as soon as it knows.
+                // On this connection a write can also report a failed sync. Reset the backfill count first, because the
+                // process exits once the failure is published.
                 if is_failed_sync(&error) {
-                    index::forget_moved(&connection);
+                    index::reset_backfill_count(&connection);
                 }
-                shared.failed(&error);
+                shared.record_failure(&error);
             }
         }
         shared.running.store(false, Ordering::Release);
@@ -372,9 +390,9 @@ fn run(mut connection: Connection, path: &Path, requests: &Receiver<u32>, finish
     }
 }
 
-/// Syncs the main file through SQLite's own descriptor (closing another one would drop SQLite's locks).
+/// Syncs the main file through SQLite's own descriptor. Closing a second descriptor would release SQLite's POSIX locks.
 fn sync_file(connection: &Connection) -> rusqlite::Result<()> {
-    // SAFETY: the method is that of this open file, which no other thread uses.
+    // SAFETY: the method belongs to this open file, which no other thread uses.
     layer::call_on_main_file(connection, |file, methods| unsafe {
         Some(methods.xSync?(file, ffi::SQLITE_SYNC_NORMAL | ffi::SQLITE_SYNC_DATAONLY))
     })
@@ -382,12 +400,13 @@ fn sync_file(connection: &Connection) -> rusqlite::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_faults::{Call, arm};
+    use streamcast_faults::{FaultyCall, inject_fault};
 
     use super::*;
 
-    /// Has a `pass` fail to sync pages that count as moved, takes these from the file, and lets a reader be the last to close it.
-    fn nothing_is_lost_by(open: fn(&Path) -> Connection, pass: fn(&Path, &Connection)) {
+    /// Makes the sync in `checkpoint` fail, reverts the unsynced pages in the main file, lets a reader close the
+    /// database last, and checks that the row survives.
+    fn assert_survives_failed_sync(open: fn(&Path) -> Connection, checkpoint: fn(&Path, &Connection)) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let rows = |connection: &Connection| connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0));
@@ -397,13 +416,14 @@ mod tests {
         let (mut on_disk, reader) = (std::fs::read(&path).unwrap(), Connection::open(&path).unwrap());
         reader.execute_batch("BEGIN").unwrap();
         assert_eq!(rows(&reader), Ok(1));
-        // A pass ends before this, so that SQLite counts its pages as moved without a sync.
+        // The reader stops the checkpoint before this commit, so SQLite counts the earlier pages as checkpointed
+        // without a sync.
         writer.execute_batch("INSERT INTO later VALUES (1)").unwrap();
-        passive(&writer).unwrap();
+        checkpoint_passive(&writer).unwrap();
         reader.execute_batch("COMMIT").unwrap();
-        let fault = arm(Call::Sync, &path, libc::EIO, 1);
-        pass(&path, &writer);
-        assert!(fault.has_struck());
+        let fault = inject_fault(FaultyCall::Sync, &path, libc::EIO, 1);
+        checkpoint(&path, &writer);
+        assert!(fault.is_exhausted());
         drop((fault, writer));
         on_disk.resize(std::fs::metadata(&path).unwrap().len() as usize, 0);
         std::fs::write(&path, on_disk).unwrap();
@@ -412,26 +432,29 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_has_lost_is_moved_again_by_whoever_comes_next() {
+    fn pages_dropped_by_a_failed_sync_are_checkpointed_again() {
         let journal = |path: &Path| sql::open_writer(path, &JournalSettings::default()).unwrap();
-        nothing_is_lost_by(journal, |path, _| {
-            let checkpointer = Checkpointer::start(path, &[]).unwrap();
-            checkpointer.ask();
+        assert_survives_failed_sync(journal, |path, _| {
+            let checkpointer = WalCheckpointer::start(path, &[]).unwrap();
+            checkpointer.request_checkpoint();
             checkpointer.wait();
         });
-        nothing_is_lost_by(journal, |_, writer| drop(passive(writer)));
-        nothing_is_lost_by(|path| index::open_database(path).unwrap(), |_, writer| drop(passive(writer)));
+        assert_survives_failed_sync(journal, |_, writer| drop(checkpoint_passive(writer)));
+        assert_survives_failed_sync(
+            |path| index::open_sqlite_database(path).unwrap(),
+            |_, writer| drop(checkpoint_passive(writer)),
+        );
     }
 
     #[test]
     #[should_panic(expected = "the thread that moves the log has ended")]
-    fn the_writer_does_not_go_on_without_the_thread() {
+    fn writer_panics_if_the_checkpointer_thread_exited() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         Connection::open(&path).unwrap().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)").unwrap();
-        let mut checkpointer = Checkpointer::start(&path, &[]).unwrap();
-        assert_eq!(checkpointer.after_commit(1, 4096, &JournalSettings::default()), Duty::Nothing);
-        // Without anybody who could ask for a pass it ends, as by a panic.
+        let mut checkpointer = WalCheckpointer::start(&path, &[]).unwrap();
+        assert_eq!(checkpointer.after_commit(1, 4096, &JournalSettings::default()), CheckpointAction::Continue);
+        // Dropping the request channel ends the checkpoint thread, as a panic would.
         checkpointer.request = None;
         while !checkpointer.thread.as_ref().unwrap().is_finished() {
             std::thread::yield_now();

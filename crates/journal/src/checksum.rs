@@ -1,22 +1,24 @@
-//! The checksum of a batch. SQLite has none for its main file, and a byte that a disk has changed would be served, sealed and
-//! published as if it had been sent.
+//! Batch checksums. SQLite does not checksum its main file, so without them a corrupt byte would be replayed, sealed
+//! and published.
 //!
-//! A batch keeps its size for life, or purging it would leave copies of its neighbours behind ([`super::purge`]). So the checksum
-//! is four bytes and no number, of which SQLite stores as many bytes as it needs; and a batch that has none never gets one.
+//! A stored batch must never change size, or purging it would leave stale copies of neighbouring batches in the file.
+//! The checksum is therefore a four-byte blob rather than a variable-length integer, and a batch without a checksum
+//! never gets one.
 
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 
 use super::sql::create_batches;
 
-/// What the functions here want of a query, as its first columns.
+/// The leading result columns that the checksum functions expect of a query.
 pub(super) const COLUMNS: &str = "first_offset, count, ts_us, stamps, body, checksum";
 
-/// A CRC-32, the highest byte first.
-pub(super) type Checksum = [u8; 4];
+/// Big-endian CRC-32 of a batch.
+pub(super) type BatchChecksum = [u8; 4];
 
-/// That of a batch: of its three numbers as eight bytes each, the lowest first, then its stamps and its body.
-pub(super) fn of(numbers: [i64; 3], stamps: Option<&str>, body: &[u8]) -> Checksum {
+/// Computes a batch's CRC-32 over its first offset, row count and last timestamp (each a little-endian `i64`), its
+/// encoded timestamps and its body.
+pub(super) fn compute(numbers: [i64; 3], stamps: Option<&str>, body: &[u8]) -> BatchChecksum {
     let mut sum = crc32fast::Hasher::new();
     sum.update(numbers.map(i64::to_le_bytes).as_flattened());
     sum.update(stamps.unwrap_or_default().as_bytes());
@@ -24,30 +26,33 @@ pub(super) fn of(numbers: [i64; 3], stamps: Option<&str>, body: &[u8]) -> Checks
     sum.finalize().to_be_bytes()
 }
 
-fn of_row(row: &Row<'_>, body: &[u8]) -> rusqlite::Result<Checksum> {
-    Ok(of([row.get(0)?, row.get(1)?, row.get(2)?], row.get_ref(3)?.as_str_or_null()?, body))
+fn compute_for_row(row: &Row<'_>, body: &[u8]) -> rusqlite::Result<BatchChecksum> {
+    Ok(compute([row.get(0)?, row.get(1)?, row.get(2)?], row.get_ref(3)?.as_str_or_null()?, body))
 }
 
-/// Whether a stored batch is what was written. One without a checksum is believed.
+/// Verifies a stored batch against its checksum. A batch without a checksum passes.
 pub(super) fn is_intact(row: &Row<'_>) -> bool {
     match (row.get_ref(4), row.get_ref(5)) {
         (_, Ok(ValueRef::Null)) => true,
-        (Ok(ValueRef::Text(body)), Ok(ValueRef::Blob(kept))) => of_row(row, body).is_ok_and(|sum| sum == kept),
+        (Ok(ValueRef::Text(body)), Ok(ValueRef::Blob(stored))) => {
+            compute_for_row(row, body).is_ok_and(|sum| sum == stored)
+        }
         _ => false,
     }
 }
 
-/// The checksum for a stored batch that gets another body. What was damaged stays so.
-pub(super) fn for_body(row: &Row<'_>, body: &[u8]) -> rusqlite::Result<Option<Checksum>> {
+/// Computes the checksum for a stored batch whose body is being replaced. A corrupt batch gets a wrong checksum, so the
+/// corruption stays detectable.
+pub(super) fn recompute_for_body(row: &Row<'_>, body: &[u8]) -> rusqlite::Result<Option<BatchChecksum>> {
     if row.get_ref(5)? == ValueRef::Null {
         return Ok(None);
     }
-    let sum = of_row(row, body)?;
+    let sum = compute_for_row(row, body)?;
     Ok(Some(if is_intact(row) { sum } else { sum.map(|byte| !byte) }))
 }
 
-/// The step to the format with checksums, for a journal that has none. Batches are copied: one that is older than a column of its
-/// table grows when it is first changed. After an orderly stop there are none.
+/// Returns the SQL of the format migration that adds checksums. The batch tables are copied, because after `ADD COLUMN`
+/// a row would grow on its first update. The tables are empty after a clean shutdown.
 pub(super) fn upgrade(connection: &Connection) -> rusqlite::Result<String> {
     let streams =
         "SELECT CAST(substr(name, 9) AS INTEGER) FROM sqlite_schema WHERE type = 'table' AND name GLOB 'batches_*'";

@@ -1,14 +1,14 @@
-//! Where each stream ended when somebody was last told of its rows, kept beside the journal as a witness.
+//! The high-watermark file, which records each stream's acknowledged end offset outside SQLite.
 //!
-//! SQLite takes a missing write-ahead log for an empty one, and a damaged page in it for its end. The journal alone cannot tell
-//! then that acknowledged rows are gone, and would give their offsets out again.
+//! SQLite treats a missing WAL as empty and a corrupt WAL frame as the end of the WAL. The journal alone therefore
+//! cannot detect that acknowledged rows were lost, and would assign their offsets again.
 //!
-//! The writer stores an end into mapped memory after the sync of its transaction, and never syncs that. So the file is never ahead
-//! of a journal that is whole. It is exact after the death of the process; after a loss of power it is as old as the kernel's last
-//! writing of it, and tells of less.
+//! The writer stores the end offset through a memory map after the transaction's sync, and never syncs the map. So the
+//! file is never ahead of an intact journal. It is exact after a process crash; after a power loss it may lag and
+//! detect fewer losses.
 //!
-//! When a stream's table is found not to be ahead, the identity of this file is noted beside its end. In a data root that was put
-//! back from a backup the file has another identity, however many rows it has taken since.
+//! Once a stream's Iceberg table was verified not to be ahead of the journal, the slot also records this file's
+//! identity. In a data root restored from a backup the file has a different identity, which triggers the check again.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -18,111 +18,116 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use memmap2::MmapRaw;
 use streamcast_proto::stream::record::StreamRecord;
-use streamcast_sys::disk::{hand_over, no_link};
+use streamcast_sys::disk::{chown_to_parent_owner, nofollow_options};
 
 use super::error::JournalError;
 
-/// The file's name below the data root.
-pub const ENDS_FILE: &str = "journal.ends";
+/// Name of the high-watermark file in the data root.
+pub const HIGH_WATERMARK_FILE: &str = "journal.ends";
 
-/// A stream has the slot of its number: its end, that once more mixed with its [`Tag`], and the [`identity`] of the file.
-type Slot = [[u8; 8]; 4];
+/// A stream's record in the high-watermark file, indexed by stream id: the end offset, the end offset XOR the
+/// [`StreamTag`], the file's [`identity`], and padding.
+type WatermarkSlot = [[u8; 8]; 4];
 
-/// The front of a [`Slot`], which is all that rows change.
-type End = [[u8; 8]; 2];
+/// The first two words of a [`WatermarkSlot`], which are the only ones a commit updates.
+type SlotPrefix = [[u8; 8]; 2];
 
-const SLOT_BYTES: usize = size_of::<Slot>();
+const SLOT_BYTES: usize = size_of::<WatermarkSlot>();
 
-/// The file grows by this much.
-const STEP_BYTES: usize = 4096;
+/// Granularity in which the high-watermark file grows.
+const GROWTH_BYTES: usize = 4096;
 
-/// How long the file is left alone when it could not grow.
+/// Delay before retrying after the high-watermark file could not be extended.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Tells a stream's slot from one that is damaged, half written, or left by a stream of another journal.
+/// Hash of a stream's UUID. Detects a slot that is corrupt, torn, or was written for a stream of another journal.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Tag(i64);
+pub(super) struct StreamTag(i64);
 
-impl Tag {
+impl StreamTag {
     pub(super) fn of(record: &StreamRecord) -> Self {
         Self(i64::from(crc32fast::hash(record.stream_id.as_bytes())) << 1 | 1)
     }
 
-    fn slot(self, end: i64, identity: i64) -> Slot {
+    fn slot(self, end: i64, identity: i64) -> WatermarkSlot {
         [end, end ^ self.0, identity, 0].map(i64::to_le_bytes)
     }
 }
 
-/// Tells a file from its copies: by its inode, and by its birth where the file system knows that, as numbers of inodes are used again.
+/// Distinguishes a file from its copies by inode number and, because inode numbers are reused, by birth time where
+/// available.
 fn identity(file: &File) -> io::Result<i64> {
-    let found = file.metadata()?;
-    let born = found.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-    Ok(found.ino() as i64 ^ born.as_nanos() as i64)
+    let metadata = file.metadata()?;
+    let birth_time =
+        metadata.created().ok().and_then(|birth_time| birth_time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Ok(metadata.ino() as i64 ^ birth_time.as_nanos() as i64)
 }
 
-/// The end that is noted for a stream, if one is, and the identity that goes with it.
-fn noted(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
-    let mut slot = Slot::default();
+/// Reads a stream's recorded end offset and file identity; `None` if the slot is missing or invalid.
+fn read_slot(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
+    let mut slot = WatermarkSlot::default();
     match file.read_exact_at(slot.as_flattened_mut(), u64::from(record.id) * SLOT_BYTES as u64) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let [end, mixed, identity, _] = slot.map(i64::from_le_bytes);
-    Ok((end ^ mixed == Tag::of(record).0).then_some((end, identity)))
+    let [end, check, identity, _] = slot.map(i64::from_le_bytes);
+    Ok((end ^ check == StreamTag::of(record).0).then_some((end, identity)))
 }
 
-/// Whether a stream may have gone on in a data root of which this one is a copy: its table was compared elsewhere, or never.
+/// Whether this data root may be an outdated copy for the stream: its Iceberg table was never compared with the
+/// journal, or only in another data root.
 #[must_use]
-pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
-    let Ok(file) = File::open(root.join(ENDS_FILE)) else { return true };
-    !matches!((noted(&file, record), identity(&file)), (Ok(Some((_, then))), Ok(now)) if then == now)
+pub fn may_be_stale_copy(root: &Path, record: &StreamRecord) -> bool {
+    let Ok(file) = File::open(root.join(HIGH_WATERMARK_FILE)) else { return true };
+    !matches!((read_slot(&file, record), identity(&file)), (Ok(Some((_, recorded))), Ok(now)) if recorded == now)
 }
 
-/// Notes that a stream has not gone on elsewhere, so that nobody has to ask again. It takes no rows meanwhile.
-pub fn note_original(root: &Path, record: &StreamRecord) {
-    write_slot(root, record.id, |file, at| {
-        let end = noted(file, record)?.map_or(record.end_offset, |(end, _)| end);
-        file.write_all_at(Tag::of(record).slot(end, identity(file)?).as_flattened(), at)
+/// Records that the stream's Iceberg table is not ahead of this data root, so later starts can skip the check. The
+/// stream must not accept rows during the call.
+pub fn mark_not_stale(root: &Path, record: &StreamRecord) {
+    write_slot(root, record.id, |file, position| {
+        let end = read_slot(file, record)?.map_or(record.end_offset, |(end, _)| end);
+        file.write_all_at(StreamTag::of(record).slot(end, identity(file)?).as_flattened(), position)
     });
 }
 
-/// As [`note_original`], for a stream that may take rows meanwhile: its end is left to the writer.
-pub fn note_original_in_service(root: &Path, stream: u32) {
-    write_slot(root, stream, |file, at| {
-        file.write_all_at(&identity(file)?.to_le_bytes(), at + size_of::<End>() as u64)
+/// Like [`mark_not_stale`], but safe while the stream accepts rows: the end offset in the slot is left to the writer.
+pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
+    write_slot(root, stream, |file, position| {
+        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<SlotPrefix>() as u64)
     });
 }
 
-/// Gives `write` the file and where the slot of a stream begins in it.
+/// Calls `write` with the high-watermark file and the position of the stream's slot. Errors are only logged.
 fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Result<()>) {
-    let at = u64::from(stream) * SLOT_BYTES as u64;
-    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(|file| write(&file, at)) {
+    let position = u64::from(stream) * SLOT_BYTES as u64;
+    if let Err(error) = open(&root.join(HIGH_WATERMARK_FILE)).and_then(|file| write(&file, position)) {
         tracing::debug!(%error, stream, "the next start may ask again whether the data root is an older copy");
     }
 }
 
-/// Offsets of a stream that were given out, and of which the journal knows nothing.
+/// A range of acknowledged offsets that is missing from the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
-    /// The stream's number in the journal.
+pub struct LostOffsets {
+    /// Journal id of the stream.
     pub stream: u32,
-    /// Its name.
+    /// Name of the stream.
     pub name: String,
-    /// The first of them.
+    /// First lost offset.
     pub first: i64,
-    /// The offset after the last that is known of.
+    /// Offset after the last row known to be lost.
     pub end: i64,
 }
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for LostOffsets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "offsets {} to {} of stream {:?}", self.first, self.end - 1, self.name)
     }
 }
 
-/// What `streams` have had beyond their ends.
-pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, JournalError> {
-    let path = root.join(ENDS_FILE);
+/// Compares `streams` with the high-watermark file and returns the acknowledged offsets beyond their ends.
+pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<LostOffsets>, JournalError> {
+    let path = root.join(HIGH_WATERMARK_FILE);
     let fail = |source| JournalError::Io { action: "read", path: path.clone(), source };
     match path.metadata() {
         Ok(found) if found.is_file() => {}
@@ -132,72 +137,83 @@ pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, J
     let file = File::open(&path).map_err(fail)?;
     let mut lost = Vec::new();
     for record in streams {
-        if let Some((end, _)) = noted(&file, record).map_err(fail)?.filter(|(end, _)| *end > record.end_offset) {
-            lost.push(Lost { stream: record.id, name: record.name.clone(), first: record.end_offset, end });
+        if let Some((end, _)) = read_slot(&file, record).map_err(fail)?.filter(|(end, _)| *end > record.end_offset) {
+            lost.push(LostOffsets { stream: record.id, name: record.name.clone(), first: record.end_offset, end });
         }
     }
     Ok(lost)
 }
 
-/// The writer's side of the file.
-pub(super) struct Ends {
+/// The writer's memory map of the high-watermark file.
+pub(super) struct HighWatermarkFile {
     path: PathBuf,
     map: Option<MmapRaw>,
-    /// When the file last could not grow, unless it has since. Rows are committed without it, and it is not tried for each of them.
-    failed: Option<Instant>,
+    /// Time of the last failed attempt to extend the file, cleared on success. Commits continue without the file, and
+    /// retries are rate-limited.
+    failed_at: Option<Instant>,
 }
 
-impl Ends {
-    /// Notes the ends of those `streams` that have none yet. They are on disk.
+impl HighWatermarkFile {
+    /// Maps the file and initialises the slots of `streams` that have none. The end offsets of `streams` must be
+    /// durable.
     pub(super) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
-        let mut ends = Self { path: root.join(ENDS_FILE), map: None, failed: None };
+        let mut ends = Self { path: root.join(HIGH_WATERMARK_FILE), map: None, failed_at: None };
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
-        for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
-            // Nobody knows yet where it has gone on, even if it has no row here.
+        for record in streams.iter().filter(|record| matches!(read_slot(&file, record), Ok(None))) {
+            // Identity 0 marks the stream as unverified: even an empty stream may have rows in another data root.
             if let Some(slot) = ends.slot(record.id) {
-                // SAFETY: the slot is within the mapping, and nobody has a reference to that.
-                unsafe { slot.write_volatile(Tag::of(record).slot(record.end_offset, 0)) };
+                // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
+                unsafe { slot.write_volatile(StreamTag::of(record).slot(record.end_offset, 0)) };
             }
         }
         ends
     }
 
-    /// The rows of a stream before `end` are on disk. No system call, but for a number beyond those so far.
-    pub(super) fn note(&mut self, stream: u32, tag: Tag, end: i64) {
+    /// Records that a stream's rows below `end` are durable. Makes no system call unless the file must grow.
+    pub(super) fn record(&mut self, stream: u32, tag: StreamTag, end: i64) {
         if let Some(slot) = self.slot(stream) {
-            let [end, mixed, ..] = tag.slot(end, 0);
-            // SAFETY: the slot is within the mapping, and nobody has a reference to that.
-            unsafe { slot.cast::<End>().write_volatile([end, mixed]) };
+            let [end, check, ..] = tag.slot(end, 0);
+            // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
+            unsafe { slot.cast::<SlotPrefix>().write_volatile([end, check]) };
         }
     }
 
-    fn slot(&mut self, stream: u32) -> Option<*mut Slot> {
-        let at = stream as usize * SLOT_BYTES;
-        let has_it = |map: &&MmapRaw| at + SLOT_BYTES <= map.len();
-        if self.map.as_ref().filter(has_it).is_none() && self.failed.is_none_or(|at| at.elapsed() >= RETRY_AFTER) {
-            let file = extended(&self.path, (at + SLOT_BYTES).next_multiple_of(STEP_BYTES));
+    fn slot(&mut self, stream: u32) -> Option<*mut WatermarkSlot> {
+        let position = stream as usize * SLOT_BYTES;
+        let covers_slot = |map: &&MmapRaw| position + SLOT_BYTES <= map.len();
+        if self.map.as_ref().filter(covers_slot).is_none()
+            && self.failed_at.is_none_or(|position| position.elapsed() >= RETRY_AFTER)
+        {
+            let file = open_with_length(&self.path, (position + SLOT_BYTES).next_multiple_of(GROWTH_BYTES));
             match file.and_then(|file| MmapRaw::map_raw(&file)) {
-                Ok(map) => (self.map, self.failed) = (Some(map), None),
+                Ok(map) => (self.map, self.failed_at) = (Some(map), None),
                 Err(error) => {
-                    if self.failed.is_none() {
+                    if self.failed_at.is_none() {
                         tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed until this file can grow");
                     }
-                    self.failed = Some(Instant::now());
+                    self.failed_at = Some(Instant::now());
                 }
             }
         }
-        self.map.as_ref().filter(has_it).map(|map| map.as_mut_ptr().wrapping_add(at).cast())
+        self.map.as_ref().filter(covers_slot).map(|map| map.as_mut_ptr().wrapping_add(position).cast())
     }
 }
 
-/// Opens the file for writing, or makes it.
+/// Opens the high-watermark file for writing, creating it if needed.
 fn open(path: &Path) -> io::Result<File> {
-    no_link().read(true).write(true).create(true).truncate(false).open(path).inspect(|_| hand_over(path))
+    nofollow_options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
+        .inspect(|_| chown_to_parent_owner(path))
 }
 
-/// Opens the file with at least so many `bytes`. All of them are written: a store into a hole on a full disk is a SIGBUS.
-fn extended(path: &Path, bytes: usize) -> io::Result<File> {
+/// Opens the file and extends it to at least `bytes`. Every byte is written, because storing into a sparse mapping on a
+/// full disk raises `SIGBUS`.
+fn open_with_length(path: &Path, bytes: usize) -> io::Result<File> {
     let file = open(path)?;
     let mut content = fs::read(path)?;
     content.resize(content.len().max(bytes), 0);
@@ -225,59 +241,59 @@ mod tests {
         }
     }
 
-    fn ends_lost(root: &Path, streams: &[StreamRecord]) -> Vec<i64> {
+    fn lost_ends(root: &Path, streams: &[StreamRecord]) -> Vec<i64> {
         lost(root, streams).unwrap().iter().map(|lost| lost.end).collect()
     }
 
     #[test]
-    fn the_file_grows_with_the_numbers_and_keeps_what_it_has() {
+    fn file_grows_with_stream_ids_and_keeps_existing_slots() {
         let root = tempfile::tempdir().unwrap();
         let streams = [record(1, "a"), record(2, "b"), record(127, "c"), record(128, "d"), record(9_000, "e")];
         for (record, end) in streams.iter().zip([6, 5, 7, 8, 1 << 60]) {
-            Ends::open(root.path(), &[]).note(record.id, Tag::of(record), end);
+            HighWatermarkFile::open(root.path(), &[]).record(record.id, StreamTag::of(record), end);
         }
-        assert_eq!(ends_lost(root.path(), &streams), [6, 7, 8, 1 << 60]);
+        assert_eq!(lost_ends(root.path(), &streams), [6, 7, 8, 1 << 60]);
     }
 
     #[test]
-    fn a_slot_that_is_damaged_or_of_another_stream_says_nothing() {
+    fn corrupt_or_foreign_slot_is_ignored() {
         let root = tempfile::tempdir().unwrap();
-        let (stream, path) = ([record(1, "a")], root.path().join(ENDS_FILE));
-        Ends::open(root.path(), &[]).note(1, Tag::of(&stream[0]), 9);
-        assert_eq!(ends_lost(root.path(), &stream), [9]);
-        assert_eq!(ends_lost(root.path(), &[record(1, "b"), record(300, "a")]), [0; 0]);
-        let whole = fs::read(&path).unwrap();
+        let (stream, path) = ([record(1, "a")], root.path().join(HIGH_WATERMARK_FILE));
+        HighWatermarkFile::open(root.path(), &[]).record(1, StreamTag::of(&stream[0]), 9);
+        assert_eq!(lost_ends(root.path(), &stream), [9]);
+        assert_eq!(lost_ends(root.path(), &[record(1, "b"), record(300, "a")]), [0; 0]);
+        let intact = fs::read(&path).unwrap();
         for bit in 0..128 {
-            let mut damaged = whole.clone();
-            damaged[SLOT_BYTES + bit / 8] ^= 1 << (bit % 8);
-            fs::write(&path, damaged).unwrap();
-            assert_eq!(ends_lost(root.path(), &stream), [0; 0], "bit {bit}");
+            let mut corrupt = intact.clone();
+            corrupt[SLOT_BYTES + bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, corrupt).unwrap();
+            assert_eq!(lost_ends(root.path(), &stream), [0; 0], "bit {bit}");
         }
     }
 
     #[test]
-    fn a_stream_is_a_copy_until_it_was_asked_about() {
+    fn stream_may_be_stale_until_marked() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
-        let copied = |root: &Path| streams.each_ref().map(|record| may_be_copied(root, record));
+        let copied = |root: &Path| streams.each_ref().map(|record| may_be_stale_copy(root, record));
         assert_eq!(copied(original.path()), [true; 3]);
-        Ends::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
+        HighWatermarkFile::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
         assert_eq!(copied(original.path()), [true; 3], "one without rows may have some elsewhere");
-        streams[..2].iter().for_each(|record| note_original(original.path(), record));
-        fs::copy(original.path().join(ENDS_FILE), copy.path().join(ENDS_FILE)).unwrap();
+        streams[..2].iter().for_each(|record| mark_not_stale(original.path(), record));
+        fs::copy(original.path().join(HIGH_WATERMARK_FILE), copy.path().join(HIGH_WATERMARK_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
-        Ends::open(copy.path(), &streams[..2]).note(1, Tag::of(&streams[0]), 6);
+        HighWatermarkFile::open(copy.path(), &streams[..2]).record(1, StreamTag::of(&streams[0]), 6);
         assert_eq!(copied(copy.path()), [true; 3], "a row tells nothing");
-        note_original_in_service(copy.path(), 1);
+        mark_not_stale_while_serving(copy.path(), 1);
         assert_eq!(copied(copy.path()), [false, true, true]);
-        streams.iter().for_each(|record| note_original(copy.path(), record));
+        streams.iter().for_each(|record| mark_not_stale(copy.path(), record));
         assert_eq!(copied(copy.path()), [false; 3]);
-        assert_eq!(ends_lost(copy.path(), &streams), [6]);
+        assert_eq!(lost_ends(copy.path(), &streams), [6]);
     }
 
     #[test]
-    fn a_file_that_cannot_be_made_stops_nothing() {
+    fn failure_to_create_the_file_is_not_fatal() {
         let root = tempfile::tempdir().unwrap();
-        Ends::open(&root.path().join("missing"), &[]).note(1, Tag(1), 9);
+        HighWatermarkFile::open(&root.path().join("missing"), &[]).record(1, StreamTag(1), 9);
     }
 }

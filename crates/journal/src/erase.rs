@@ -1,20 +1,20 @@
-//! Erasing rows (docs/batches.md, "Erasures"): at once for every reader, and then from the file.
+//! Logical erasure of rows (docs/reference/http-api.md, "Erasures").
 //!
-//! The transaction of an erasure makes holes of the rows' offsets, gives the erasure an offset of its own, the marker,
-//! and writes its receipt. From its commit on no reader gives the rows, wherever they lie. That their bytes go is the
-//! business of [`super::purge`].
+//! One transaction turns the rows' offsets into holes, assigns the erasure its own offset (the marker) and writes the
+//! receipt. After that commit no reader returns the rows, wherever they are stored. Their bytes are removed later by
+//! the [purge](super::purge).
 
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::Block;
-use streamcast_proto::stream::holes::Erasure;
+use streamcast_proto::FrameBlock;
+use streamcast_proto::stream::holes::ErasureRecord;
 use streamcast_proto::stream::offsets::CommitProof;
 
 use super::error::JournalError;
 use super::holes;
-use super::office::Office;
-use super::plan::StreamState;
-use super::receipts::{self, Keyed, Receipt, Tally};
-use super::transaction::{Failed, in_transaction};
+use super::office::WriterContext;
+use super::plan::WriterStreamState;
+use super::receipts::{self, IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
+use super::transaction::{TransactionFailure, in_transaction};
 
 pub(super) const TABLES: &str = "
     ALTER TABLE skipped ADD COLUMN marker INTEGER;
@@ -28,112 +28,126 @@ pub(super) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-/// An erasure that is recorded.
+/// A committed erasure, identified by the offset that it consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Marker {
-    /// Its own offset.
+pub struct ErasureMarker {
+    /// Offset assigned to the erasure itself.
     pub offset: i64,
-    /// How many rows it erased.
+    /// Number of rows erased.
     pub records: u32,
-    /// Its stamp, in microseconds.
+    /// Timestamp of the erasure, in microseconds since the Unix epoch.
     pub ts_us: i64,
-    /// When nothing held the rows' bytes any more, in microseconds.
+    /// Time at which the rows' bytes were removed from all storage, in microseconds; `None` until then.
     pub purged_us: Option<i64>,
-    /// Whether an earlier request with the same key made it.
+    /// Whether the erasure was made by an earlier request with the same idempotency key.
     pub duplicate: bool,
 }
 
-/// What came of an erasure.
+/// Result of [`WriterContext::erase`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Erased {
-    /// It is recorded.
-    Marked(Marker),
-    /// Its key was used for another body.
+pub enum ErasureOutcome {
+    /// The erasure is committed.
+    Recorded(ErasureMarker),
+    /// The idempotency key was already used with a different request body.
     KeyReused,
-    /// Its key is new, and no further one can be remembered.
+    /// The idempotency key is new, and the receipt table is full.
     ReceiptsFull,
-    /// The stream takes no rows: it is not served.
+    /// The stream is detached or stopping.
     NotServed,
-    /// The stream has no offsets left.
-    Exhausted,
+    /// The stream has no offset left for the marker.
+    OffsetsExhausted,
 }
 
-impl Office<'_> {
-    /// What came of an earlier erasure with the same key, if there was one.
+impl WriterContext<'_> {
+    /// Returns the outcome of an earlier erasure with the same idempotency key, if any.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn erased_before(&self, stream: u32, keyed: &Keyed, now_us: i64) -> Result<Option<Erased>, JournalError> {
-        let Some(receipt) = self.receipt(stream, keyed, now_us)? else { return Ok(None) };
-        if receipt.body_hash != keyed.body_hash {
-            return Ok(Some(Erased::KeyReused));
+    /// Fails if SQLite fails.
+    pub fn find_earlier_erasure(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> Result<Option<ErasureOutcome>, JournalError> {
+        let Some(receipt) = self.receipt(stream, idempotency_key, now_us)? else { return Ok(None) };
+        if receipt.body_hash != idempotency_key.body_hash {
+            return Ok(Some(ErasureOutcome::KeyReused));
         }
         let fail = |source| JournalError::Sql { action: "read an erasure", path: self.path.to_owned(), source };
         let purged_us = self.purged_us(stream, receipt.first_offset).map_err(fail)?;
-        let Receipt { first_offset: offset, count: records, ts_us, .. } = receipt;
-        Ok(Some(Erased::Marked(Marker { offset, records, ts_us, purged_us, duplicate: true })))
+        let IdempotencyReceipt { first_offset: offset, count: records, ts_us, .. } = receipt;
+        Ok(Some(ErasureOutcome::Recorded(ErasureMarker { offset, records, ts_us, purged_us, duplicate: true })))
     }
 
-    /// Erases the rows of a stream with these offsets, in ascending order.
+    /// Erases the rows at `offsets`, which must be in ascending order. Offsets that hold no row are ignored.
     ///
     /// # Errors
-    /// When SQLite refuses; nothing is erased then.
+    /// Fails if SQLite fails; nothing is erased in that case.
     pub fn erase(
         &mut self,
         stream: u32,
         offsets: &[i64],
-        keyed: Option<&Keyed>,
+        idempotency_key: Option<&IdempotencyKey>,
         now_us: i64,
-    ) -> Result<Erased, JournalError> {
-        let Some(place) = self.index.get(&stream).copied() else { return Ok(Erased::NotServed) };
-        if let Some(keyed) = keyed
-            && let Some(erased) = self.erased_before(stream, keyed, now_us)?
+    ) -> Result<ErasureOutcome, JournalError> {
+        let Some(position) = self.index.get(&stream).copied() else { return Ok(ErasureOutcome::NotServed) };
+        if let Some(idempotency_key) = idempotency_key
+            && let Some(erased) = self.find_earlier_erasure(stream, idempotency_key, now_us)?
         {
             return Ok(erased);
         }
-        if self.streams[place].is_leaving() {
-            return Ok(Erased::NotServed);
+        if self.streams[position].is_stopping() {
+            return Ok(ErasureOutcome::NotServed);
         }
-        if keyed.is_some() && !self.receipts.has_room(self.connection, 0, now_us) {
-            return Ok(Erased::ReceiptsFull);
+        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
+            return Ok(ErasureOutcome::ReceiptsFull);
         }
-        self.may_commit("erase rows")?;
-        let state = &mut self.streams[place];
-        let Some(marker) = state.end.assign(1) else { return Ok(Erased::Exhausted) };
+        self.ensure_can_commit("erase rows")?;
+        let state = &mut self.streams[position];
+        let Some(marker) = state.end.assign(1) else { return Ok(ErasureOutcome::OffsetsExhausted) };
         let ts_us = now_us.max(state.last_ts_us);
         let receipts = self.receipts.get();
-        let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, (self.receipts, now_us));
+        let written =
+            write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
         let records = match written {
             Ok(records) => records,
             Err(error) => {
-                state.end.abandon();
-                self.receipts.put_back(receipts);
-                return Err(self.undone("erase rows", error));
+                state.end.rollback();
+                self.receipts.restore(receipts);
+                return Err(self.record_failure("erase rows", error));
             }
         };
         let proof = CommitProof::after_commit();
-        state.end.settle(&proof);
-        self.ends.note(stream, state.tag, state.end.durable());
+        state.end.commit(&proof);
+        self.high_watermarks.record(stream, state.tag, state.end.durable());
         state.last_ts_us = ts_us;
         if let Some(counters) = &state.counters {
             let end = state.end.durable();
-            // Only readers who wait for the last rows need it, and the erasure is made.
-            let rows_end = state.tails.rows_end(self.connection, stream, end).unwrap_or(marker.get());
+            // The erasure is already committed, and only readers waiting for the last rows use this value, so fall back
+            // on error.
+            let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
             counters.note_erased_tail(rows_end, end);
             counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
-        // Without frames: nobody gets anything, and everybody knows where the stream ends.
+        // A block without frames notifies the shards of the new end offset and of the erased offsets.
         let taken_back = if records > 0 { offsets.to_vec() } else { Vec::new() };
-        let block = Block { end_offset: Some(state.end.durable()), taken_back, ..Block::default() };
-        self.moved.push((stream, block, ts_us));
-        Ok(Erased::Marked(Marker { offset: marker.get(), records, ts_us, purged_us: None, duplicate: false }))
+        let block =
+            FrameBlock { end_offset: Some(state.end.durable()), erased_offsets: taken_back, ..FrameBlock::default() };
+        self.advanced_streams.push((stream, block, ts_us));
+        Ok(ErasureOutcome::Recorded(ErasureMarker {
+            offset: marker.get(),
+            records,
+            ts_us,
+            purged_us: None,
+            duplicate: false,
+        }))
     }
 
-    /// The latest erasures of a stream, newest first.
+    /// Returns up to `limit` of a stream's most recent erasures, newest first.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<Marker>, JournalError> {
+    /// Fails if SQLite fails.
+    pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<ErasureMarker>, JournalError> {
         let fail = |source| JournalError::Sql { action: "read erasures", path: self.path.to_owned(), source };
         let mut statement = self
             .connection
@@ -143,7 +157,7 @@ impl Office<'_> {
             .map_err(fail)?;
         let rows = statement
             .query_map(params![stream, limit], |row| {
-                Ok(Marker {
+                Ok(ErasureMarker {
                     offset: row.get(0)?,
                     records: row.get(1)?,
                     ts_us: row.get(2)?,
@@ -162,34 +176,34 @@ impl Office<'_> {
     }
 }
 
-/// Records an erasure. Returns how many rows it erased.
+/// Commits an erasure with its holes and receipt. Returns the number of rows erased.
 fn write(
     connection: &mut Connection,
-    state: &StreamState,
+    state: &WriterStreamState,
     (marker, ts_us): (i64, i64),
     offsets: &[i64],
-    keyed: Option<&Keyed>,
-    (tally, now_us): (&Tally, i64),
-) -> Result<u32, Failed> {
+    idempotency_key: Option<&IdempotencyKey>,
+    (receipt_count, now_us): (&ReceiptCounter, i64),
+) -> Result<u32, TransactionFailure> {
     let stream = state.id;
     in_transaction(connection, |connection| {
-        let mut holes = holes::Holes::new(connection, stream);
-        let mut fresh: Vec<(i64, i64)> = Vec::new();
+        let mut holes = holes::HoleCursor::new(connection, stream);
+        let mut new_holes: Vec<(i64, i64)> = Vec::new();
         let mut records = 0;
         for &offset in offsets.iter().filter(|offset| **offset < marker) {
             if holes.contains(offset)? {
                 continue;
             }
             records += 1;
-            match fresh.last_mut() {
+            match new_holes.last_mut() {
                 Some((_, end)) if *end == offset => *end += 1,
                 Some((_, end)) if *end > offset => records -= 1,
-                _ => fresh.push((offset, offset + 1)),
+                _ => new_holes.push((offset, offset + 1)),
             }
         }
         let mut insert = connection
             .prepare_cached("INSERT INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)")?;
-        for (first, end) in fresh.into_iter().chain([(marker, marker + 1)]) {
+        for (first, end) in new_holes.into_iter().chain([(marker, marker + 1)]) {
             insert.execute(params![stream, first, end, marker])?;
         }
         connection
@@ -198,19 +212,20 @@ fn write(
         connection
             .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
             .execute(params![stream, marker + 1, ts_us])?;
-        let Some(Keyed { operation, key, body_hash }) = keyed else { return Ok(records) };
-        let receipt = Receipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
+        let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key else { return Ok(records) };
+        let receipt = IdempotencyReceipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
         receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
-        tally.add(connection, 1, now_us)?;
+        receipt_count.add(connection, 1, now_us)?;
         Ok(records)
     })
 }
 
-/// All erasures of a stream, in order.
-pub(super) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<Erasure>> {
+/// Reads all erasures of a stream in marker order.
+pub(super) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<ErasureRecord>> {
     let mut statement =
         connection.prepare_cached("SELECT marker, records, ts_us FROM erasures WHERE stream = ?1 ORDER BY marker")?;
-    let erasures = statement
-        .query_map([stream], |row| Ok(Erasure { marker: row.get(0)?, records: row.get(1)?, ts_us: row.get(2)? }))?;
+    let erasures = statement.query_map([stream], |row| {
+        Ok(ErasureRecord { marker: row.get(0)?, records: row.get(1)?, ts_us: row.get(2)? })
+    })?;
     erasures.collect()
 }

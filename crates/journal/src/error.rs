@@ -1,23 +1,23 @@
-//! Why the journal cannot be opened, changed or stopped.
+//! The journal's error type.
 
 use std::path::PathBuf;
 
-use streamcast_proto::stream::name::NameError;
+use streamcast_proto::stream::name::StreamNameError;
 
-use super::ends::Lost;
+use super::ends::LostOffsets;
 
-/// SQLite calls it an I/O error when the index of its log cannot be made, or grow.
-fn is_out_of_room(error: &rusqlite::Error) -> bool {
+/// Whether a SQLite error means a full disk. SQLite reports a failure to create or grow the WAL index as an I/O error.
+fn is_disk_full(error: &rusqlite::Error) -> bool {
     use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
     let code = error.sqlite_extended_error_code();
     matches!(code, Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL))
 }
 
-fn way_out(error: &rusqlite::Error) -> &'static str {
+fn advice(error: &rusqlite::Error) -> &'static str {
     use rusqlite::ffi::{SQLITE_CANTOPEN, SQLITE_READONLY_DIRECTORY};
     match error.sqlite_extended_error_code() {
-        _ if is_out_of_room(error) => "; make room on its disk",
-        // Not the refusal of a missing database, which has its own way out.
+        _ if is_disk_full(error) => "; make room on its disk",
+        // Excludes the missing-database error, which carries its own advice.
         Some(SQLITE_CANTOPEN) if error.to_string().starts_with("unable to open") => {
             "; see that it and its directory can be written, that its disk has inodes (`df -i`), and the limit of open files"
         }
@@ -26,8 +26,8 @@ fn way_out(error: &rusqlite::Error) -> &'static str {
     }
 }
 
-/// The first of them, and how many more there are.
-fn some_of(lost: &[Lost]) -> String {
+/// Describes the first lost range and the number of affected streams.
+fn describe_losses(lost: &[LostOffsets]) -> String {
     match lost {
         [] => String::new(),
         [only] => only.to_string(),
@@ -35,164 +35,164 @@ fn some_of(lost: &[Lost]) -> String {
     }
 }
 
-/// Why the journal cannot be opened, changed or stopped. Failures of single transactions are no errors of
-/// this kind: they are answered to the publishers as [`crate::Outcome::CommitFailed`].
+/// Error from opening, changing or stopping the journal. A failed commit of rows is not a `JournalError`; publishers
+/// receive it as [`crate::AppendOutcome::CommitFailed`].
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The journal cannot be asked at the moment.
-    #[error("the journal cannot be changed now: {why}")]
+    /// The writer is not accepting admin commands.
+    #[error("the journal cannot be changed now: {reason}")]
     Unavailable {
-        /// Why.
-        why: String,
+        /// Reason why the command could not be run.
+        reason: String,
     },
-    /// A stream of that name is there and has rows.
+    /// A stream to be adopted already exists and has rows.
     #[error("the journal has a stream {name:?} with rows already; move its data root away first")]
-    Taken {
-        /// The name.
+    StreamExists {
+        /// Name of the stream.
         name: String,
     },
-    /// Another process serves this data root.
+    /// Another process holds the lock on the data root.
     #[error(
         "the data root {} is in use by process {holder}: one process serves a data root at a time; stop that \
          process or choose another root with --root",
         .root.display()
     )]
     InUse {
-        /// The data root.
+        /// Path of the data root.
         root: PathBuf,
-        /// The process that holds it, `unknown` if it did not say.
+        /// Process id from the lock file, or `unknown`.
         holder: String,
     },
-    /// The file system refused.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::disk::what_it_lacks(.source))]
+    /// A file system operation failed.
+    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::disk::enospc_hint(.source))]
     Io {
-        /// What was being done.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// To which file or directory.
+        /// Path of the file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// Error from the operating system.
         source: std::io::Error,
     },
-    /// SQLite refused.
-    #[error("cannot {action} in the journal {}: {source}{}", .path.display(), way_out(.source))]
+    /// A SQLite operation failed.
+    #[error("cannot {action} in the journal {}: {source}{}", .path.display(), advice(.source))]
     Sql {
-        /// What was being done.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// The journal's file.
+        /// Path of the journal.
         path: PathBuf,
-        /// What SQLite said.
+        /// Error from SQLite.
         source: rusqlite::Error,
     },
-    /// The file is a database of something else.
+    /// The file is a SQLite database of another application.
     #[error(
         "{} is not a journal of streamcast-uring (application id {found:#x}); move it away or choose another root",
         .path.display()
     )]
-    Foreign {
-        /// The file.
+    NotAJournal {
+        /// Path of the database.
         path: PathBuf,
-        /// The application id it carries.
+        /// SQLite application id found in the file.
         found: i32,
     },
-    /// The journal was written by a newer version.
+    /// The journal was written by a newer version of the broker.
     #[error(
         "the journal {} has format {found} and this version knows formats up to {known}; run the version that wrote it",
         .path.display()
     )]
-    Newer {
-        /// The journal's file.
+    UnsupportedFormat {
+        /// Path of the journal.
         path: PathBuf,
-        /// Its format.
+        /// Format version of the file.
         found: i32,
-        /// The newest format known here.
+        /// Newest format version that this build supports.
         known: i32,
     },
-    /// What the journal holds contradicts itself.
-    #[error("the journal {} is damaged: {what}; restore it from a backup", .path.display())]
-    Damaged {
-        /// The journal's file.
+    /// The journal failed a consistency check.
+    #[error("the journal {} is damaged: {detail}; restore it from a backup", .path.display())]
+    Corrupt {
+        /// Path of the journal.
         path: PathBuf,
-        /// What does not fit, with the stream's name.
-        what: String,
+        /// Description of the inconsistency.
+        detail: String,
     },
-    /// The journal ends before rows that were acknowledged.
+    /// The high-watermark file shows that acknowledged rows are missing from the journal.
     #[error(
         "the journal {} lacks rows that were acknowledged: {}. Its -wal file was deleted or is damaged, or it is an older copy. \
          Put back what is missing, or go on without these rows: `streamcast-uring accept-loss`",
         .path.display(),
-        some_of(.lost)
+        describe_losses(.lost)
     )]
-    Lost {
-        /// The journal's file.
+    RowsLost {
+        /// Path of the journal.
         path: PathBuf,
-        /// What it lacks, for each stream that lacks any.
-        lost: Vec<Lost>,
+        /// The missing offset range of each affected stream.
+        lost: Vec<LostOffsets>,
     },
-    /// The name cannot be a directory.
+    /// The name is not valid for a durable stream.
     #[error(transparent)]
-    Name(#[from] NameError),
-    /// The declaration differs from what is recorded.
+    InvalidName(#[from] StreamNameError),
+    /// A stream's declaration differs from its record in the journal.
     #[error(
-        "stream {name:?} is declared with {what} {declared}, but the journal records {recorded}; declare it as \
+        "stream {name:?} is declared with {field} {declared}, but the journal records {recorded}; declare it as \
          recorded, migrate it (schema and sort_by: `migrate`), or give the new declaration another name"
     )]
-    Differs {
-        /// The stream.
+    DeclarationMismatch {
+        /// Name of the stream.
         name: String,
-        /// What differs: `schema`, `sort_by` or `exactly_once`.
-        what: &'static str,
-        /// As declared.
+        /// The differing setting: `schema`, `sort_by` or `exactly_once`.
+        field: &'static str,
+        /// Value in the declaration.
         declared: String,
-        /// As recorded.
+        /// Value recorded in the journal.
         recorded: String,
     },
-    /// A log cannot be closed while rows of it are in the journal.
+    /// A new log cannot start while rows of the current log are still in the journal.
     #[error("stream {name:?} has rows from offset {first} on in the journal; seal them first")]
-    RowsLeft {
-        /// The stream.
+    UnsealedRows {
+        /// Name of the stream.
         name: String,
-        /// The first of them.
+        /// Offset of the first row still in the journal.
         first: i64,
     },
-    /// No such stream in this journal.
+    /// The journal has no stream with this id.
     #[error("the journal records no stream with the number {stream}")]
-    Unknown {
-        /// The number asked for.
+    UnknownStream {
+        /// The requested stream id.
         stream: u32,
     },
-    /// One of the files of a data root is a symbolic link.
+    /// One of the data root's own files is a symbolic link.
     #[error(
         "{} is a symbolic link, which no file of a data root may be; put the file that it leads to in its place, with its -wal file if \
          it has one. For a disk of the journal's own, have the data root there and publish elsewhere (`published`)",
         .path.display()
     )]
-    Link {
-        /// The link.
+    Symlink {
+        /// Path of the symbolic link.
         path: PathBuf,
     },
-    /// A thread did not start.
+    /// A journal thread could not be spawned.
     #[error("cannot start the thread {name}: {source}")]
-    Thread {
-        /// The thread's name.
+    ThreadSpawn {
+        /// Name of the thread.
         name: String,
-        /// What the system said.
+        /// Error from the operating system.
         source: std::io::Error,
     },
-    /// The writer did not finish in time.
+    /// The writer did not drain its queue within the shutdown timeout.
     #[error("the writer did not commit what was queued within {seconds:.1} s")]
     StopTimeout {
-        /// The time it was given.
+        /// The timeout, in seconds.
         seconds: f64,
     },
-    /// The writer thread panicked; what was queued was not committed.
+    /// The writer thread panicked, and queued jobs were not committed.
     #[error("the writer thread panicked; restart the process")]
     WriterPanicked,
 }
 
 impl JournalError {
-    /// Whether SQLite had no room for a commit, or for the index of its log.
+    /// Whether SQLite ran out of disk space for a commit or for the WAL index.
     #[must_use]
-    pub fn is_out_of_room(&self) -> bool {
-        matches!(self, Self::Sql { source, .. } if is_out_of_room(source))
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Sql { source, .. } if is_disk_full(source))
     }
 }

@@ -1,7 +1,7 @@
-//! Deleting batches that are safe elsewhere, a few at a time.
+//! Eviction: incremental deletion of batches that have been sealed into Parquet files.
 //!
-//! A step is a transaction of its own that deletes whole batches from the front of a stream, so that a crash leaves a
-//! shorter log and never a hole. The pages it frees are used again by later commits; the file does not shrink.
+//! Each step is a separate transaction that deletes whole batches from the front of a stream, so a crash never leaves a
+//! gap. Later commits reuse the freed pages; the file does not shrink.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,149 +10,151 @@ use rusqlite::{Connection, params};
 
 use super::holes;
 
-/// How long what can be done later is put off for those who publish. Who publishes as much for longer is slowed down by it
-/// now and then, or it would never be done.
-pub const BURST: Duration = Duration::from_secs(10);
+/// How long background work is deferred in favour of publishers. Under longer sustained load the work competes with
+/// commits, or it would never run.
+pub const WRITE_BURST_GRACE: Duration = Duration::from_secs(10);
 
-/// By so many bytes that are overdue the writer pauses as long as it works.
-const PAUSE_BYTES: i64 = 256 << 20;
+/// Seal backlog at which the writer sleeps as long as it works.
+const EQUAL_PAUSE_BACKLOG_BYTES: i64 = 256 << 20;
 
-/// The longest that it pauses between two transactions.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// Longest throttling pause between two transactions.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long the writer leaves the core to those who take rows out of the journal, after work that took `took`, while
-/// `overdue_bytes` more than may be are in it.
-pub(super) fn pause(took: Duration, overdue_bytes: i64) -> Duration {
-    took.mul_f64(overdue_bytes.max(0) as f64 / PAUSE_BYTES as f64).min(LONGEST_PAUSE)
+/// How long the writer sleeps after `elapsed` of work so that sealing can catch up. Proportional to `backlog_bytes`,
+/// the bytes in the journal above the limit.
+pub(super) fn throttle_pause(elapsed: Duration, backlog_bytes: i64) -> Duration {
+    elapsed.mul_f64(backlog_bytes.max(0) as f64 / EQUAL_PAUSE_BACKLOG_BYTES as f64).min(MAX_PAUSE)
 }
 
-/// Quiet time after which evictions go on without a pause: between two transactions of busy publishers there is less.
-const LULL: Duration = Duration::from_millis(1);
+/// Idle time after which eviction steps run back to back. Gaps between the transactions of busy publishers are shorter.
+const IDLE_DELAY: Duration = Duration::from_millis(1);
 
-/// While frames keep coming, a step of an eviction is made no more often than this, and after a [`BURST`] than that.
-const EVICT_EVERY: Duration = Duration::from_millis(20);
-const EVICT_LATE_EVERY: Duration = Duration::from_millis(4);
+/// Minimum interval between eviction steps under write load, during the first [`WRITE_BURST_GRACE`].
+const STEP_INTERVAL: Duration = Duration::from_millis(20);
+const OVERDUE_STEP_INTERVAL: Duration = Duration::from_millis(4);
 
-/// How much one step deletes, so that a commit behind it waits for milliseconds at most.
+/// Limits for one eviction step, which bound the delay of the next commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Budget {
+pub(super) struct EvictionBudget {
     pub batches: u32,
     pub bytes: u64,
 }
 
-/// A step of the running writer: about a millisecond.
-pub(super) const STEP: Budget = Budget { batches: 512, bytes: 1 << 20 };
+/// Budget of a step on the running writer: about one millisecond of work.
+pub(super) const ONLINE_STEP: EvictionBudget = EvictionBudget { batches: 512, bytes: 1 << 20 };
 
-/// A step while nobody waits for a commit, and the largest of the running writer.
-pub(super) const OFFLINE_STEP: Budget = Budget { batches: 16_384, bytes: 32 << 20 };
+/// Budget of a step before the writer starts, and the upper bound for overdue steps.
+pub(super) const OFFLINE_STEP: EvictionBudget = EvictionBudget { batches: 16_384, bytes: 32 << 20 };
 
-/// What a step did.
+/// The batches and bytes deleted by one eviction step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct EvictionProgress {
     pub batches: u64,
     pub bytes: u64,
-    /// The offset before which the journal has no row now, if the step tells.
-    pub cut: Option<i64>,
-    /// Whether batches below the offset may be left.
-    pub more: bool,
+    /// Offset below which the journal now has no rows of the stream, if known.
+    pub evicted_below: Option<i64>,
+    /// Whether batches below the requested offset may remain.
+    pub has_more: bool,
 }
 
-/// What is to be deleted when there is time for it.
+/// Queue of pending evictions, and the policy for when and how much the writer evicts.
 #[derive(Default)]
-pub(super) struct Evictions {
-    /// Number of the stream and offset, the next one to be worked on first.
-    wanted: VecDeque<(u32, i64)>,
-    /// Since when there has always been something.
-    since: Option<Instant>,
+pub(super) struct EvictionScheduler {
+    /// Pairs of stream id and offset to evict below, in processing order.
+    pending: VecDeque<(u32, i64)>,
+    /// Time since which `pending` has been non-empty.
+    pending_since: Option<Instant>,
     last_step: Option<Instant>,
-    /// What was committed and has not been made up for by steps.
-    added: Budget,
+    /// Batches and bytes committed that eviction steps have not yet compensated for.
+    debt: EvictionBudget,
 }
 
-impl Evictions {
-    pub(super) fn ask(&mut self, stream: u32, below: i64) {
-        self.since.get_or_insert_with(Instant::now);
-        match self.wanted.iter_mut().find(|(wanted, _)| *wanted == stream) {
-            Some((_, asked)) => *asked = below.max(*asked),
-            None => self.wanted.push_back((stream, below)),
+impl EvictionScheduler {
+    pub(super) fn request(&mut self, stream: u32, below: i64) {
+        self.pending_since.get_or_insert_with(Instant::now);
+        match self.pending.iter_mut().find(|(pending, _)| *pending == stream) {
+            Some((_, requested)) => *requested = below.max(*requested),
+            None => self.pending.push_back((stream, below)),
         }
     }
 
-    /// What to work on; it has to be asked for again if it takes more than a step.
+    /// Takes the next pending eviction. The caller requests it again if one step does not finish it.
     pub(super) fn next(&mut self) -> Option<(u32, i64)> {
-        self.wanted.pop_front()
+        self.pending.pop_front()
     }
 
-    /// So many batches with so many bytes were committed.
-    pub(super) fn committed(&mut self, batches: usize, bytes: u64) {
-        self.added.batches = self.added.batches.saturating_add(batches as u32);
-        self.added.bytes += bytes;
+    /// Adds a committed transaction to the eviction debt.
+    pub(super) fn record_commit(&mut self, batches: usize, bytes: u64) {
+        self.debt.batches = self.debt.batches.saturating_add(batches as u32);
+        self.debt.bytes += bytes;
     }
 
-    /// What steps have to make up for: nothing during a burst.
-    fn owed(&self) -> Budget {
-        if self.is_late() { self.added } else { Budget::default() }
+    /// The debt that eviction steps must pay off; zero during the burst grace period.
+    fn current_debt(&self) -> EvictionBudget {
+        if self.is_overdue() { self.debt } else { EvictionBudget::default() }
     }
 
-    /// What the next step may delete. Those that are late delete twice as much as comes, however large the transactions are.
-    pub(super) fn budget(&self) -> Budget {
-        let Budget { batches, bytes } = self.owed();
-        Budget {
-            batches: batches.saturating_mul(2).clamp(STEP.batches, OFFLINE_STEP.batches),
-            bytes: (2 * bytes).clamp(STEP.bytes, OFFLINE_STEP.bytes),
+    /// Budget of the next step. Overdue steps delete twice the committed volume, so eviction keeps up with transactions
+    /// of any size.
+    pub(super) fn budget(&self) -> EvictionBudget {
+        let EvictionBudget { batches, bytes } = self.current_debt();
+        EvictionBudget {
+            batches: batches.saturating_mul(2).clamp(ONLINE_STEP.batches, OFFLINE_STEP.batches),
+            bytes: (2 * bytes).clamp(ONLINE_STEP.bytes, OFFLINE_STEP.bytes),
         }
     }
 
-    /// A step is over. What it has left of its budget, on a stream with little to delete, is for the next ones.
-    pub(super) fn stepped(&mut self, step: Step) {
-        let Budget { batches, bytes } = self.owed();
-        self.added = Budget {
+    /// Subtracts a finished step from the debt. Unused budget carries over to the next steps.
+    pub(super) fn record_step(&mut self, step: EvictionProgress) {
+        let EvictionBudget { batches, bytes } = self.current_debt();
+        self.debt = EvictionBudget {
             batches: batches.saturating_sub(step.batches as u32 / 2),
             bytes: bytes.saturating_sub(step.bytes / 2),
         };
         self.last_step = Some(Instant::now());
-        if self.wanted.is_empty() {
-            self.since = None;
+        if self.pending.is_empty() {
+            self.pending_since = None;
         }
     }
 
-    fn is_late(&self) -> bool {
-        self.since.is_some_and(|since| since.elapsed() >= BURST)
+    fn is_overdue(&self) -> bool {
+        self.pending_since.is_some_and(|pending_since| pending_since.elapsed() >= WRITE_BURST_GRACE)
     }
 
-    /// Quiet time after which a step is made; `None` if there is nothing to delete.
-    pub(super) fn lull(&self) -> Option<Duration> {
-        let lull = if self.is_late() { Duration::ZERO } else { LULL };
-        (!self.wanted.is_empty()).then_some(lull)
+    /// Idle time after which the writer runs an eviction step; `None` if nothing is pending.
+    pub(super) fn idle_delay(&self) -> Option<Duration> {
+        let idle_delay = if self.is_overdue() { Duration::ZERO } else { IDLE_DELAY };
+        (!self.pending.is_empty()).then_some(idle_delay)
     }
 
-    /// Whether a step is made although frames keep coming.
+    /// Whether an eviction step is due even though the writer is busy.
     pub(super) fn is_due(&self) -> bool {
-        let every = if self.is_late() { EVICT_LATE_EVERY } else { EVICT_EVERY };
-        !self.wanted.is_empty() && self.last_step.is_none_or(|last| last.elapsed() >= every)
+        let interval = if self.is_overdue() { OVERDUE_STEP_INTERVAL } else { STEP_INTERVAL };
+        !self.pending.is_empty() && self.last_step.is_none_or(|last| last.elapsed() >= interval)
     }
 }
 
-/// The end of a stream, which has to be written down when its last batch goes.
+/// A stream's end offset and last timestamp, which must be persisted when its last batch is evicted.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct End {
+pub(super) struct StreamEnd {
     pub offset: i64,
-    /// The stamp of the last row there ever was.
+    /// Timestamp of the stream's last row, in microseconds.
     pub last_ts_us: Option<i64>,
 }
 
-/// Deletes batches of `stream` that have no row from `below` on, within a transaction that the caller began and commits.
+/// Deletes batches of `stream` that lie entirely below `below`, up to `budget`. Runs inside the caller's transaction.
 pub(super) fn step(
     connection: &Connection,
     stream: u32,
     below: i64,
-    end: End,
-    budget: Budget,
-) -> rusqlite::Result<Step> {
-    // No file ends behind rows that were erased, and their batch would wait for a later row that may never come.
+    end: StreamEnd,
+    budget: EvictionBudget,
+) -> rusqlite::Result<EvictionProgress> {
+    // Skip over trailing holes. No Parquet file covers erased offsets, so their batch would otherwise wait for a later
+    // row that may never arrive.
     let below = holes::first_outside(connection, stream, below, end.offset)?;
-    let mut step = Step::default();
-    let mut cut = None;
+    let mut step = EvictionProgress::default();
+    let mut evicted_below = None;
     {
         let sql = format!(
             "SELECT first_offset + count, octet_length(body) FROM batches_{stream}
@@ -160,31 +162,33 @@ pub(super) fn step(
         );
         let mut statement = connection.prepare_cached(&sql)?;
         let mut rows = statement.query([below])?;
-        step.cut = Some(below);
+        step.evicted_below = Some(below);
         while let Some(row) = rows.next()? {
             let batch_end: i64 = row.get(0)?;
             if batch_end > below || step.batches >= u64::from(budget.batches) || step.bytes >= budget.bytes {
-                (step.cut, step.more) = (cut, batch_end <= below);
+                (step.evicted_below, step.has_more) = (evicted_below, batch_end <= below);
                 break;
             }
             step.batches += 1;
             step.bytes += row.get::<_, i64>(1)?.max(0) as u64;
-            cut = Some(batch_end);
+            evicted_below = Some(batch_end);
         }
     }
-    let Some(cut) = cut else { return Ok(step) };
-    if !step.more && cut >= end.offset {
-        // Nothing that is left tells where the stream ends.
+    let Some(evicted_below) = evicted_below else { return Ok(step) };
+    if !step.has_more && evicted_below >= end.offset {
+        // With the last batch gone, only the `streams` table records where the stream ends.
         connection
             .prepare_cached("UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = ?3 WHERE id = ?1")?
             .execute(params![stream, end.offset, end.last_ts_us])?;
     }
-    connection.prepare_cached(&format!("DELETE FROM batches_{stream} WHERE first_offset < ?1"))?.execute([cut])?;
+    connection
+        .prepare_cached(&format!("DELETE FROM batches_{stream} WHERE first_offset < ?1"))?
+        .execute([evicted_below])?;
     Ok(step)
 }
 
-/// The offset of the first row that the journal still has of a stream, if it has any.
-pub(super) fn first_kept(connection: &Connection, stream: u32) -> rusqlite::Result<Option<i64>> {
+/// Offset of the stream's oldest row in the journal, if it has any.
+pub(super) fn first_stored_offset(connection: &Connection, stream: u32) -> rusqlite::Result<Option<i64>> {
     connection.query_row(&format!("SELECT min(first_offset) FROM batches_{stream}"), [], |row| row.get(0))
 }
 
@@ -193,53 +197,57 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_writer_pauses_the_longer_the_more_is_overdue() {
-        let took = Duration::from_millis(2);
-        assert_eq!(pause(took, 0), Duration::ZERO);
-        assert_eq!(pause(took, -1 << 40), Duration::ZERO);
-        assert_eq!(pause(took, PAUSE_BYTES), took);
-        assert_eq!(pause(took, 4 * PAUSE_BYTES), 4 * took);
-        assert_eq!(pause(took, i64::MAX), LONGEST_PAUSE);
+    fn pause_grows_with_the_seal_backlog() {
+        let elapsed = Duration::from_millis(2);
+        assert_eq!(throttle_pause(elapsed, 0), Duration::ZERO);
+        assert_eq!(throttle_pause(elapsed, -1 << 40), Duration::ZERO);
+        assert_eq!(throttle_pause(elapsed, EQUAL_PAUSE_BACKLOG_BYTES), elapsed);
+        assert_eq!(throttle_pause(elapsed, 4 * EQUAL_PAUSE_BACKLOG_BYTES), 4 * elapsed);
+        assert_eq!(throttle_pause(elapsed, i64::MAX), MAX_PAUSE);
     }
 
     #[test]
-    fn steps_that_are_late_outrun_large_transactions() {
-        let mut evictions = Evictions::default();
-        evictions.ask(1, 10);
-        evictions.committed(1_000, 8 << 20);
-        assert_eq!(evictions.budget(), STEP, "a burst is not held up");
-        evictions.since = Instant::now().checked_sub(BURST);
-        assert_eq!(evictions.budget(), Budget { batches: 2_000, bytes: 16 << 20 });
-        evictions.stepped(Step { batches: 2, bytes: 2 << 20, ..Step::default() });
-        assert_eq!(evictions.budget(), Budget { batches: 1_998, bytes: 14 << 20 }, "a quiet stream has had that one");
-        evictions.committed(1 << 20, 1 << 30);
+    fn overdue_steps_outpace_large_transactions() {
+        let mut evictions = EvictionScheduler::default();
+        evictions.request(1, 10);
+        evictions.record_commit(1_000, 8 << 20);
+        assert_eq!(evictions.budget(), ONLINE_STEP, "a burst is not held up");
+        evictions.pending_since = Instant::now().checked_sub(WRITE_BURST_GRACE);
+        assert_eq!(evictions.budget(), EvictionBudget { batches: 2_000, bytes: 16 << 20 });
+        evictions.record_step(EvictionProgress { batches: 2, bytes: 2 << 20, ..EvictionProgress::default() });
+        assert_eq!(
+            evictions.budget(),
+            EvictionBudget { batches: 1_998, bytes: 14 << 20 },
+            "a quiet stream has had that one"
+        );
+        evictions.record_commit(1 << 20, 1 << 30);
         assert_eq!(evictions.budget(), OFFLINE_STEP);
-        evictions.since = Some(Instant::now());
-        evictions.stepped(Step::default());
-        evictions.since = Instant::now().checked_sub(BURST);
-        assert_eq!(evictions.budget(), STEP);
+        evictions.pending_since = Some(Instant::now());
+        evictions.record_step(EvictionProgress::default());
+        evictions.pending_since = Instant::now().checked_sub(WRITE_BURST_GRACE);
+        assert_eq!(evictions.budget(), ONLINE_STEP);
     }
 
     #[test]
-    fn what_is_to_be_deleted_waits_for_publishers_only_so_long() {
-        let mut evictions = Evictions::default();
-        assert!(evictions.lull().is_none() && !evictions.is_due());
-        evictions.ask(1, 10);
-        evictions.ask(2, 5);
-        evictions.ask(1, 20);
+    fn eviction_is_deferred_only_for_the_burst_grace() {
+        let mut evictions = EvictionScheduler::default();
+        assert!(evictions.idle_delay().is_none() && !evictions.is_due());
+        evictions.request(1, 10);
+        evictions.request(2, 5);
+        evictions.request(1, 20);
         assert!(evictions.is_due());
         assert_eq!(evictions.next(), Some((1, 20)));
-        evictions.stepped(Step::default());
+        evictions.record_step(EvictionProgress::default());
         assert!(!evictions.is_due(), "the next step is not made at once");
-        assert_eq!(evictions.lull(), Some(LULL));
+        assert_eq!(evictions.idle_delay(), Some(IDLE_DELAY));
         let ago = |time| Instant::now().checked_sub(time);
-        (evictions.since, evictions.last_step) = (ago(BURST), ago(EVICT_LATE_EVERY));
+        (evictions.pending_since, evictions.last_step) = (ago(WRITE_BURST_GRACE), ago(OVERDUE_STEP_INTERVAL));
         assert!(evictions.is_due());
-        assert_eq!(evictions.lull(), Some(Duration::ZERO));
+        assert_eq!(evictions.idle_delay(), Some(Duration::ZERO));
         assert_eq!(evictions.next(), Some((2, 5)));
-        evictions.stepped(Step::default());
-        assert!(evictions.lull().is_none() && !evictions.is_due());
-        evictions.ask(1, 30);
-        assert_eq!(evictions.lull(), Some(LULL), "nothing was left");
+        evictions.record_step(EvictionProgress::default());
+        assert!(evictions.idle_delay().is_none() && !evictions.is_due());
+        evictions.request(1, 30);
+        assert_eq!(evictions.idle_delay(), Some(IDLE_DELAY), "nothing was left");
     }
 }

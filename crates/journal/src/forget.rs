@@ -1,16 +1,16 @@
-//! Taking back the record of a stream that did not come into service.
+//! Rollback of a stream creation that failed before the stream was served.
 
 use super::error::JournalError;
-use super::office::Office;
+use super::office::WriterContext;
 
-impl Office<'_> {
-    /// Forgets a stream that was recorded just now and never had a row: as if it had not been attached.
+impl WriterContext<'_> {
+    /// Detaches a newly created stream that never had a row, and removes its record and its table.
     ///
     /// # Errors
-    /// When SQLite refuses. The stream is recorded then, and takes no rows.
-    pub fn forget(&mut self, stream: u32) -> Result<(), JournalError> {
+    /// Fails if SQLite fails. The stream then stays recorded but detached.
+    pub fn undo_create(&mut self, stream: u32) -> Result<(), JournalError> {
         self.detach(stream);
-        self.change("forget a stream", |connection| {
+        self.transact("forget a stream", |connection| {
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream])?;
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))

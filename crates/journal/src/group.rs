@@ -1,97 +1,105 @@
-//! What one turn of the writer takes, and what it leaves for later ones.
+//! The jobs of one writer iteration, and the queues that defer jobs to later iterations for fairness between streams.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::job::{Append, Job};
-use super::office::Errand;
+use super::job::{AppendRequest, WriterJob};
+use super::office::AdminCommand;
 use super::settings::JournalSettings;
-use super::turns::Rounds;
+use super::turns::RoundRobinQueues;
 
-/// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
-const MAX_ALONE_FRAMES: usize = 16;
+/// Maximum frames without group commit per writer iteration. Each takes a sync, which delays other streams.
+const MAX_UNGROUPED_FRAMES: usize = 16;
 
-/// The same while a backfill waits, whose transactions are short.
-const MAX_ALONE_FRAMES_BESIDE_BULK: usize = 4;
+/// Maximum frames without group commit per iteration while a backfill, whose transactions are short, is queued.
+const MAX_UNGROUPED_FRAMES_DURING_BACKFILL: usize = 4;
 
-/// What a stream may have in a transaction ahead of those that wait aside, in bytes, and what a row counts for beside its own.
-const PASSING_BYTES: usize = 32 << 10;
-const ROW_BYTES: usize = 32;
+/// Bytes per transaction with which a stream may bypass the backfill queue. Each row also counts
+/// [`ROW_OVERHEAD_BYTES`].
+const BYPASS_BYTES: usize = 32 << 10;
+const ROW_OVERHEAD_BYTES: usize = 32;
 
-/// What a stream that waits aside gets into a transaction before it is the next one's turn, and what all get while there are several
-/// streams: whoever comes meanwhile waits for that.
-const TURN_BYTES: usize = 256 << 10;
-const MAX_BULK_BYTES: usize = 2 << 20;
+/// Round-robin quantum of a stream in the backfill queue. With several active streams, [`MAX_BACKFILL_BYTES`] caps all
+/// quanta of a transaction, which bounds the latency of new frames.
+const QUANTUM_BYTES: usize = 256 << 10;
+const MAX_BACKFILL_BYTES: usize = 2 << 20;
 
-/// Transactions after the last job of another stream in which a stream does not have the writer to itself: some seconds of a backfill.
-const COMPANY_TRANSACTIONS: u32 = 256;
+/// Number of transactions for which the backfill cap stays in force after a job from another stream: a few seconds.
+const CONTENTION_TRANSACTIONS: u32 = 256;
 
-/// Frames that one turn commits, and what ended the taking.
+/// The jobs that the writer processes in one iteration.
 #[derive(Default)]
-pub(super) struct Group {
-    pub jobs: Vec<Job>,
-    /// Of those that share a transaction.
+pub(super) struct CommitGroup {
+    pub jobs: Vec<WriterJob>,
+    /// Number of frames in the shared transaction; `rows` and `bytes` are their totals.
     pub frames: usize,
     pub rows: usize,
     pub bytes: usize,
-    /// What is to be done after the frames; it ends the taking.
-    pub errand: Option<Errand>,
+    /// Admin command to run after the frames. Its arrival ends the collection of the group.
+    pub admin_command: Option<AdminCommand>,
     pub stop: bool,
     max_rows: usize,
     max_bytes: usize,
 }
 
-impl Group {
+impl CommitGroup {
     pub(super) fn new(settings: &JournalSettings) -> Self {
         Self { max_rows: settings.max_group_rows as usize, max_bytes: settings.max_group_bytes, ..Self::default() }
     }
 
-    /// Whether it has the first of so many `parts` of what a transaction takes.
-    pub(super) fn has_filled(&self, parts: usize) -> bool {
-        self.rows * parts >= self.max_rows || self.bytes * parts >= self.max_bytes
+    /// Whether the group has reached `1 / divisor` of the row or byte limit of a transaction.
+    pub(super) fn is_filled_to(&self, divisor: usize) -> bool {
+        self.rows * divisor >= self.max_rows || self.bytes * divisor >= self.max_bytes
     }
 }
 
-/// Jobs of streams whose rows come faster than they are committed. A backfill fills the queue with the work of many transactions, and the live
-/// rows of other streams do not queue behind it: it waits here, the jobs of a stream in order and the streams in turns.
-pub(super) struct Bulk {
-    waiting: Rounds<u32, Job>,
-    /// Whether the last transaction had as much as one gets from here.
-    is_behind: bool,
-    /// What streams have brought for this transaction while that is so.
-    brought_bytes: HashMap<u32, usize>,
-    /// The stream of the last job, and for how many more transactions it does not count as the only one.
+/// Deferred jobs of streams that publish faster than the writer commits. Keeps live rows of other streams from queueing
+/// behind a backfill. FIFO within a stream, round-robin between streams.
+pub(super) struct BackfillQueue {
+    waiting: RoundRobinQueues<u32, WriterJob>,
+    /// Whether the last transaction was full or left deferred jobs behind.
+    is_saturated: bool,
+    /// Bytes that each stream submitted for the current transaction while the writer is saturated.
+    submitted_bytes: HashMap<u32, usize>,
+    /// Stream of the most recent job; `contention_left` counts the transactions until that stream is treated as the
+    /// only active one.
     last_stream: u32,
-    company: u32,
+    contention_left: u32,
 }
 
-impl Bulk {
+impl BackfillQueue {
     pub(super) fn new() -> Self {
-        Self { waiting: Rounds::new(), is_behind: false, brought_bytes: HashMap::new(), last_stream: 0, company: 0 }
+        Self {
+            waiting: RoundRobinQueues::new(),
+            is_saturated: false,
+            submitted_bytes: HashMap::new(),
+            last_stream: 0,
+            contention_left: 0,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// A job of `stream` has come, wherever it goes.
-    pub(super) fn saw(&mut self, stream: u32) {
+    /// Records the stream of an arriving job, to detect whether several streams are active.
+    pub(super) fn observe(&mut self, stream: u32) {
         if std::mem::replace(&mut self.last_stream, stream) != stream {
-            self.company = COMPANY_TRANSACTIONS;
+            self.contention_left = CONTENTION_TRANSACTIONS;
         }
     }
 
-    /// Keeps a job, or gives it back if it need not wait.
-    pub(super) fn keep(&mut self, stream: u32, job: Job) -> Option<Job> {
-        if !self.is_behind {
+    /// Defers `job`, or returns it if it can join the current transaction.
+    pub(super) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
+        if !self.is_saturated {
             return Some(job);
         }
-        if !self.waiting.has(stream) {
-            let brought = self.brought_bytes.entry(stream).or_default();
-            if let Job::Append(append) = &job {
-                *brought += append.rows.body.len() + ROW_BYTES * append.rows.ends.len();
+        if !self.waiting.contains_key(stream) {
+            let submitted = self.submitted_bytes.entry(stream).or_default();
+            if let WriterJob::Append(append) = &job {
+                *submitted += append.rows.body.len() + ROW_OVERHEAD_BYTES * append.rows.ends.len();
             }
-            if *brought <= PASSING_BYTES {
+            if *submitted <= BYPASS_BYTES {
                 return Some(job);
             }
         }
@@ -99,55 +107,57 @@ impl Bulk {
         None
     }
 
-    /// All that wait, those of a stream in order.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Job> {
+    /// Removes all deferred jobs, preserving the order within each stream.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = WriterJob> {
         std::iter::from_fn(|| self.waiting.pop())
     }
 
-    /// Gives a group its part by `add`: one job at least. One that an errand has ended gets a turn's worth, as hundreds of those may follow.
-    pub(super) fn complete(&mut self, group: &mut Group, mut add: impl FnMut(&mut Group, Job)) {
-        let most_bytes = match (&group.errand, self.company) {
-            (Some(_), _) => group.bytes + TURN_BYTES,
+    /// Moves deferred jobs, at least one, into `group` through `add`. A group ended by an admin command gets only one
+    /// quantum, because hundreds of commands may follow.
+    pub(super) fn fill(&mut self, group: &mut CommitGroup, mut add: impl FnMut(&mut CommitGroup, WriterJob)) {
+        let byte_limit = match (&group.admin_command, self.contention_left) {
+            (Some(_), _) => group.bytes + QUANTUM_BYTES,
             (None, 0) => usize::MAX,
-            (None, _) => group.bytes + MAX_BULK_BYTES,
+            (None, _) => group.bytes + MAX_BACKFILL_BYTES,
         };
-        self.company = self.company.saturating_sub(1);
-        let has_room = |group: &Group| group.bytes < most_bytes && !group.has_filled(1);
+        self.contention_left = self.contention_left.saturating_sub(1);
+        let has_capacity = |group: &CommitGroup| group.bytes < byte_limit && !group.is_filled_to(1);
         while !self.is_empty() {
-            let turn_end = group.bytes + TURN_BYTES;
+            let quantum_end = group.bytes + QUANTUM_BYTES;
             self.waiting.pop_while(|job| {
                 add(group, job);
-                group.bytes < turn_end && has_room(group)
+                group.bytes < quantum_end && has_capacity(group)
             });
-            if !has_room(group) {
+            if !has_capacity(group) {
                 break;
             }
         }
-        self.brought_bytes.clear();
-        self.is_behind = !self.is_empty() || group.bytes >= MAX_BULK_BYTES || group.has_filled(1);
+        self.submitted_bytes.clear();
+        self.is_saturated = !self.is_empty() || group.bytes >= MAX_BACKFILL_BYTES || group.is_filled_to(1);
     }
 }
 
-/// The jobs of streams without group commit. Each of their frames takes a sync, so other streams do not queue behind them: they
-/// wait here, those of a stream in order and the streams in turns.
-pub(super) struct Alone(Rounds<u32, Job>);
+/// Deferred jobs of streams without group commit. Each of their frames needs its own sync, so other streams must not
+/// queue behind them. FIFO within a stream, round-robin between streams.
+pub(super) struct UngroupedQueue(RoundRobinQueues<u32, WriterJob>);
 
-impl Alone {
+impl UngroupedQueue {
     pub(super) fn new() -> Self {
-        Self(Rounds::new())
+        Self(RoundRobinQueues::new())
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Keeps a job, or gives it back if it need not wait. A claim waits only for the jobs of its own publisher id, which are all that
-    /// its mark depends on: the frames of others may take minutes, and its connection is not read meanwhile.
-    pub(super) fn keep(&mut self, stream: u32, job: Job) -> Option<Job> {
+    /// Defers `job`, or returns it if it can run now. A claim or release waits only for jobs of the same publisher id,
+    /// since its mark depends on nothing else. Other frames can take minutes, and the claiming connection is not read
+    /// meanwhile.
+    pub(super) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
         match &job {
-            Job::Claim { publisher, .. } | Job::Release { publisher, .. } => {
+            WriterJob::Claim { publisher, .. } | WriterJob::Release { publisher, .. } => {
                 let publisher = Arc::clone(publisher);
-                self.0.put_behind(stream, job, |other| other.publisher() == Some(&publisher))
+                self.0.insert_after(stream, job, |other| other.publisher() == Some(&publisher))
             }
             _ => {
                 self.0.push(stream, job);
@@ -156,41 +166,42 @@ impl Alone {
         }
     }
 
-    /// All that wait, those of a stream in order.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Job> {
+    /// Removes all deferred jobs, preserving the order within each stream.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = WriterJob> {
         std::iter::from_fn(|| self.0.pop())
     }
 
-    /// Gives a group its part: all, if it is the last. One that an errand has ended gets one frame, for hundreds of those
-    /// may follow each other, and the frames of all other streams wait behind them.
-    pub(super) fn complete(&mut self, group: &mut Group, bulk: &Bulk) {
-        let most = match (&group.errand, bulk.is_empty()) {
+    /// Moves deferred jobs into `group`; all of them on shutdown. A group ended by an admin command gets one frame,
+    /// because hundreds of commands may follow and all other streams wait behind them.
+    pub(super) fn fill(&mut self, group: &mut CommitGroup, backfill: &BackfillQueue) {
+        let limit = match (&group.admin_command, backfill.is_empty()) {
             (Some(_), _) => 1,
-            (None, false) => MAX_ALONE_FRAMES_BESIDE_BULK,
-            (None, true) => MAX_ALONE_FRAMES,
+            (None, false) => MAX_UNGROUPED_FRAMES_DURING_BACKFILL,
+            (None, true) => MAX_UNGROUPED_FRAMES,
         };
         let mut frames = 0;
-        while (group.stop || frames < most)
+        while (group.stop || frames < limit)
             && let Some(job) = self.0.pop()
         {
-            frames += usize::from(matches!(job, Job::Append(_)));
+            frames += usize::from(matches!(job, WriterJob::Append(_)));
             group.jobs.push(job);
         }
     }
 }
 
-/// What a frame counts for while it is queued.
-pub(super) struct Weight {
+/// The amounts that an append added to the queue gauges, to be subtracted once its outcome is known.
+pub(super) struct QueueCredit {
     pub stream: usize,
     pub frames: usize,
-    /// Those that the stream's counters have. Each service has its own, and those of an earlier one have gone with it.
+    /// Rows counted in the stream's gauge. Zero for an append from an earlier generation, whose counters no longer
+    /// exist.
     pub rows: usize,
     pub bytes: usize,
 }
 
-impl Weight {
-    pub(super) fn new(stream: usize, append: &Append, is_of_this_service: bool) -> Self {
-        let (rows, bytes) = (if is_of_this_service { append.rows.ends.len() } else { 0 }, append.rows.body.len());
+impl QueueCredit {
+    pub(super) fn new(stream: usize, append: &AppendRequest, is_current_generation: bool) -> Self {
+        let (rows, bytes) = (if is_current_generation { append.rows.ends.len() } else { 0 }, append.rows.body.len());
         Self { stream, frames: append.frames as usize, rows, bytes }
     }
 }

@@ -1,36 +1,37 @@
-//! Offsets that hold no row: skipped when a log was taken up again elsewhere, or erased (docs/storage.md).
+//! Queries on holes: offset ranges without rows, left by a restore or an erasure (docs/internals/storage-format.md,
+//! "Holes").
 
 use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::stream::holes::Hole;
+use streamcast_proto::stream::holes::OffsetHole;
 
-/// The holes of a stream, asked for ascending offsets.
-pub(super) struct Holes<'c> {
+/// Tests ascending offsets of a stream for membership in a hole, with one query per hole.
+pub(super) struct HoleCursor<'c> {
     connection: &'c Connection,
     stream: u32,
-    /// The hole that `offset`s up to its end are compared with; absent when there is none any more.
+    /// The current or next hole; `None` if no further hole exists.
     next: Option<(i64, i64)>,
-    looked: bool,
+    is_loaded: bool,
 }
 
-impl<'c> Holes<'c> {
+impl<'c> HoleCursor<'c> {
     pub(super) fn new(connection: &'c Connection, stream: u32) -> Self {
-        Self { connection, stream, next: None, looked: false }
+        Self { connection, stream, next: None, is_loaded: false }
     }
 
-    /// Whether `offset`, which is not below the one before, is in a hole.
+    /// Whether `offset` is in a hole. Offsets must not decrease between calls.
     #[inline]
     pub(super) fn contains(&mut self, offset: i64) -> rusqlite::Result<bool> {
-        if !self.looked || self.next.is_some_and(|(_, end)| end <= offset) {
-            self.looked = true;
+        if !self.is_loaded || self.next.is_some_and(|(_, end)| end <= offset) {
+            self.is_loaded = true;
             self.next = at_or_above(self.connection, self.stream, offset)?;
         }
         Ok(self.next.is_some_and(|(first, _)| first <= offset))
     }
 }
 
-/// The hole that `offset` is in, or the first above it.
+/// Returns the hole that contains `offset`, or else the first hole above it.
 pub(super) fn at_or_above(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
     let mut statement = connection.prepare_cached(
         "SELECT first_offset, end_offset FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND first_offset >=
@@ -40,13 +41,13 @@ pub(super) fn at_or_above(connection: &Connection, stream: u32, offset: i64) -> 
     statement.query_row(params![stream, offset], |row| Ok((row.get(0)?, row.get(1)?))).optional()
 }
 
-/// The holes of stream `?1` that have offsets of `[?2, ?3)`, in order.
+/// Selects the holes of stream `?1` that overlap `[?2, ?3)`, in order.
 const WITHIN: &str = "SELECT first_offset, end_offset FROM skipped
     WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
     coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
     ORDER BY first_offset";
 
-/// The first offset of `[start, end)` that is in no hole, or `end`. Holes beyond it cost nothing.
+/// Returns the first offset in `[start, end)` that is not in a hole, or `end`. Reads no holes beyond the result.
 pub(super) fn first_outside(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<i64> {
     let mut statement = connection.prepare_cached(WITHIN)?;
     let mut holes = statement.query(params![stream, start, end])?;
@@ -59,15 +60,15 @@ pub(super) fn first_outside(connection: &Connection, stream: u32, start: i64, en
     Ok(offset.min(end))
 }
 
-/// The holes that have offsets of `[start, end)`, in order.
+/// Returns the holes that overlap `[start, end)`, in order.
 pub(super) fn within(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<Vec<(i64, i64)>> {
     let mut statement = connection.prepare_cached(WITHIN)?;
     let holes = statement.query_map(params![stream, start, end], |row| Ok((row.get(0)?, row.get(1)?)))?;
     holes.collect()
 }
 
-/// How many offsets of `[start, end)` are in holes.
-pub(super) fn between(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<u64> {
+/// Counts the offsets in `[start, end)` that are in holes.
+pub(super) fn count_between(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<u64> {
     let mut statement = connection.prepare_cached(
         "SELECT coalesce(sum(min(end_offset, ?3) - max(first_offset, ?2)), 0) FROM skipped
          WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
@@ -76,7 +77,7 @@ pub(super) fn between(connection: &Connection, stream: u32, start: i64, end: i64
     statement.query_row(params![stream, start, end], |row| row.get::<_, i64>(0).map(|sum| sum.max(0) as u64))
 }
 
-/// Whether `offset` is in a hole that an erasure left.
+/// Whether `offset` is in a hole created by an erasure.
 pub(super) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<bool> {
     let mut statement = connection.prepare_cached(
         "SELECT end_offset > ?2 AND marker IS NOT NULL FROM skipped WHERE stream = ?1 AND first_offset <= ?2
@@ -85,58 +86,60 @@ pub(super) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
-/// Where the last hole ends, if no erasure left it; else 0.
+/// End offset of the stream's last hole, or 0 if there is none or an erasure created it.
 pub(super) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
     let sql =
         "SELECT iif(marker IS NULL, end_offset, 0) FROM skipped WHERE stream = ?1 ORDER BY first_offset DESC LIMIT 1";
     Ok(connection.query_row(sql, [stream], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
-/// Holes in a row from which it is worth remembering where they begin.
+/// Minimum number of adjacent trailing holes for the range to be cached.
 const LONG_TAIL_HOLES: usize = 64;
 
-/// Long stretches of holes that a stream has ended with, ascending. Without them one that is used as a queue would go through
-/// all its holes whenever it is emptied.
+/// Cache of long runs of adjacent holes at the end of a stream, in ascending order. Without it, a stream used as a
+/// queue would scan all its holes each time it is emptied.
 #[derive(Default)]
-pub(super) struct Tails(Vec<Range<i64>>);
+pub(super) struct TrailingHoleCache(Vec<Range<i64>>);
 
-impl Tails {
-    /// The offset after the last row of a stream that ends at `end`. `end` never falls.
+impl TrailingHoleCache {
+    /// Returns the offset after the last row of a stream whose end offset is `end`. `end` must not decrease between
+    /// calls.
     pub(super) fn rows_end(&mut self, connection: &Connection, stream: u32, end: i64) -> rusqlite::Result<i64> {
         let mut statement = connection.prepare_cached(
             "SELECT first_offset, end_offset FROM skipped
              WHERE stream = ?1 AND first_offset >= ?2 AND first_offset < ?3 ORDER BY first_offset DESC",
         )?;
-        let (mut start, mut passed) = (end, 0);
+        let (mut start, mut traversed) = (end, 0);
         loop {
             let known_end = self.0.last().map_or(i64::MIN, |known| known.end);
             let mut holes = statement.query(params![stream, known_end, start])?;
             while let Some(hole) = holes.next()?
                 && hole.get::<_, i64>(1)? == start
             {
-                (start, passed) = (hole.get(0)?, passed + 1);
+                (start, traversed) = (hole.get(0)?, traversed + 1);
             }
             let Some(known) = self.0.pop_if(|known| known.end == start) else { break };
-            (start, passed) = (known.start, LONG_TAIL_HOLES);
+            (start, traversed) = (known.start, LONG_TAIL_HOLES);
         }
-        if passed >= LONG_TAIL_HOLES {
+        if traversed >= LONG_TAIL_HOLES {
             self.0.push(start..end);
         }
         Ok(start)
     }
 }
 
-/// All holes of a stream, in order.
-pub(super) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<Hole>> {
+/// Reads all holes of a stream in offset order.
+pub(super) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<OffsetHole>> {
     let mut statement = connection.prepare_cached(
         "SELECT first_offset, end_offset, marker FROM skipped WHERE stream = ?1 ORDER BY first_offset",
     )?;
-    let holes =
-        statement.query_map([stream], |row| Ok(Hole { first: row.get(0)?, end: row.get(1)?, marker: row.get(2)? }))?;
+    let holes = statement
+        .query_map([stream], |row| Ok(OffsetHole { first: row.get(0)?, end: row.get(1)?, marker: row.get(2)? }))?;
     holes.collect()
 }
 
-/// How many offsets of every stream are in holes, from its first on: a restore brings those of logs that retention has dropped.
+/// Counts the offsets in holes for each stream. Holes below the stream's first offset are excluded: a restore also
+/// imports those of logs dropped by retention.
 pub(super) fn totals(connection: &Connection) -> rusqlite::Result<Vec<(u32, i64)>> {
     let mut statement = connection.prepare(
         "SELECT stream, sum(max(0, hole.end_offset - max(hole.first_offset, streams.first_offset)))

@@ -1,99 +1,101 @@
-//! Inserts of the batch API in a plan: frames that may have a receipt (docs/batches.md, "Idempotency").
+//! Planning of HTTP batch inserts, which may carry an idempotency key (docs/reference/http-api.md, "Idempotency").
 
-use super::job::Append;
-use super::plan::{Fate, OUT_OF_SERVICE, Place, Plan, StreamState};
-use super::receipts::{Keyed, Pending, Receipt};
+use super::job::AppendRequest;
+use super::plan::{InsertOffset, PendingOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use super::receipts::{IdempotencyKey, IdempotencyReceipt, PendingReceipt};
 
-/// What an insert is more than a frame.
+/// The checks that the writer applies to an HTTP batch insert in addition to those for a publish frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Insert {
-    /// Its idempotency key, if it has one.
-    pub keyed: Option<Keyed>,
-    /// The version of the validator that its rows passed.
+pub struct InsertConditions {
+    /// Idempotency key of the request, if it has one.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// Version of the validator that accepted the rows.
     pub validator_version: u64,
 }
 
-/// What an insert is judged by besides the plan.
-pub(super) struct Desk<F> {
-    /// The wall clock, in microseconds.
+/// Inputs from outside the transaction plan that are needed to evaluate an insert.
+pub(super) struct InsertContext<F> {
+    /// Wall-clock time in microseconds.
     pub now_us: i64,
-    /// Whether one more receipt may be written.
-    pub has_room: bool,
-    /// Looks up a receipt on disk.
-    pub find: F,
+    /// Whether the receipt table can take one more receipt.
+    pub has_receipt_capacity: bool,
+    /// Looks up a committed receipt.
+    pub find_receipt: F,
 }
 
-impl Plan {
-    /// Judges an insert and takes its rows in, unless it was done before. The rows get the stamp of now, or the
-    /// stream's last one if that is later.
+impl TransactionPlan {
+    /// Adds an insert to the transaction unless it is a duplicate or is rejected. Its rows get the current time, or the
+    /// stream's last timestamp if that is later.
     pub(super) fn insert<E: std::fmt::Display>(
         &mut self,
         stream: usize,
-        state: &mut StreamState,
-        (append, insert): (Append, Insert),
-        desk: Desk<impl FnOnce(&Keyed) -> Result<Option<Receipt>, E>>,
+        state: &mut WriterStreamState,
+        (append, insert): (AppendRequest, InsertConditions),
+        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
     ) {
         let token = append.token;
-        let fate = self.judge_insert(stream, state, (append, insert), desk);
-        self.foresee(token, state.id, fate);
+        let outcome = self.evaluate_insert(stream, state, (append, insert), context);
+        self.push_outcome(token, state.id, outcome);
     }
 
-    fn judge_insert<E: std::fmt::Display>(
+    fn evaluate_insert<E: std::fmt::Display>(
         &mut self,
         stream: usize,
-        state: &mut StreamState,
-        (append, insert): (Append, Insert),
-        desk: Desk<impl FnOnce(&Keyed) -> Result<Option<Receipt>, E>>,
-    ) -> Fate {
-        if let Some(keyed) = &insert.keyed {
-            match self.repeated(state.id, keyed, desk.find) {
-                Ok(Some(fate)) => return fate,
-                Ok(None) if !desk.has_room => return Fate::ReceiptsFull,
+        state: &mut WriterStreamState,
+        (append, insert): (AppendRequest, InsertConditions),
+        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+    ) -> PendingOutcome {
+        if let Some(idempotency_key) = &insert.idempotency_key {
+            match self.check_duplicate(state.id, idempotency_key, context.find_receipt) {
+                Ok(Some(outcome)) => return outcome,
+                Ok(None) if !context.has_receipt_capacity => return PendingOutcome::ReceiptsFull,
                 Ok(None) => {}
-                Err(error) => return Fate::Failed(format!("cannot read the receipts: {error}")),
+                Err(error) => return PendingOutcome::Failed(format!("cannot read the receipts: {error}")),
             }
         }
-        if !state.is_in(append.service) || state.is_leaving() {
-            return Fate::Failed(OUT_OF_SERVICE.to_owned());
+        if !state.is_generation(append.generation) || state.is_stopping() {
+            return PendingOutcome::Failed(STREAM_STOPPED_MESSAGE.to_owned());
         }
         if insert.validator_version != state.validator_version {
-            return Fate::Stale;
+            return PendingOutcome::StaleValidator;
         }
         let count = append.rows.ends.len() as u32;
-        let (first, ts_us) = match self.take(stream, state, append.rows, 0, desk.now_us) {
+        let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
             Ok(Some(taken)) => taken,
-            Ok(None) => return Fate::Failed("a batch has at least one row".to_owned()),
-            Err(detail) => return Fate::Failed(detail),
+            Ok(None) => return PendingOutcome::Failed("a batch has at least one row".to_owned()),
+            Err(detail) => return PendingOutcome::Failed(detail),
         };
-        if let Some(Keyed { operation, key, body_hash }) = insert.keyed {
-            self.receipts.insert((state.id, operation, key), Pending { body_hash, first, count, ts_us });
+        if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
+            self.receipts.insert((state.id, operation, key), PendingReceipt { body_hash, first, count, ts_us });
         }
-        Fate::Inserted { first: Place::Now(first), count, ts_us, duplicate: false }
+        PendingOutcome::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate: false }
     }
 
-    /// What becomes of a request whose key was used before, in this transaction or an earlier one.
-    fn repeated<E>(
+    /// Returns the outcome for an idempotency key already used in this or an earlier transaction; `None` if the key is
+    /// new.
+    fn check_duplicate<E>(
         &self,
         stream: u32,
-        keyed: &Keyed,
-        find: impl FnOnce(&Keyed) -> Result<Option<Receipt>, E>,
-    ) -> Result<Option<Fate>, E> {
-        // Most transactions have no receipt yet, and then the key need not be copied to look for it.
+        idempotency_key: &IdempotencyKey,
+        find_receipt: impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>,
+    ) -> Result<Option<PendingOutcome>, E> {
+        // Most transactions have no receipts, so avoid cloning the key for the lookup.
         let pending = match self.receipts.is_empty() {
             true => None,
-            false => self.receipts.get(&(stream, keyed.operation, keyed.key.clone())),
+            false => self.receipts.get(&(stream, idempotency_key.operation, idempotency_key.key.clone())),
         };
         let earlier = match pending {
-            Some(pending) => Some((pending.body_hash, Place::Now(pending.first), pending.count, pending.ts_us)),
-            None => {
-                find(keyed)?.map(|found| (found.body_hash, Place::Before(found.first_offset), found.count, found.ts_us))
+            Some(pending) => {
+                Some((pending.body_hash, InsertOffset::Uncommitted(pending.first), pending.count, pending.ts_us))
             }
+            None => find_receipt(idempotency_key)?
+                .map(|found| (found.body_hash, InsertOffset::Committed(found.first_offset), found.count, found.ts_us)),
         };
         Ok(earlier.map(|(body_hash, first, count, ts_us)| {
-            if body_hash == keyed.body_hash {
-                Fate::Inserted { first, count, ts_us, duplicate: true }
+            if body_hash == idempotency_key.body_hash {
+                PendingOutcome::Inserted { first, count, ts_us, duplicate: true }
             } else {
-                Fate::KeyReused { by: first }
+                PendingOutcome::KeyReused { by: first }
             }
         }))
     }

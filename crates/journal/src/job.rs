@@ -1,186 +1,194 @@
-//! What is asked of the writer and what it answers.
+//! Jobs for the writer thread, their outcomes, and the sink that receives the outcomes.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use streamcast_proto::Block;
+use streamcast_proto::FrameBlock;
 use streamcast_proto::wire::batch::RowBatch;
-use streamcast_proto::wire::publish::Seq;
-use streamcast_proto::wire::run::Run;
+use streamcast_proto::wire::publish::SequenceNumber;
+use streamcast_proto::wire::run::PublisherRun;
 
-use super::insert::Insert;
-use super::office::Errand;
+use super::insert::InsertConditions;
+use super::office::AdminCommand;
 
-/// The publisher id of an exactly-once connection; the claim is held by the connection's token.
-pub type ClaimRef = Arc<str>;
+/// Reference-counted publisher id of an exactly-once connection.
+pub type SharedPublisherId = Arc<str>;
 
-/// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
-/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id, and those of a stream that brings
-/// more than the writer keeps up with by anything but other jobs of their stream.
+/// A request to the writer thread.
+///
+/// Jobs run in the order sent, with two exceptions. A job of a stream without group commit is ordered only relative to
+/// that stream's frames and to jobs of the same publisher id. A job of a stream that publishes faster than the writer
+/// commits is ordered only relative to jobs of that stream.
 #[derive(Debug)]
-pub enum Job {
-    /// Rows to commit.
-    Append(Append),
-    /// A connection takes a publisher id; from this point of the queue on, an older holder commits nothing
-    /// more (wire.md section 5.4). Answered with [`CommitSink::claimed`].
+pub enum WriterJob {
+    /// Commits rows to a stream.
+    Append(AppendRequest),
+    /// Claims a publisher id for a connection and fences the previous holder from this point in the queue
+    /// (docs/reference/protocol.md, "Publisher fencing"). Answered through [`CommitSink::claimed`].
     Claim {
-        /// The stream's number in the journal.
+        /// Journal id of the stream.
         stream: u32,
-        /// As of an [`Append`].
-        service: u64,
-        /// The id.
-        publisher: ClaimRef,
-        /// The connection.
+        /// Generation of the stream; see [`AppendRequest::generation`].
+        generation: u64,
+        /// The publisher id to claim.
+        publisher: SharedPublisherId,
+        /// Token of the claiming connection.
         token: u64,
-        /// Whether its peer has left already. That is an attempt which waited somewhere until it was given up, and whoever
-        /// holds the id is the attempt after it: that one stays, and this one is [superseded](CommitSink::superseded).
-        has_left: bool,
-        /// When it was read, before that look. A holder that was read later stays as well: this one's shard was late.
+        /// Whether the peer has already disconnected. Such a claim is an abandoned attempt, so it never displaces a
+        /// current holder and is reported as [superseded](CommitSink::superseded) instead.
+        is_disconnected: bool,
+        /// Time at which the shard read the request, before it checked for a disconnect. A holder whose request was
+        /// read later keeps the id.
         read_at: Instant,
-        /// The connection's run. One that is back when another holds the id, or has stored rows under it, is superseded, too.
-        run: Run,
+        /// The publisher's run. A reconnecting run is superseded if another run holds the id or has committed rows
+        /// under it.
+        run: PublisherRun,
     },
-    /// A connection gives its id back, if it still holds it. Not answered.
+    /// Releases a publisher id if the connection still holds it. Not answered.
     Release {
-        /// The stream's number in the journal.
+        /// Journal id of the stream.
         stream: u32,
-        /// The id.
-        publisher: ClaimRef,
-        /// The connection.
+        /// The publisher id to release.
+        publisher: SharedPublisherId,
+        /// Token of the releasing connection.
         token: u64,
     },
-    /// Rows below an offset are safe elsewhere: their batches are deleted in small steps between transactions. A batch
-    /// that reaches beyond the offset stays. Not answered; a step that fails is not tried again until it is asked for.
+    /// Deletes sealed batches in small steps between transactions. A batch that extends to `below` or beyond is kept.
+    /// Not answered; a failed step is not retried until the next request.
     Evict {
-        /// The stream's number in the journal.
+        /// Journal id of the stream.
         stream: u32,
-        /// The offset.
+        /// Offset below which all rows are sealed.
         below: i64,
     },
-    /// Comes back as [`CommitSink::note`] between two transactions, when all that is committed is delivered, and before
-    /// anything sent after it is. It does not wait for frames that are queued, so it costs no transaction.
-    Note(u64, u64, u64),
-    /// A stream stops, or all do: its frames share transactions from here on, also those that wait for one of their own. A sync for
-    /// each could take minutes. Nothing overtakes them any more. Not answered.
-    Hurry(Option<u32>),
-    /// Called when all that it does not overtake is committed and delivered, and before anything sent after it is.
-    Errand(Errand),
+    /// Changes a shard's interest in a stream through [`CommitSink::set_interest`]. Takes effect between two
+    /// transactions: after all committed rows were delivered, and before any later job. Does not wait for queued
+    /// frames, so it costs no transaction.
+    SetInterest(u64, u64, u64),
+    /// Prepares one stream (or all, with `None`) for a stop. Its deferred and future frames use group commit, since one
+    /// sync per frame could take minutes, and no job overtakes them any more. Not answered.
+    Drain(Option<u32>),
+    /// Runs an admin command after all earlier jobs that were not deferred are committed and delivered, and before any
+    /// later job.
+    Admin(AdminCommand),
 }
 
-impl Job {
-    /// The stream among whose frames it has its place.
+impl WriterJob {
+    /// The stream relative to whose frames this job is ordered, if any.
     pub(super) fn stream(&self) -> Option<u32> {
         match self {
-            Self::Append(Append { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
+            Self::Append(AppendRequest { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
                 Some(*stream)
             }
-            Self::Evict { .. } | Self::Note(..) | Self::Hurry(_) | Self::Errand(_) => None,
+            Self::Evict { .. } | Self::SetInterest(..) | Self::Drain(_) | Self::Admin(_) => None,
         }
     }
 
-    /// The publisher id that it is of.
-    pub(super) fn publisher(&self) -> Option<&ClaimRef> {
+    /// The publisher id that this job belongs to, if any.
+    pub(super) fn publisher(&self) -> Option<&SharedPublisherId> {
         match self {
             Self::Append(append) => append.claim.as_ref(),
             Self::Claim { publisher, .. } | Self::Release { publisher, .. } => Some(publisher),
-            Self::Evict { .. } | Self::Note(..) | Self::Hurry(_) | Self::Errand(_) => None,
+            Self::Evict { .. } | Self::SetInterest(..) | Self::Drain(_) | Self::Admin(_) => None,
         }
     }
 }
 
-/// One publish frame, or several of a connection that were read together: the rows are committed together, next to each
-/// other, or not at all.
+/// Rows of one publish frame, or of several frames read together from one connection. They are committed atomically at
+/// consecutive offsets.
 #[derive(Debug)]
-pub struct Append {
-    /// The stream's number in the journal.
+pub struct AppendRequest {
+    /// Journal id of the stream.
     pub stream: u32,
-    /// The [service](streamcast_sys::telemetry::StreamCounters::service) of the stream whose columns the rows have.
-    pub service: u64,
-    /// The connection, returned with the outcome.
+    /// Generation of the stream against whose schema the rows were validated. The writer rejects the rows if the stream
+    /// was restarted since.
+    pub generation: u64,
+    /// Token of the publishing connection, returned with the outcome.
     pub token: u64,
-    /// The publisher id that the connection claimed, on an exactly-once connection.
-    pub claim: Option<ClaimRef>,
-    /// The sequence number of the first row, on an exactly-once connection.
-    pub first_seq: Option<Seq>,
-    /// The rows, validated and in canonical form.
+    /// Publisher id claimed by the connection; `None` unless it is exactly-once.
+    pub claim: Option<SharedPublisherId>,
+    /// Sequence number of the first row; `None` unless the connection is exactly-once.
+    pub first_seq: Option<SequenceNumber>,
+    /// Validated rows in canonical encoding.
     pub rows: RowBatch,
-    /// How many frames they came in. Those of more than one have neither a claim nor an insert.
+    /// Number of frames merged into this request. If above 1, `claim` and `insert` are `None`.
     pub frames: u32,
-    /// When the frame was checked, in microseconds. An insert gets its stamp when it is committed.
+    /// Time at which the frame was validated, in microseconds. Ignored for inserts, which get their commit time.
     pub ts_us: i64,
-    /// What an insert of the batch API is more than a frame.
-    pub insert: Option<Box<Insert>>,
+    /// Additional checks for an HTTP batch insert; `None` for a publish frame.
+    pub insert: Option<Box<InsertConditions>>,
 }
 
-/// What became of an [`Append`].
+/// Result of an [`AppendRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// On disk.
+pub enum AppendOutcome {
+    /// All rows of the frame are durable.
     Ok {
-        /// Offsets of leading rows that were in the log already, where remembered.
+        /// Offsets of the leading rows that were duplicates; `None` where the offset is no longer known.
         prior: Vec<Option<i64>>,
-        /// The offset of the first row appended now; meaningless if `count` is 0.
+        /// Offset of the first newly appended row; meaningless if `count` is 0.
         first: i64,
-        /// How many rows were appended now.
+        /// Number of newly appended rows.
         count: u32,
     },
-    /// The frame does not follow the publisher's last row.
+    /// The frame's sequence number leaves a gap after the publisher's last row; nothing was stored.
     Gap {
-        /// The sequence number it had to start at.
+        /// The next sequence number after the publisher's mark.
         expected: u64,
-        /// The one it started at.
-        got: Seq,
+        /// The frame's first sequence number.
+        got: SequenceNumber,
     },
-    /// Storage failed, with the reason; nothing is stored.
+    /// The commit failed for the given reason; nothing was stored.
     CommitFailed(String),
-    /// An insert is on disk.
+    /// The rows of an HTTP batch insert are durable.
     Inserted {
-        /// The offset of its first row.
+        /// Offset of the first inserted row.
         first: i64,
-        /// How many rows it has.
+        /// Number of inserted rows.
         count: u32,
-        /// Their stamp, in microseconds.
+        /// Timestamp of the rows, in microseconds.
         ts_us: i64,
-        /// Whether an earlier request with the same key did it.
+        /// Whether an earlier request with the same idempotency key inserted the rows.
         duplicate: bool,
     },
-    /// The key of an insert was used for another body; nothing is stored.
+    /// The idempotency key was already used with a different request body; nothing was stored.
     KeyReused,
-    /// There is no room for one more receipt; nothing is stored.
+    /// The receipt table is full; nothing was stored.
     ReceiptsFull,
-    /// The rows of an insert passed another validator than the stream has now; nothing is stored.
-    Stale,
-    /// Another connection has the publisher id now: answer nothing, the 4409 is on its way.
-    Lost,
+    /// The stream's validator changed after the rows were validated; nothing was stored.
+    StaleValidator,
+    /// Another connection has claimed the publisher id. The frame gets no reply, because its connection is being closed
+    /// with code 4409.
+    Fenced,
 }
 
-/// What one committed or failed transaction did.
+/// The encoded rows and the per-request outcomes of one committed or failed transaction.
 #[derive(Debug, Default)]
-pub struct GroupCommit {
-    /// For each stream that got rows: its number, their frames, how many, and the stamp of the last.
-    pub blocks: Vec<(u32, Arc<Block>, u32, i64)>,
-    /// For each frame: the connection's token, the stream's number, the outcome; in queue order.
-    pub outcomes: Vec<(u64, u32, Outcome)>,
+pub struct GroupCommitResult {
+    /// One entry per stream that advanced: stream id, encoded frames, row count, and timestamp of the last row.
+    pub blocks: Vec<(u32, Arc<FrameBlock>, u32, i64)>,
+    /// One entry per append, in queue order: connection token, stream id and outcome.
+    pub outcomes: Vec<(u64, u32, AppendOutcome)>,
 }
 
-/// Takes what the writer has to say, on the writer's thread. Must not block.
+/// Receiver of the writer's results. Called on the writer thread, so methods must not block.
 pub trait CommitSink: Send {
-    /// Whether anybody gets the frames of a stream's rows. Where nobody does, blocks say only where the stream ends.
+    /// Whether the stream has subscribers. If not, its blocks carry only the end offset.
     fn wants_frames(&self, stream: u32) -> bool;
 
-    /// A transaction is on disk (or failed): blocks are to be offered to subscribers first, then outcomes
-    /// answered.
-    fn deliver(&mut self, commit: GroupCommit);
+    /// Receives the result of a committed or failed transaction. Blocks must be passed to subscribers before publishers
+    /// are acknowledged.
+    fn deliver(&mut self, commit: GroupCommitResult);
 
-    /// A [`Job::Claim`] took effect; the mark covers every row the older holder had queued.
+    /// Reports a successful [`WriterJob::Claim`]. The mark covers every row that the previous holder had queued.
     fn claimed(&mut self, stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>);
 
-    /// A [`Job::Claim`] cannot be answered because the mark could not be read.
+    /// Reports that a [`WriterJob::Claim`] failed because the stream has stopped or the mark could not be read.
     fn claim_failed(&mut self, stream: u32, token: u64, detail: String);
 
-    /// Another connection took the id that `token` held.
+    /// Reports that connection `token` lost its publisher id to another connection.
     fn superseded(&mut self, stream: u32, token: u64);
 
-    /// A [`Job::Note`] came to its turn.
-    fn note(&mut self, a: u64, b: u64, c: u64);
+    /// Applies a [`WriterJob::SetInterest`].
+    fn set_interest(&mut self, a: u64, b: u64, c: u64);
 }

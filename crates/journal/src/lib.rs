@@ -1,12 +1,4 @@
-//! The journal: one SQLite database per data root, written by one thread with one sync per group of frames.
-//!
-//! - [`open`] takes the data root and recovers; [`Journal::declare`] records streams; [`Journal::start`]
-//!   hands everything to the writer thread.
-//! - The writer takes the frames that are queued, up to a bound, commits them in one transaction over all streams, and only
-//!   then encodes and delivers them ([`CommitSink`]).
-//! - [`reader`] reads rows back for replays, on threads and connections of its own.
-//!
-//! The journal knows rows as lines of bytes; it does not look into them.
+//! The journal: one SQLite database per data root, written by a single thread with group commit.
 
 mod adopt;
 mod ahead;
@@ -56,28 +48,28 @@ pub mod vfs;
 mod waiting;
 mod writer;
 
-pub use adopt::Adopted;
-pub use archive::{Archive, NoArchive};
-pub use change::Deleted;
-pub use ends::{ENDS_FILE, Lost, may_be_copied, note_original, note_original_in_service};
-pub use erase::{Erased, Marker};
+pub use adopt::AdoptedStream;
+pub use archive::{EmptyArchive, RowArchive};
+pub use change::DeletedStream;
+pub use ends::{HIGH_WATERMARK_FILE, LostOffsets, mark_not_stale, mark_not_stale_while_serving, may_be_stale_copy};
+pub use erase::{ErasureMarker, ErasureOutcome};
 pub use error::JournalError;
-pub use evict::BURST;
-pub use insert::Insert;
-pub use job::{Append, ClaimRef, CommitSink, GroupCommit, Job, Outcome};
-pub use lock::{LOCK_FILE, RootLock, is_locked};
-pub use loss::Mended;
-pub use office::{Errand, Office};
-pub use purge::{PurgeAt, Renewal};
-pub use receipts::{Keyed, Operation, Receipt};
-pub use registry::{Journal, Recorded, open, open_as_it_is};
-pub use reserve::keep_room_for_log;
-pub use rows::RowReader;
+pub use evict::WRITE_BURST_GRACE;
+pub use insert::InsertConditions;
+pub use job::{AppendOutcome, AppendRequest, CommitSink, GroupCommitResult, SharedPublisherId, WriterJob};
+pub use lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
+pub use loss::LossRepair;
+pub use office::{AdminCommand, WriterContext};
+pub use purge::{PurgeCursor, WalResetOutcome};
+pub use receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentOperation};
+pub use registry::{Journal, RecordedStreamState, open_journal, open_journal_for_repair};
+pub use reserve::reserve_wal_space;
+pub use rows::JournalRowReader;
 pub use sender::JobSender;
 pub use settings::JournalSettings;
 pub use sql::JOURNAL_FILE;
 pub use streamcast_proto::stream::record::{StreamRecord, StreamSpec};
-pub use writer::Writer;
+pub use writer::JournalWriter;
 
 #[cfg(test)]
 mod tests;

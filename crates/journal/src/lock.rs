@@ -1,85 +1,87 @@
-//! One owner per data root: the serving process holds a lock file for its life, and the directory itself, because lock files get
-//! deleted by whoever takes them for stale.
+//! Exclusive lock on a data root. Both a lock file and the directory are locked, because operators delete lock files
+//! that look stale.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use streamcast_proto::stream::name::ROOT_FILES;
-use streamcast_sys::disk::{hand_over, make_directory, no_link};
+use streamcast_proto::stream::name::DATA_ROOT_FILES;
+use streamcast_sys::disk::{chown_to_parent_owner, create_dir_durable, nofollow_options};
 
 use super::error::JournalError;
 
-/// The lock file's name below the data root.
-pub const LOCK_FILE: &str = "journal.lock";
+/// Name of the lock file in the data root.
+pub const ROOT_LOCK_FILE: &str = "journal.lock";
 
-/// Holds a data root; released when dropped or when the process ends, however it ends.
+/// Exclusive advisory lock on a data root, released on drop or when the process exits.
 #[derive(Debug)]
-pub struct RootLock {
+pub struct DataRootLock {
     root: PathBuf,
     file: File,
-    /// `None` where the file system locks no directories.
+    /// Lock on the directory itself; `None` if the file system cannot lock directories.
     directory: Option<File>,
 }
 
-impl RootLock {
-    /// Creates `root` if needed and takes it for this process.
+impl DataRootLock {
+    /// Creates `root` if needed and locks it for this process.
     ///
     /// # Errors
-    /// [`JournalError::InUse`] when another process holds it, [`JournalError::Link`], and [`JournalError::Io`] when the file system refuses.
-    pub fn acquire(root: &Path) -> Result<Self, JournalError> {
+    /// [`JournalError::InUse`] if another process holds the lock, [`JournalError::Symlink`] if one of the data root's
+    /// files is a symbolic link, and [`JournalError::Io`] if the file system fails.
+    pub(crate) fn acquire(root: &Path) -> Result<Self, JournalError> {
         let fail = |action, path: &Path| {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
         };
-        make_directory(root).map_err(fail("create the data root", root))?;
+        create_dir_durable(root).map_err(fail("create the data root", root))?;
         let root = fs::canonicalize(root).map_err(fail("resolve the data root", root))?;
-        // Two roots could lead to one database, and SQLite keeps its log beside the file, where nobody looks after it.
-        if let Some(path) = ROOT_FILES.iter().map(|file| root.join(file)).find(|path| path.is_symlink()) {
-            return Err(JournalError::Link { path });
+        // With symlinks, two data roots could share one database, and SQLite would put the WAL next to the link target,
+        // outside the data root.
+        if let Some(path) = DATA_ROOT_FILES.iter().map(|file| root.join(file)).find(|path| path.is_symlink()) {
+            return Err(JournalError::Symlink { path });
         }
-        let path = root.join(LOCK_FILE);
-        let mut file = no_link()
+        let path = root.join(ROOT_LOCK_FILE);
+        let mut file = nofollow_options()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
             .open(&path)
             .map_err(fail("open the lock file", &path))?;
-        hand_over(&path);
-        match lock_soon(&file) {
+        chown_to_parent_owner(&path);
+        match lock_with_retry(&file) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
             Err(TryLockError::Error(source)) => return Err(fail("lock", &path)(source)),
         }
-        let directory = match File::open(&root).map(|directory| lock_soon(&directory).map(|()| directory)) {
+        let directory = match File::open(&root).map(|directory| lock_with_retry(&directory).map(|()| directory)) {
             Ok(Err(TryLockError::WouldBlock)) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
             locked => locked.ok().and_then(Result::ok),
         };
         let pid = format!("{}\n", std::process::id());
-        // Written over the old one: a full disk may not give back the block of a file that was emptied. It is only there to be
-        // told, so the root is served without it, too.
+        // Overwrite in place, since a full disk may not return the block of a truncated file. The pid is only
+        // informational, so a failure is not fatal.
         if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
             tracing::warn!(%error, path = %path.display(), "the lock file does not name this process");
         }
         Ok(Self { root, file, directory })
     }
 
-    /// Whether a process holds `root`. Nothing is made there.
+    /// Whether any process holds the lock on `root`. Creates no files.
     #[must_use]
     pub fn is_held(root: &Path) -> bool {
-        is_locked(&root.join(LOCK_FILE)) || is_locked(root)
+        is_file_locked(&root.join(ROOT_LOCK_FILE)) || is_file_locked(root)
     }
 
-    /// The data root as an absolute path without links.
+    /// Canonical absolute path of the data root.
     #[must_use]
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 }
 
-/// Locks a file, unless somebody has it for longer than [`is_locked`] does.
-fn lock_soon(file: &File) -> Result<(), TryLockError> {
+/// Locks a file, retrying for 100 ms because [`is_file_locked`] holds the lock briefly while probing.
+fn lock_with_retry(file: &File) -> Result<(), TryLockError> {
     for _ in 0..5 {
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => std::thread::sleep(std::time::Duration::from_millis(20)),
@@ -89,15 +91,16 @@ fn lock_soon(file: &File) -> Result<(), TryLockError> {
     file.try_lock()
 }
 
-/// Whether a process holds the lock on the file at `path`. None is made there.
+/// Whether any process holds an advisory lock on the file at `path`. Does not create the file.
 #[must_use]
-pub fn is_locked(path: &Path) -> bool {
+pub fn is_file_locked(path: &Path) -> bool {
     matches!(File::open(path).map(|file| file.try_lock()), Ok(Err(TryLockError::WouldBlock)))
 }
 
-impl Drop for RootLock {
+impl Drop for DataRootLock {
     fn drop(&mut self) {
-        // Closing is not enough: a child process that is just being started holds the same open file.
+        // Unlock explicitly: a child process between fork and exec shares the open file, so closing would not release
+        // the lock.
         if let Err(error) = self.directory.iter().chain([&self.file]).try_for_each(File::unlock) {
             let root = self.root.display();
             tracing::warn!(%error, %root, "the data root is not given up before the process ends");
@@ -105,7 +108,7 @@ impl Drop for RootLock {
     }
 }
 
-/// The process that wrote the lock file, for the error text.
+/// Reads the process id from the lock file for the error message.
 fn holder(file: &mut File) -> String {
     let mut text = String::new();
     match file.take(32).read_to_string(&mut text) {
@@ -121,28 +124,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_owner_is_told_the_root_and_the_process() {
+    fn second_acquire_reports_the_root_and_the_holder() {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("deep/root");
-        let held = RootLock::acquire(&root).expect("free");
-        let error = RootLock::acquire(&root).expect_err("held").to_string();
+        let held = DataRootLock::acquire(&root).expect("free");
+        let error = DataRootLock::acquire(&root).expect_err("held").to_string();
         assert!(error.contains(&held.root().display().to_string()), "{error}");
         assert!(error.contains(&format!("process {}:", std::process::id())), "{error}");
-        fs::remove_file(root.join(LOCK_FILE)).expect("taken for a stale one");
-        assert!(RootLock::is_held(&root));
-        assert!(matches!(RootLock::acquire(&root), Err(JournalError::InUse { .. })));
+        fs::remove_file(root.join(ROOT_LOCK_FILE)).expect("taken for a stale one");
+        assert!(DataRootLock::is_held(&root));
+        assert!(matches!(DataRootLock::acquire(&root), Err(JournalError::InUse { .. })));
         drop(held);
-        RootLock::acquire(&root).expect("free again");
+        DataRootLock::acquire(&root).expect("free again");
     }
 
     #[test]
-    fn no_file_of_a_root_is_a_link() {
-        for file in ["journal.db", "journal.db-wal", "journal.ends", LOCK_FILE, "lake.db", "registry.db"] {
+    fn symlinks_in_the_data_root_are_rejected() {
+        for file in ["journal.db", "journal.db-wal", "journal.ends", ROOT_LOCK_FILE, "lake.db", "registry.db"] {
             let dir = tempfile::tempdir().expect("a directory");
             let other = dir.path().join("other");
             fs::write(&other, "precious").expect("written");
             std::os::unix::fs::symlink(&other, dir.path().join(file)).expect("made");
-            assert!(matches!(RootLock::acquire(dir.path()), Err(JournalError::Link { path }) if path.ends_with(file)));
+            assert!(
+                matches!(DataRootLock::acquire(dir.path()), Err(JournalError::Symlink { path }) if path.ends_with(file))
+            );
             assert_eq!(fs::read_to_string(&other).expect("read"), "precious");
             assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 2);
         }

@@ -1,57 +1,58 @@
-//! A journal that has lost rows which were acknowledged: finding it out, and going on without them.
+//! Detection of lost acknowledged rows, and the repair that lets a stream continue without them.
 
-use streamcast_proto::stream::holes::{Erasure, Hole};
+use streamcast_proto::stream::holes::{ErasureRecord, OffsetHole};
 
-use super::adopt::{move_end, write_holes};
-use super::ends::{self, Lost};
+use super::adopt::{advance_stream_end, write_holes};
+use super::ends::{self, LostOffsets};
 use super::error::JournalError;
 use super::registry::Journal;
 use super::sql;
 use super::transaction::in_transaction;
 
-/// What a journal is told in place of the commits that it has lost of a stream.
+/// The state that [`Journal::repair_loss`] records for a stream in place of its lost commits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mended {
-    /// Offsets that hold no row, beside those that it knows.
-    pub holes: Vec<Hole>,
-    /// The erasures that left some of them.
-    pub erasures: Vec<Erasure>,
-    /// The offset of the next row.
+pub struct LossRepair {
+    /// Offset ranges without rows, added to the holes already recorded.
+    pub holes: Vec<OffsetHole>,
+    /// Erasures that created some of these holes.
+    pub erasures: Vec<ErasureRecord>,
+    /// Offset that the next row will get.
     pub end_offset: i64,
-    /// The stamp of the last row that is known, in microseconds.
+    /// Timestamp of the last known row, in microseconds.
     pub last_ts_us: Option<i64>,
 }
 
 impl Journal {
-    /// The offsets that were given out beyond the ends of the streams.
+    /// Returns the acknowledged offsets that lie beyond the streams' ends in the journal.
     ///
     /// # Errors
-    /// When the file that tells of them cannot be read.
-    pub fn lost(&self) -> Result<Vec<Lost>, JournalError> {
+    /// Fails if the high-watermark file cannot be read.
+    pub fn lost_offsets(&self) -> Result<Vec<LostOffsets>, JournalError> {
         ends::lost(self.root(), &self.streams)
     }
 
-    /// Reads all of the journal, and makes it ready for commits. A log that is lost while it is being moved leaves pages of two times.
+    /// Runs SQLite's full integrity check and then prepares the journal for commits. Losing the WAL during a checkpoint
+    /// leaves a mix of old and new pages.
     ///
     /// # Errors
-    /// When SQLite finds it damaged.
-    pub fn check_whole(&self) -> Result<(), JournalError> {
+    /// [`JournalError::Corrupt`] if the check fails.
+    pub fn check_integrity(&self) -> Result<(), JournalError> {
         let found = self.connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
         match found.unwrap_or_else(|error| error.to_string()) {
-            found if found == "ok" => sql::settle(&self.connection, &self.path, &self.settings),
-            found => Err(JournalError::Damaged { path: self.path.clone(), what: found.replace('\n', " ") }),
+            found if found == "ok" => sql::prepare_for_commits(&self.connection, &self.path, &self.settings),
+            found => Err(JournalError::Corrupt { path: self.path.clone(), detail: found.replace('\n', " ") }),
         }
     }
 
-    /// Records, all at once, what a stream that has lost commits goes on with.
+    /// Atomically records the holes and the new end offset of a stream that lost commits.
     ///
     /// # Errors
-    /// When the stream is unknown or SQLite refuses.
-    pub fn mend(&mut self, stream: u32, mended: &Mended) -> Result<(), JournalError> {
-        let name = self.name(stream)?;
+    /// Fails if the stream is unknown or SQLite fails.
+    pub fn repair_loss(&mut self, stream: u32, repair: &LossRepair) -> Result<(), JournalError> {
+        let name = self.stream_name(stream)?;
         let recorded = in_transaction(&mut self.connection, |transaction| {
-            write_holes(transaction, stream.into(), &mended.holes, &mended.erasures)?;
-            move_end(transaction, stream, mended.end_offset, mended.last_ts_us)
+            write_holes(transaction, stream.into(), &repair.holes, &repair.erasures)?;
+            advance_stream_end(transaction, stream, repair.end_offset, repair.last_ts_us)
         });
         recorded.map_err(|failed| JournalError::Sql {
             action: "give up rows",

@@ -1,113 +1,114 @@
-//! One request of a replay, answered from one connection in one short transaction.
+//! Serves one replay request: resolves a start offset or reads one page, in one short read transaction.
 
 use rusqlite::{Connection, OptionalExtension as _};
 use streamcast_proto::stream::offsets::DurableOffset;
 use streamcast_proto::stream::replay;
-use streamcast_proto::stream::replay::{LogFacts, NotReplayable, Resolution, ResolveRequest};
+use streamcast_proto::stream::replay::{LogOffsets, ReplayDecision, ReplayRefusal, ReplayStartRequest};
 use streamcast_proto::wire::row::RowFramer;
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-use super::archive::Archive;
-use super::holes::{self, Holes};
-use super::reader::{Allowance, Page, RowFilter};
-use super::scan::{ScanError, scan};
+use super::archive::RowArchive;
+use super::holes::{self, HoleCursor};
+use super::reader::{ReplayFilter, ReplayPage, ResponseBudget};
+use super::scan::{BatchScanError, scan};
 use super::sql;
 
-/// Rows that one page looks at, at most, so that a filter that lets nothing through still takes turns.
+/// Maximum rows scanned per page, so that a filter that matches nothing cannot monopolise a reader.
 const MAX_SCANNED_ROWS: u64 = 50_000;
 
-/// Bytes of rows that one page looks at, at most.
+/// Maximum bytes of rows scanned per page.
 pub(super) const MAX_SCANNED_BYTES: usize = 4 << 20;
 
-/// Room for the frame that turns out to be one too many: without it every full page would be moved to one of twice the size.
+/// Extra buffer capacity for the frame that overflows a page. Without it, every full page would be reallocated at twice
+/// the size.
 const SPARE_BYTES: usize = 4 << 10;
 
-/// Rows between two offers of the core to those that need it for rows on their way.
-const PIECE_ROWS: u64 = 64;
+/// Number of rows scanned between two calls to the background throttle.
+const THROTTLE_INTERVAL_ROWS: u64 = 64;
 
-/// How often it is asked where a replay starts, at most, while files keep losing their first rows.
-const MAX_RESOLVES: usize = 8;
+/// Maximum attempts to resolve a start offset while the earliest rows keep being removed.
+const MAX_RESOLVE_ATTEMPTS: usize = 8;
 
-/// Why a request cannot be answered.
+/// Error from reading a replay page or resolving a start offset.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PageError {
-    /// SQLite refused.
+pub(super) enum PageReadError {
+    /// A SQLite query failed.
     #[error(transparent)]
     Sql(#[from] rusqlite::Error),
-    /// The rows are gone, or never made sense.
+    /// The rows are missing or corrupt.
     #[error("{0}")]
-    Log(String),
+    Unreadable(String),
 }
 
-impl From<ScanError> for PageError {
-    fn from(error: ScanError) -> Self {
+impl From<BatchScanError> for PageReadError {
+    fn from(error: BatchScanError) -> Self {
         match error {
-            ScanError::Sql(error) => Self::Sql(error),
-            damaged @ ScanError::Damaged(_) => Self::Log(damaged.to_string()),
+            BatchScanError::Sql(error) => Self::Sql(error),
+            corrupt @ BatchScanError::Corrupt(_) => Self::Unreadable(corrupt.to_string()),
         }
     }
 }
 
-/// What a failure means: that SQLite knows nothing of a stream that was deleted meanwhile is no fault of the journal.
-pub(super) fn explain(connection: &Connection, stream: u32, error: PageError) -> PageError {
+/// Replaces a SQLite error with a clearer message if the cause is that the stream's table was dropped concurrently.
+pub(super) fn explain_deleted_stream(connection: &Connection, stream: u32, error: PageReadError) -> PageReadError {
     match error {
-        PageError::Sql(_) if matches!(sql::has_batches(connection, stream), Ok(false)) => {
-            PageError::Log("the stream has been deleted".to_owned())
+        PageReadError::Sql(_) if matches!(sql::has_batches(connection, stream), Ok(false)) => {
+            PageReadError::Unreadable("the stream has been deleted".to_owned())
         }
         error => error,
     }
 }
 
-/// What a page is to hold; see [`super::reader::PageRequest`].
-pub(super) struct Wanted<'a> {
+/// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its reply callback.
+pub(super) struct PageQuery<'a> {
     pub stream: u32,
     pub from: i64,
     pub until: i64,
     pub max_bytes: usize,
-    pub allowance: Option<Allowance>,
-    pub filter: Option<&'a RowFilter>,
+    pub budget: Option<ResponseBudget>,
+    pub filter: Option<&'a ReplayFilter>,
 }
 
-/// Decides where a replay starts.
+/// Resolves the offset at which a replay starts.
 pub(super) fn resolve(
     connection: &Connection,
-    archive: &dyn Archive,
+    archive: &dyn RowArchive,
     stream: u32,
-    request: &ResolveRequest,
-) -> Result<Resolution, PageError> {
-    // One transaction, so that every answer is about the same state of the journal. The archive is not part of it.
-    let ask = || -> Result<Resolution, PageError> {
+    request: &ReplayStartRequest,
+) -> Result<ReplayDecision, PageReadError> {
+    // One transaction gives all queries the same snapshot of the journal. The archive is not covered by it.
+    let attempt = || -> Result<ReplayDecision, PageReadError> {
         let transaction = connection.unchecked_transaction()?;
-        let resolution = replay::resolve(request, &mut Facts { connection, archive, stream })?;
+        let resolution = replay::resolve_replay(request, &mut StoredLogFacts { connection, archive, stream })?;
         transaction.finish()?;
         Ok(resolution)
     };
-    // A purge may take rows from the archive of whose erasure the transaction knows nothing, and the earliest row may leave between two
-    // questions. So rows count as evicted when a transaction that began after they were missed finds the same.
-    let mut resolution = ask()?;
-    for _ in 1..MAX_RESOLVES {
-        if !matches!(resolution, Resolution::Refuse(NotReplayable::Evicted { .. })) {
+    // A concurrent purge or retention run can remove archived rows after the snapshot was taken. So report rows as
+    // evicted only once a later transaction gives the same result.
+    let mut resolution = attempt()?;
+    for _ in 1..MAX_RESOLVE_ATTEMPTS {
+        if !matches!(resolution, ReplayDecision::Refuse(ReplayRefusal::Evicted { .. })) {
             break;
         }
-        let again = ask()?;
-        if again == resolution {
+        let retried = attempt()?;
+        if retried == resolution {
             break;
         }
-        resolution = again;
+        resolution = retried;
     }
     Ok(resolution)
 }
 
-struct Facts<'a> {
+struct StoredLogFacts<'a> {
     connection: &'a Connection,
-    archive: &'a dyn Archive,
+    archive: &'a dyn RowArchive,
     stream: u32,
 }
 
-impl LogFacts for Facts<'_> {
-    type Error = PageError;
+impl LogOffsets for StoredLogFacts<'_> {
+    type Error = PageReadError;
 
-    fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageError> {
+    fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
         if offset >= frontier {
             return Ok(None);
         }
@@ -126,25 +127,25 @@ impl LogFacts for Facts<'_> {
         Ok(archived.or(first).filter(|first| *first < frontier))
     }
 
-    fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, PageError> {
-        Ok(holes::between(self.connection, self.stream, offset, frontier)?)
+    fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, PageReadError> {
+        Ok(holes::count_between(self.connection, self.stream, offset, frontier)?)
     }
 
-    fn is_erased(&mut self, offset: i64) -> Result<bool, PageError> {
+    fn is_erased(&mut self, offset: i64) -> Result<bool, PageReadError> {
         Ok(holes::is_erased(self.connection, self.stream, offset)?)
     }
 }
 
-impl Facts<'_> {
-    /// The offset of the first row in the archive at or above `offset` and below `below`.
-    fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageError> {
+impl StoredLogFacts<'_> {
+    /// Offset of the first archived row in `[offset, below)`.
+    fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageReadError> {
         while let Some((start, end)) = self
             .archive
-            .stretch_at_or_above(self.stream, offset)
-            .map_err(PageError::Log)?
+            .range_at_or_above(self.stream, offset)
+            .map_err(PageReadError::Unreadable)?
             .filter(|(start, _)| *start < below)
         {
-            // The offset may be one that was left out on purpose.
+            // An archived range can contain holes.
             offset = holes::first_outside(self.connection, self.stream, offset.max(start), end)?;
             if offset < end {
                 return Ok(Some(offset).filter(|offset| *offset < below));
@@ -154,45 +155,45 @@ impl Facts<'_> {
     }
 }
 
-/// Reads one page: from the journal, or from the archive if the journal's rows begin later. `None` if `only_near` is wanted and
-/// it is far.
+/// Reads one page from the journal, or from the archive if the first row was evicted. Returns `None` if the rows are
+/// remote and `local_only` is set.
 pub(super) fn read(
     connection: &Connection,
-    archive: &dyn Archive,
-    wanted: &Wanted<'_>,
-    only_near: bool,
-) -> Result<Option<Page>, PageError> {
-    let mut builder = Builder::new(connection, wanted);
-    let take = |offset, ts_us, line: &[u8]| builder.take(offset, ts_us, line);
-    match scan(connection, wanted.stream, wanted.from, wanted.until, take) {
-        // The rows before it are good, here or in the archive. The page that begins with it will tell.
-        Err(ScanError::Damaged(offset)) if offset > wanted.from => builder.full |= builder.skip_to(offset),
+    archive: &dyn RowArchive,
+    query: &PageQuery<'_>,
+    local_only: bool,
+) -> Result<Option<ReplayPage>, PageReadError> {
+    let mut builder = PageBuilder::new(connection, query);
+    let take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
+    match scan(connection, query.stream, query.from, query.until, take) {
+        // Return the rows before the corrupt batch. The page that starts at that batch reports the error.
+        Err(BatchScanError::Corrupt(offset)) if offset > query.from => builder.full |= builder.skip_to(offset),
         scanned => scanned?,
     }
-    if builder.is_missing_the_first() {
-        // Asked after the journal: rows are there before they are deleted from it.
-        if only_near && archive.is_far(wanted.stream, wanted.from) {
+    if builder.is_first_row_missing() {
+        // The archive is queried after the journal, because rows are archived before they are evicted.
+        if local_only && archive.is_remote(query.stream, query.from) {
             return Ok(None);
         }
         builder.failure = None;
-        let mut take = |offset, ts_us, line: &[u8]| builder.take(offset, ts_us, line);
-        if let Err(why) = archive.rows(wanted.stream, wanted.from, wanted.until, &mut take) {
-            builder.failure = Some(PageError::Log(why));
+        let mut take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
+        if let Err(reason) = archive.read_rows(query.stream, query.from, query.until, &mut take) {
+            builder.failure = Some(PageReadError::Unreadable(reason));
         }
-        if builder.next == wanted.from && builder.has_room() {
-            builder.skip_to(wanted.until);
+        if builder.next == query.from && builder.has_capacity() {
+            builder.skip_to(query.until);
         }
-    } else if builder.has_room() {
-        builder.skip_to(wanted.until);
+    } else if builder.has_capacity() {
+        builder.skip_to(query.until);
     }
     builder.finish().map(Some)
 }
 
-/// A page in the making.
-struct Builder<'a> {
+/// Accumulates the frames of one replay page, applying holes, the filter and the size limits.
+struct PageBuilder<'a> {
     connection: &'a Connection,
-    wanted: &'a Wanted<'a>,
-    holes: Holes<'a>,
+    query: &'a PageQuery<'a>,
+    holes: HoleCursor<'a>,
     framer: RowFramer,
     frames: Vec<u8>,
     rows: u32,
@@ -200,19 +201,19 @@ struct Builder<'a> {
     scanned_rows: u64,
     scanned_bytes: usize,
     full: bool,
-    failure: Option<PageError>,
+    failure: Option<PageReadError>,
 }
 
-impl<'a> Builder<'a> {
-    fn new(connection: &'a Connection, wanted: &'a Wanted<'a>) -> Self {
+impl<'a> PageBuilder<'a> {
+    fn new(connection: &'a Connection, query: &'a PageQuery<'a>) -> Self {
         Self {
             connection,
-            wanted,
-            holes: Holes::new(connection, wanted.stream),
+            query,
+            holes: HoleCursor::new(connection, query.stream),
             framer: RowFramer::default(),
-            frames: Vec::with_capacity(wanted.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
+            frames: Vec::with_capacity(query.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
             rows: 0,
-            next: wanted.from,
+            next: query.from,
             scanned_rows: 0,
             scanned_bytes: 0,
             full: false,
@@ -220,99 +221,99 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         !self.full
             && self.failure.is_none()
-            && self.next < self.wanted.until
+            && self.next < self.query.until
             && self.scanned_rows < MAX_SCANNED_ROWS
             && self.scanned_bytes < MAX_SCANNED_BYTES
     }
 
-    /// Whether the journal has no row at the page's start although one was given out.
-    fn is_missing_the_first(&mut self) -> bool {
-        if self.failure.is_none() && self.next == self.wanted.from && !self.full {
-            // There was no row at all: nothing may be left out up to the end.
-            self.skip_to(self.wanted.until);
+    /// Whether the row at the page's start offset was assigned but is not in the journal.
+    fn is_first_row_missing(&mut self) -> bool {
+        if self.failure.is_none() && self.next == self.query.from && !self.full {
+            // The scan found no row, so the whole requested range must consist of holes.
+            self.skip_to(self.query.until);
         }
-        self.next == self.wanted.from && matches!(self.failure, Some(PageError::Log(_)))
+        self.next == self.query.from && matches!(self.failure, Some(PageReadError::Unreadable(_)))
     }
 
-    /// Moves on to `offset`, if every offset before it was left out on purpose.
+    /// Advances to `offset` if all offsets before it are in holes; otherwise records a failure and returns false.
     fn skip_to(&mut self, offset: i64) -> bool {
         if offset <= self.next {
             return true;
         }
-        match holes::first_outside(self.connection, self.wanted.stream, self.next, offset) {
+        match holes::first_outside(self.connection, self.query.stream, self.next, offset) {
             Ok(first) if first == offset => {
                 self.next = offset;
                 true
             }
             Ok(_) => {
-                let what = format!(
+                let message = format!(
                     "rows from offset {} on are neither in the journal nor in a file that replays read; retention or \
                      eviction may have overtaken this one",
                     self.next
                 );
-                self.failure = Some(PageError::Log(what));
+                self.failure = Some(PageReadError::Unreadable(message));
                 false
             }
             Err(error) => {
-                self.failure = Some(PageError::Sql(error));
+                self.failure = Some(PageReadError::Sql(error));
                 false
             }
         }
     }
 
-    /// Takes one row, unless the page has no room for it; false to be given no more.
+    /// Adds one row to the page. Returns false when the page accepts no more rows.
     #[inline]
-    fn take(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
-        if !self.has_room() || (offset != self.next && !self.skip_to(offset)) {
+    fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
+        if !self.has_capacity() || (offset != self.next && !self.skip_to(offset)) {
             return false;
         }
         match self.holes.contains(offset) {
             Ok(false) => {}
-            // Erased: its bytes are here for a little longer, for nobody.
+            // The row is erased but not purged yet.
             Ok(true) => {
                 self.next = offset + 1;
                 self.scanned_rows += 1;
                 return true;
             }
             Err(error) => {
-                self.failure = Some(PageError::Sql(error));
+                self.failure = Some(PageReadError::Sql(error));
                 return false;
             }
         }
-        if self.wanted.filter.is_none_or(|filter| filter.passes(line)) {
+        if self.query.filter.is_none_or(|filter| filter.accepts(line)) {
             let before = self.frames.len();
             self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
             let is_over =
-                self.wanted.allowance.is_some_and(|left| !left.covers(self.rows as usize + 1, self.frames.len()));
-            if is_over || (before > 0 && self.frames.len() > self.wanted.max_bytes) {
+                self.query.budget.is_some_and(|remaining| !remaining.covers(self.rows as usize + 1, self.frames.len()));
+            if is_over || (before > 0 && self.frames.len() > self.query.max_bytes) {
                 self.frames.truncate(before);
                 self.full = true;
                 return false;
             }
             self.rows += 1;
-            self.full = self.wanted.allowance.is_some_and(|left| left.rows == self.rows as usize);
+            self.full = self.query.budget.is_some_and(|remaining| remaining.rows == self.rows as usize);
         }
         self.next = offset + 1;
         self.scanned_rows += 1;
         self.scanned_bytes += line.len() + 1;
-        if self.scanned_rows.is_multiple_of(PIECE_ROWS) {
-            give_way();
+        if self.scanned_rows.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
+            throttle();
         }
         true
     }
 
-    fn finish(self) -> Result<Page, PageError> {
+    fn finish(self) -> Result<ReplayPage, PageReadError> {
         match self.failure {
-            // What was read before a hole or a damaged file is good; the next page will find out about it again.
-            Some(failure) if self.next == self.wanted.from => Err(failure),
-            _ => Ok(Page::Rows {
+            // Rows read before a failure are valid, so the error is returned only for a page without progress.
+            Some(failure) if self.next == self.query.from => Err(failure),
+            _ => Ok(ReplayPage::Rows {
                 frames: self.frames,
                 rows: self.rows,
                 next: self.next,
-                done: self.next >= self.wanted.until,
+                done: self.next >= self.query.until,
             }),
         }
     }
@@ -322,12 +323,12 @@ impl<'a> Builder<'a> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::archive::NoArchive;
+    use super::super::archive::EmptyArchive;
     use super::*;
 
     proptest! {
         #[test]
-        fn facts_about_any_log_are_those_of_its_offsets(
+        fn log_facts_match_a_model_of_rows_and_holes(
             parts in prop::collection::vec((any::<bool>(), 1_i64..6), 0..12),
         ) {
             let connection = Connection::open_in_memory().expect("opens");
@@ -349,7 +350,7 @@ mod tests {
                 }
                 next = end;
             }
-            let mut facts = Facts { connection: &connection, archive: &NoArchive, stream: 1 };
+            let mut facts = StoredLogFacts { connection: &connection, archive: &EmptyArchive, stream: 1 };
             for frontier in 1..=next {
                 for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
                     let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));

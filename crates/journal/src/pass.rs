@@ -1,162 +1,165 @@
-//! One pass over the write-ahead log: pages are read from it and written to the file some at a time.
+//! Read-ahead and write coalescing for the checkpoint VFS shim.
 //!
-//! SQLite moves each page on its own, with a read and a write. In the page cache, with 4 KiB each, these cost five times as much as
-//! the same bytes in pieces of 64 KiB, and a batch of rows is mostly pages that follow each other, in the log as in the file.
-//! So what follows in the log is read ahead, and pages that follow in the file are held until there is a piece of them.
+//! SQLite checkpoints each page with one read and one write. In the page cache, 4 KiB calls cost five times as much per
+//! byte as 64 KiB calls, and a batch of rows mostly occupies adjacent pages in both the WAL and the main file. So WAL
+//! reads are served from a read-ahead buffer, and adjacent writes are merged.
 //!
-//! Reading ahead is right within a pass only. SQLite asks for frames that were committed before the pass began, and
-//! nobody writes to those until it is over; what lies behind them may change, and is not asked for.
+//! Read-ahead is valid only within one checkpoint. SQLite reads only frames committed before the checkpoint began, and
+//! those do not change until it ends.
 //!
-//! Holding pages back is right only if writing them cannot fail for want of room. SQLite is told that a page is written, and
-//! does not ask again after the last one before it has readers rely on the file. So the file is given its room first,
-//! and where that cannot be had, pages go one by one as before.
+//! Buffering a write is safe only if the write cannot fail with `ENOSPC`: SQLite considers the page written, and does
+//! not check for errors after the last page. So the range is preallocated first. Where that fails, pages are written
+//! individually.
 
 use std::ops::Range;
 
 use rusqlite::ffi;
 
-/// Bytes that are read or written together. SQLite's own layer takes less than 128 KiB at once.
-const PIECE_BYTES: usize = 64 << 10;
+/// Size of a coalesced read or write. SQLite's unix VFS handles less than 128 KiB per call.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Room that the file is given at once.
-const ROOM_BYTES: i64 = 1 << 20;
+/// Bytes of the main file preallocated at a time.
+const PREALLOCATION_BYTES: i64 = 1 << 20;
 
-/// A page of the log is preceded by so many bytes about it.
+/// Size of the header that precedes each page in the WAL.
 pub(super) const FRAME_HEADER_BYTES: i64 = 24;
 
-/// The file that pages are moved to.
-pub(super) trait Target {
-    /// Writes as SQLite does, and returns its code.
-    fn write(&mut self, bytes: &[u8], at: i64) -> i32;
+/// The file into which a checkpoint copies pages.
+pub(super) trait CheckpointTarget {
+    /// Writes `bytes` at `offset` and returns a SQLite result code.
+    fn write(&mut self, bytes: &[u8], offset: i64) -> i32;
 
-    /// Sees to it that writing within `range` needs no room any more; false where that cannot be promised.
+    /// Preallocates `range`, so that writes within it cannot fail with `ENOSPC`. Returns false if that cannot be
+    /// guaranteed.
     fn reserve(&mut self, range: &Range<i64>) -> bool;
 }
 
-/// What a pass has in hand. Between passes everything goes where it went before.
+/// Read-ahead and write buffers of a running checkpoint. Outside a checkpoint, all I/O passes through.
 #[derive(Debug, Default)]
-pub(super) struct Pass {
-    under_way: bool,
-    /// Pages that follow each other and are not yet in the file.
-    held: Vec<u8>,
-    held_at: i64,
-    /// Where the page behind the last one belongs.
-    next_page_at: i64,
-    /// Where the file has its room.
-    room: Range<i64>,
-    /// It was refused room, and is not asked for more.
-    refused: bool,
-    /// What was read of the log.
-    ahead: Vec<u8>,
-    ahead_at: i64,
-    /// Where the page that was last read ends.
-    read_to: i64,
+pub(super) struct CheckpointBuffer {
+    is_active: bool,
+    /// Adjacent pages that are not yet written to the main file.
+    pending: Vec<u8>,
+    pending_offset: i64,
+    /// File offset directly after the last page received.
+    next_page_offset: i64,
+    /// The preallocated range of the main file.
+    allocated: Range<i64>,
+    /// Preallocation failed and is not attempted again in this checkpoint.
+    allocation_failed: bool,
+    /// WAL contents starting at `read_ahead_offset`.
+    read_ahead: Vec<u8>,
+    read_ahead_offset: i64,
+    /// WAL offset at which the previous read ended.
+    last_read_end: i64,
 }
 
-impl Pass {
-    /// SQLite begins to move pages.
+impl CheckpointBuffer {
+    /// Resets the buffers at the start of a checkpoint.
     pub(super) fn begin(&mut self) {
-        // The first page follows on none.
-        *self = Self { under_way: true, held: self.empty(), next_page_at: -1, ..Self::default() };
+        // The offset -1 keeps the first page from counting as sequential.
+        *self = Self { is_active: true, pending: self.take_allocation(), next_page_offset: -1, ..Self::default() };
     }
 
-    /// SQLite has moved the last page. Writes what is held.
-    pub(super) fn end(&mut self, target: &mut impl Target) -> i32 {
-        let code = self.hand_over(target);
+    /// Flushes the pending pages at the end of a checkpoint. Can be retried after a failure.
+    pub(super) fn end(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+        let code = self.flush(target);
         if code == ffi::SQLITE_OK {
-            *self = Self { held: self.empty(), ..Self::default() };
+            *self = Self { pending: self.take_allocation(), ..Self::default() };
         }
         code
     }
 
-    /// The room that held pages had, for others.
-    fn empty(&mut self) -> Vec<u8> {
-        let mut held = std::mem::take(&mut self.held);
-        held.clear();
-        held
+    /// Takes the emptied write buffer so that its allocation can be reused.
+    fn take_allocation(&mut self) -> Vec<u8> {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.clear();
+        pending
     }
 
-    /// Takes a page for the file.
-    pub(super) fn write(&mut self, page: &[u8], at: i64, target: &mut impl Target) -> i32 {
-        let follows = at == self.next_page_at;
-        let end = at + page.len() as i64;
-        self.next_page_at = end;
-        if self.under_way && follows && page.len() < PIECE_BYTES && self.has_room(at..end, target) {
-            if self.held.is_empty() {
-                self.held_at = at;
+    /// Buffers or writes one page of the main file.
+    pub(super) fn write(&mut self, page: &[u8], offset: i64, target: &mut impl CheckpointTarget) -> i32 {
+        let is_sequential = offset == self.next_page_offset;
+        let end = offset + page.len() as i64;
+        self.next_page_offset = end;
+        if self.is_active && is_sequential && page.len() < CHUNK_BYTES && self.ensure_allocated(offset..end, target) {
+            if self.pending.is_empty() {
+                self.pending_offset = offset;
             }
-            self.held.extend_from_slice(page);
-            return if self.held.len() < PIECE_BYTES { ffi::SQLITE_OK } else { self.give(target) };
+            self.pending.extend_from_slice(page);
+            return if self.pending.len() < CHUNK_BYTES { ffi::SQLITE_OK } else { self.flush_or_discard(target) };
         }
-        match self.give(target) {
-            ffi::SQLITE_OK => target.write(page, at),
+        match self.flush_or_discard(target) {
+            ffi::SQLITE_OK => target.write(page, offset),
             code => code,
         }
     }
 
-    /// Writes what is held. If that fails it is gone: the pass fails with it, and the next one begins with the same pages.
-    fn give(&mut self, target: &mut impl Target) -> i32 {
-        let code = self.hand_over(target);
-        self.held.clear();
+    /// Writes the pending pages and discards them on failure. The checkpoint then fails, and the next one copies the
+    /// same pages again.
+    fn flush_or_discard(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+        let code = self.flush(target);
+        self.pending.clear();
         code
     }
 
-    /// Writes what is held, which stays if that fails.
-    fn hand_over(&mut self, target: &mut impl Target) -> i32 {
-        if self.held.is_empty() {
+    /// Writes the pending pages, keeping them on failure.
+    fn flush(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+        if self.pending.is_empty() {
             return ffi::SQLITE_OK;
         }
-        let code = target.write(&self.held, self.held_at);
+        let code = target.write(&self.pending, self.pending_offset);
         if code == ffi::SQLITE_OK {
-            self.held.clear();
+            self.pending.clear();
         }
         code
     }
 
-    fn has_room(&mut self, page: Range<i64>, target: &mut impl Target) -> bool {
-        if self.room.start <= page.start && page.end <= self.room.end {
+    fn ensure_allocated(&mut self, page: Range<i64>, target: &mut impl CheckpointTarget) -> bool {
+        if self.allocated.start <= page.start && page.end <= self.allocated.end {
             return true;
         }
-        let room = page.start..page.start + ROOM_BYTES.max(page.end - page.start);
-        self.refused = self.refused || !target.reserve(&room);
-        if !self.refused {
-            self.room = room;
+        let allocated = page.start..page.start + PREALLOCATION_BYTES.max(page.end - page.start);
+        self.allocation_failed = self.allocation_failed || !target.reserve(&allocated);
+        if !self.allocation_failed {
+            self.allocated = allocated;
         }
-        !self.refused
+        !self.allocation_failed
     }
 
-    /// Reads a part of the log. `read` reads as SQLite does, and returns its code.
-    pub(super) fn read(&mut self, into: &mut [u8], at: i64, mut read: impl FnMut(&mut [u8], i64) -> i32) -> i32 {
-        let follows = (self.read_to..=self.read_to + FRAME_HEADER_BYTES).contains(&at);
-        self.read_to = at + into.len() as i64;
-        if !self.under_way {
-            return read(into, at);
+    /// Reads from the WAL, through the read-ahead buffer where possible. `read` performs the actual I/O and returns a
+    /// SQLite result code.
+    pub(super) fn read(&mut self, into: &mut [u8], offset: i64, mut read: impl FnMut(&mut [u8], i64) -> i32) -> i32 {
+        let is_sequential = (self.last_read_end..=self.last_read_end + FRAME_HEADER_BYTES).contains(&offset);
+        self.last_read_end = offset + into.len() as i64;
+        if !self.is_active {
+            return read(into, offset);
         }
-        if let Some(found) = self.found(into.len(), at) {
+        if let Some(found) = self.buffered(into.len(), offset) {
             into.copy_from_slice(found);
             return ffi::SQLITE_OK;
         }
-        if follows && into.len() < PIECE_BYTES {
-            self.ahead.resize(PIECE_BYTES, 0);
-            self.ahead_at = at;
-            if read(&mut self.ahead, at) == ffi::SQLITE_OK {
-                into.copy_from_slice(&self.ahead[..into.len()]);
+        if is_sequential && into.len() < CHUNK_BYTES {
+            self.read_ahead.resize(CHUNK_BYTES, 0);
+            self.read_ahead_offset = offset;
+            if read(&mut self.read_ahead, offset) == ffi::SQLITE_OK {
+                into.copy_from_slice(&self.read_ahead[..into.len()]);
                 return ffi::SQLITE_OK;
             }
-            // The log may end here.
-            self.ahead.clear();
+            // The read-ahead may have run past the end of the WAL.
+            self.read_ahead.clear();
         }
-        let code = read(into, at);
+        let code = read(into, offset);
         if code != ffi::SQLITE_OK {
-            // SQLite gives the pass up, and nobody will rely on what is held.
-            self.held.clear();
+            // SQLite aborts the checkpoint after a read error, so the pending pages are not needed.
+            self.pending.clear();
         }
         code
     }
 
-    fn found(&self, count: usize, at: i64) -> Option<&[u8]> {
-        let from = usize::try_from(at - self.ahead_at).ok()?;
-        self.ahead.get(from..from.checked_add(count)?)
+    fn buffered(&self, count: usize, offset: i64) -> Option<&[u8]> {
+        let from = usize::try_from(offset - self.read_ahead_offset).ok()?;
+        self.read_ahead.get(from..from.checked_add(count)?)
     }
 }
 
@@ -168,27 +171,27 @@ mod tests {
 
     const PAGE: usize = 4096;
 
-    /// A file in memory with the calls it got.
+    /// In-memory checkpoint target that records the calls made to it.
     #[derive(Default)]
-    struct Memory {
+    struct MemoryFile {
         bytes: Vec<u8>,
         writes: usize,
         reserved: Vec<Range<i64>>,
-        refuses: bool,
-        /// Writes that still succeed, if not all do.
-        left: Option<usize>,
+        rejects_allocation: bool,
+        /// Number of writes that succeed before all fail; `None` for no limit.
+        writes_left: Option<usize>,
     }
 
-    impl Target for Memory {
-        fn write(&mut self, bytes: &[u8], at: i64) -> i32 {
-            if let Some(left) = &mut self.left {
+    impl CheckpointTarget for MemoryFile {
+        fn write(&mut self, bytes: &[u8], offset: i64) -> i32 {
+            if let Some(left) = &mut self.writes_left {
                 if *left == 0 {
                     return ffi::SQLITE_FULL;
                 }
                 *left -= 1;
             }
             self.writes += 1;
-            let (from, to) = (at as usize, at as usize + bytes.len());
+            let (from, to) = (offset as usize, offset as usize + bytes.len());
             self.bytes.resize(self.bytes.len().max(to), 0);
             self.bytes[from..to].copy_from_slice(bytes);
             ffi::SQLITE_OK
@@ -196,60 +199,60 @@ mod tests {
 
         fn reserve(&mut self, range: &Range<i64>) -> bool {
             self.reserved.push(range.clone());
-            !self.refuses
+            !self.rejects_allocation
         }
     }
 
     fn page(number: usize) -> Vec<u8> {
-        (0..PAGE).map(|at| (number * 7 + at / 256) as u8).collect()
+        (0..PAGE).map(|offset| (number * 7 + offset / 256) as u8).collect()
     }
 
-    fn written(numbers: &[usize], file: &mut Memory) -> i32 {
-        let mut pass = Pass::default();
-        pass.begin();
+    fn written(numbers: &[usize], file: &mut MemoryFile) -> i32 {
+        let mut buffer = CheckpointBuffer::default();
+        buffer.begin();
         for number in numbers {
-            let code = pass.write(&page(*number), (number * PAGE) as i64, file);
+            let code = buffer.write(&page(*number), (number * PAGE) as i64, file);
             if code != ffi::SQLITE_OK {
                 return code;
             }
         }
-        pass.end(file)
+        buffer.end(file)
     }
 
     proptest! {
         #[test]
-        fn the_file_has_what_page_by_page_would_have_written(
-            numbers in prop::collection::btree_set(0..200usize, 0..120), refuses: bool
+        fn coalesced_writes_match_page_by_page_writes(
+            numbers in prop::collection::btree_set(0..200usize, 0..120), rejects_allocation: bool
         ) {
             let numbers: Vec<usize> = numbers.into_iter().collect();
-            let (mut file, mut plain) = (Memory { refuses, ..Memory::default() }, Memory::default());
+            let (mut file, mut plain) = (MemoryFile { rejects_allocation, ..MemoryFile::default() }, MemoryFile::default());
             prop_assert_eq!(written(&numbers, &mut file), ffi::SQLITE_OK);
             for number in &numbers {
                 plain.write(&page(*number), (number * PAGE) as i64);
             }
             prop_assert_eq!(&file.bytes, &plain.bytes);
-            prop_assert!(file.writes <= plain.writes && (!refuses || file.writes == plain.writes));
-            prop_assert!(!refuses || file.reserved.len() <= 1);
+            prop_assert!(file.writes <= plain.writes && (!rejects_allocation || file.writes == plain.writes));
+            prop_assert!(!rejects_allocation || file.reserved.len() <= 1);
         }
 
         #[test]
-        fn the_log_reads_as_it_is(frames in prop::collection::vec(0..60usize, 1..100), end in 40..80usize) {
-            let log: Vec<u8> = (0..end * (PAGE + 24)).map(|at| (at / 99 % 251) as u8).collect();
-            let mut pass = Pass::default();
-            pass.begin();
-            for (turn, frame) in frames.into_iter().enumerate() {
-                // Every other time the one after the last, as most are.
-                let at = if turn % 3 > 0 { pass.read_to + 24 } else { (frame * (PAGE + 24) + 24) as i64 };
+        fn read_ahead_returns_the_wal_contents(frames in prop::collection::vec(0..60usize, 1..100), end in 40..80usize) {
+            let log: Vec<u8> = (0..end * (PAGE + 24)).map(|offset| (offset / 99 % 251) as u8).collect();
+            let mut buffer = CheckpointBuffer::default();
+            buffer.begin();
+            for (step, frame) in frames.into_iter().enumerate() {
+                // Two reads in three are sequential, as most are in a real checkpoint.
+                let offset = if step % 3 > 0 { buffer.last_read_end + 24 } else { (frame * (PAGE + 24) + 24) as i64 };
                 let mut into = vec![0; PAGE];
-                let code = pass.read(&mut into, at, |into, at| {
-                    let there = log.get(at as usize..).unwrap_or_default();
-                    let count = there.len().min(into.len());
+                let code = buffer.read(&mut into, offset, |into, offset| {
+                    let source = log.get(offset as usize..).unwrap_or_default();
+                    let count = source.len().min(into.len());
                     into.fill(0);
-                    into[..count].copy_from_slice(&there[..count]);
+                    into[..count].copy_from_slice(&source[..count]);
                     if count == into.len() { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_SHORT_READ }
                 });
-                match log.get(at as usize..at as usize + PAGE) {
-                    Some(there) => prop_assert!(code == ffi::SQLITE_OK && into == there),
+                match log.get(offset as usize..offset as usize + PAGE) {
+                    Some(source) => prop_assert!(code == ffi::SQLITE_OK && into == source),
                     None => prop_assert_eq!(code, ffi::SQLITE_IOERR_SHORT_READ),
                 }
             }
@@ -257,56 +260,57 @@ mod tests {
     }
 
     #[test]
-    fn pages_in_a_row_go_together_and_have_their_room_first() {
-        let mut file = Memory::default();
+    fn adjacent_pages_are_coalesced_into_preallocated_space() {
+        let mut file = MemoryFile::default();
         let numbers: Vec<usize> = (3..3 + 400).collect();
         assert_eq!(written(&numbers, &mut file), ffi::SQLITE_OK);
-        // The first goes alone: nobody knows yet that others follow.
+        // The first page is written alone, before the access is known to be sequential.
         assert_eq!(file.writes, 1 + 399_usize.div_ceil(16));
         assert_eq!(file.reserved.len(), 2);
         let first = 4 * PAGE as i64;
-        assert_eq!(file.reserved[0], first..first + ROOM_BYTES);
-        assert_eq!(file.reserved[1], first + ROOM_BYTES..first + 2 * ROOM_BYTES);
+        assert_eq!(file.reserved[0], first..first + PREALLOCATION_BYTES);
+        assert_eq!(file.reserved[1], first + PREALLOCATION_BYTES..first + 2 * PREALLOCATION_BYTES);
     }
 
     #[test]
-    fn a_failed_write_fails_the_pass_wherever_it_happens() {
+    fn any_failed_write_fails_the_checkpoint() {
         let numbers: Vec<usize> = (0..100).chain(200..205).collect();
-        let mut all = Memory::default();
+        let mut all = MemoryFile::default();
         written(&numbers, &mut all);
         for left in 0..all.writes {
-            let mut file = Memory { left: Some(left), ..Memory::default() };
+            let mut file = MemoryFile { writes_left: Some(left), ..MemoryFile::default() };
             assert_eq!(written(&numbers, &mut file), ffi::SQLITE_FULL, "after {left} writes");
         }
     }
 
-    /// A pass that has written the first of three pages and holds the others, and a file that takes no more.
-    fn holding() -> (Pass, Memory) {
-        let mut file = Memory { left: Some(1), ..Memory::default() };
-        let mut pass = Pass::default();
-        pass.begin();
+    /// Returns a buffer that has written the first of three pages and holds two, and a file on which further writes
+    /// fail.
+    fn buffer_with_pending_pages() -> (CheckpointBuffer, MemoryFile) {
+        let mut file = MemoryFile { writes_left: Some(1), ..MemoryFile::default() };
+        let mut buffer = CheckpointBuffer::default();
+        buffer.begin();
         for number in 0..3 {
-            assert_eq!(pass.write(&page(number), (number * PAGE) as i64, &mut file), ffi::SQLITE_OK);
+            assert_eq!(buffer.write(&page(number), (number * PAGE) as i64, &mut file), ffi::SQLITE_OK);
         }
-        (pass, file)
+        (buffer, file)
     }
 
     #[test]
-    fn a_log_that_cannot_be_read_leaves_nothing_to_write() {
-        let (mut pass, mut file) = holding();
-        assert_eq!(pass.read(&mut [0; PAGE], 0, |_, _| ffi::SQLITE_IOERR_READ), ffi::SQLITE_IOERR_READ);
-        assert_eq!(pass.end(&mut file), ffi::SQLITE_OK);
+    fn wal_read_error_discards_pending_pages() {
+        let (mut buffer, mut file) = buffer_with_pending_pages();
+        assert_eq!(buffer.read(&mut [0; PAGE], 0, |_, _| ffi::SQLITE_IOERR_READ), ffi::SQLITE_IOERR_READ);
+        assert_eq!(buffer.end(&mut file), ffi::SQLITE_OK);
         assert_eq!(file.bytes, page(0));
     }
 
     #[test]
-    fn what_is_held_at_the_end_is_there_until_it_is_written() {
-        let (mut pass, mut file) = holding();
-        assert_eq!(pass.end(&mut file), ffi::SQLITE_FULL);
-        file.left = None;
-        assert_eq!(pass.end(&mut file), ffi::SQLITE_OK);
+    fn final_flush_can_be_retried() {
+        let (mut buffer, mut file) = buffer_with_pending_pages();
+        assert_eq!(buffer.end(&mut file), ffi::SQLITE_FULL);
+        file.writes_left = None;
+        assert_eq!(buffer.end(&mut file), ffi::SQLITE_OK);
         assert_eq!(file.bytes, [page(0), page(1), page(2)].concat());
-        // The next one knows nothing of it.
-        assert!(!pass.under_way && pass.held.is_empty() && pass.ahead.is_empty());
+        // No state carries over to the next checkpoint.
+        assert!(!buffer.is_active && buffer.pending.is_empty() && buffer.read_ahead.is_empty());
     }
 }

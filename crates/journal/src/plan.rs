@@ -1,62 +1,62 @@
-//! What one transaction is to write: frames judged in queue order, joined to one batch per stream.
+//! Transaction planning: evaluates frames in queue order and merges their rows into one batch per stream.
 //!
-//! Pure but for reading marks that are not in memory. A plan moves offsets and marks tentatively; it is then
-//! settled with the proof of its commit or abandoned.
+//! Planning does no I/O except for loading uncached marks. A plan advances offsets and marks tentatively; it is then
+//! settled with a [`CommitProof`] or abandoned.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Instant;
 
-use streamcast_proto::stream::marks::{Mark, Marks, Verdict};
-use streamcast_proto::stream::offsets::{AssignedOffset, CommitProof, EndOffset};
+use streamcast_proto::stream::marks::{DedupDecision, MarkCache, SequenceMark};
+use streamcast_proto::stream::offsets::{AssignedOffset, CommitProof, OffsetAllocator};
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_proto::wire::batch::RowBatch;
-use streamcast_proto::wire::publish::Seq;
+use streamcast_proto::wire::publish::SequenceNumber;
 use streamcast_sys::telemetry::StreamCounters;
 
-use super::ends::Tag;
-use super::holes::Tails;
-use super::job::{Append, ClaimRef, Outcome};
+use super::ends::StreamTag;
+use super::holes::TrailingHoleCache;
+use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use super::receipts::PendingReceipts;
-use super::stamps::{Run, push_run};
+use super::stamps::{TimestampRun, push_run};
 
-/// Stamps that are so far ahead of the clock are worth a warning: it was wrong, or is.
-const FAR_AHEAD_US: i64 = 300_000_000;
+/// A warning is logged if a stream's last timestamp is this far ahead of the wall clock.
+const CLOCK_SKEW_WARN_US: i64 = 300_000_000;
 
-/// The connection that holds a publisher id.
-pub(super) struct Holder {
+/// The connection that currently holds a publisher id.
+pub(super) struct ClaimHolder {
     pub token: u64,
-    /// When its claim was read, unless its peer had left by then.
-    pub since: Option<Instant>,
+    /// Time at which the claim was read; `None` if the peer had already disconnected.
+    pub claimed_at: Option<Instant>,
     pub run: u64,
 }
 
-/// What the writer knows of one stream.
-pub(super) struct StreamState {
+/// The writer's in-memory state of one attached stream.
+pub(super) struct WriterStreamState {
     pub id: u32,
-    pub tag: Tag,
+    pub tag: StreamTag,
     pub name: String,
     pub group_commit: bool,
-    /// Whether it stops: its frames share their syncs, and none of its jobs waits aside, so none is overtaken.
-    pub is_hurried: bool,
-    pub end: EndOffset,
-    /// The stamp of the last durable row; no later row gets a lower one.
+    /// Whether the stream is stopping. Its frames then use group commit and are never deferred.
+    pub is_draining: bool,
+    pub end: OffsetAllocator,
+    /// Timestamp of the last durable row, and the lower bound for later timestamps.
     pub last_ts_us: i64,
-    /// Whether the log was told that this is far ahead of the clock.
-    pub told_ahead: bool,
-    pub marks: Marks,
-    pub tails: Tails,
-    pub claims: HashMap<ClaimRef, Holder>,
+    /// Whether the warning about timestamps ahead of the clock was already logged.
+    pub warned_clock_skew: bool,
+    pub marks: MarkCache,
+    pub trailing_holes: TrailingHoleCache,
+    pub claims: HashMap<SharedPublisherId, ClaimHolder>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
-    /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.
+    /// Version of the validator that inserts must have passed; 0 if the stream never had one.
     pub validator_version: u64,
-    /// Whether the broker stops, and has begun to publish for the last time.
+    /// Whether the broker is shutting down and has started its final publish to the Iceberg table.
     pub is_closed: bool,
 }
 
-impl StreamState {
+impl WriterStreamState {
     pub(super) fn new(
         record: &StreamRecord,
         last_ts_us: Option<i64>,
@@ -68,15 +68,15 @@ impl StreamState {
         }
         Self {
             id: record.id,
-            tag: Tag::of(record),
+            tag: StreamTag::of(record),
             name: record.name.clone(),
             group_commit,
-            is_hurried: false,
-            end: EndOffset::new(record.end_offset),
+            is_draining: false,
+            end: OffsetAllocator::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
-            told_ahead: false,
-            marks: Marks::default(),
-            tails: Tails::default(),
+            warned_clock_skew: false,
+            marks: MarkCache::default(),
+            trailing_holes: TrailingHoleCache::default(),
             claims: HashMap::new(),
             counters,
             insert_sql: format!(
@@ -89,247 +89,255 @@ impl StreamState {
         }
     }
 
-    /// The run that `append` is of, if it comes from the connection that holds its publisher id now, or from a plain one.
-    pub(super) fn admit(&self, append: &Append) -> Option<u64> {
+    /// Returns the run id for `append` (0 without a publisher id), or `None` if its connection no longer holds the
+    /// claim.
+    pub(super) fn check_claim(&self, append: &AppendRequest) -> Option<u64> {
         let Some(publisher) = &append.claim else { return Some(0) };
         self.claims.get(publisher).filter(|holder| holder.token == append.token).map(|holder| holder.run)
     }
 
-    /// Takes a publisher id from a connection, if that holds it.
-    pub(super) fn release(&mut self, publisher: &ClaimRef, token: u64) {
+    /// Releases a publisher id if connection `token` holds it.
+    pub(super) fn release(&mut self, publisher: &SharedPublisherId, token: u64) {
         if self.claims.get(publisher).is_some_and(|holder| holder.token == token) {
             self.claims.remove(publisher);
         }
     }
 
-    /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the
-    /// stream may have other columns, or be retired.
-    pub(super) fn is_in(&self, service: u64) -> bool {
-        self.counters.as_ref().is_none_or(|counters| counters.service == service)
+    /// Whether the stream is still in `generation`. A stop does not wait indefinitely for in-flight frames, and
+    /// afterwards the stream may have another schema or be retired.
+    pub(super) fn is_generation(&self, generation: u64) -> bool {
+        self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
     }
 
-    /// Whether an insert or an erasure would come too late for its table.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.is_closed || self.counters.as_ref().is_some_and(|counters| counters.is_leaving.load(SeqCst))
+    /// Whether the stream is stopping, so that an insert or erasure would miss the final publish to its Iceberg table.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_closed || self.counters.as_ref().is_some_and(|counters| counters.is_stopping.load(SeqCst))
     }
 }
 
-/// What is said to whoever comes too late for that.
-pub(super) const OUT_OF_SERVICE: &str = "the stream went out of service meanwhile";
+/// Error text for a request that reaches the writer after its stream was stopped.
+pub(super) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service meanwhile";
 
-/// The rows of one stream in one transaction.
-pub(super) struct Batch {
-    /// Index of the stream.
+/// The rows that one transaction appends to one stream.
+pub(super) struct PlannedBatch {
+    /// Index into the writer's list of streams.
     pub stream: usize,
     pub first: AssignedOffset,
     pub rows: RowBatch,
-    pub runs: Vec<Run>,
+    pub runs: Vec<TimestampRun>,
 }
 
-impl Batch {
+impl PlannedBatch {
     pub(super) fn count(&self) -> u32 {
         self.rows.ends.len() as u32
     }
 
-    /// The stamp of the last row.
+    /// Timestamp of the batch's last row, in microseconds.
     pub(super) fn last_ts_us(&self) -> i64 {
         self.runs.last().map_or(0, |run| run.ts_us)
     }
 }
 
-/// What becomes of a frame if its transaction commits.
-pub(super) enum Fate {
-    Taken {
+/// The outcome that an append will have if its transaction commits.
+pub(super) enum PendingOutcome {
+    Appended {
         prior: Vec<Option<i64>>,
         first: Option<AssignedOffset>,
         count: u32,
     },
     Gap {
         expected: u64,
-        got: Seq,
+        got: SequenceNumber,
     },
-    Lost,
+    Fenced,
     Failed(String),
     Inserted {
-        first: Place,
+        first: InsertOffset,
         count: u32,
         ts_us: i64,
         duplicate: bool,
     },
-    /// Its idempotency key belongs to another insert, whose rows are there.
+    /// The idempotency key belongs to a different insert, whose rows start at `by`.
     KeyReused {
-        by: Place,
+        by: InsertOffset,
     },
     ReceiptsFull,
-    Stale,
+    StaleValidator,
 }
 
-/// Where the rows of an insert are.
+/// First offset of an insert, and whether that insert is already committed.
 #[derive(Clone, Copy)]
-pub(super) enum Place {
-    /// In the open transaction.
-    Now(AssignedOffset),
-    /// In the log, by an earlier one.
-    Before(i64),
+pub(super) enum InsertOffset {
+    /// The insert is part of the transaction being planned.
+    Uncommitted(AssignedOffset),
+    /// The insert was committed by an earlier transaction.
+    Committed(i64),
 }
 
-/// How the transaction that a frame was in ended.
-enum End<'a> {
+/// How a planned transaction ended.
+enum TransactionResult<'a> {
     Committed(&'a CommitProof),
-    /// There was nothing to write.
-    NotNeeded,
+    /// The plan had nothing to write.
+    Empty,
     Failed(&'a str),
 }
 
-impl Fate {
-    fn outcome(self, end: &End<'_>) -> Outcome {
-        let failed = |detail: &str| Outcome::CommitFailed(detail.to_owned());
+impl PendingOutcome {
+    fn resolve(self, end: &TransactionResult<'_>) -> AppendOutcome {
+        let failed = |detail: &str| AppendOutcome::CommitFailed(detail.to_owned());
         match (self, end) {
-            (Self::Lost, _) => Outcome::Lost,
-            (Self::Failed(detail), _) => Outcome::CommitFailed(detail),
-            (Self::ReceiptsFull, _) => Outcome::ReceiptsFull,
-            (Self::Stale, _) => Outcome::Stale,
-            (Self::Inserted { first: Place::Before(first), count, ts_us, duplicate }, _) => {
-                Outcome::Inserted { first, count, ts_us, duplicate }
+            (Self::Fenced, _) => AppendOutcome::Fenced,
+            (Self::Failed(detail), _) => AppendOutcome::CommitFailed(detail),
+            (Self::ReceiptsFull, _) => AppendOutcome::ReceiptsFull,
+            (Self::StaleValidator, _) => AppendOutcome::StaleValidator,
+            (Self::Inserted { first: InsertOffset::Committed(first), count, ts_us, duplicate }, _) => {
+                AppendOutcome::Inserted { first, count, ts_us, duplicate }
             }
-            (Self::KeyReused { by: Place::Before(_) }, _) => Outcome::KeyReused,
-            // Whoever has the key now has it no longer when the transaction is void.
-            (_, End::Failed(detail)) => failed(detail),
-            (Self::KeyReused { .. }, _) => Outcome::KeyReused,
-            (Self::Gap { expected, got }, _) => Outcome::Gap { expected, got },
-            (Self::Taken { prior, first: Some(first), count }, End::Committed(proof)) => {
-                Outcome::Ok { prior, first: first.settle(proof).get(), count }
+            (Self::KeyReused { by: InsertOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
+            // A failed transaction also fails outcomes that depended on it, such as a key conflict with an uncommitted
+            // insert.
+            (_, TransactionResult::Failed(detail)) => failed(detail),
+            (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
+            (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
+            (Self::Appended { prior, first: Some(first), count }, TransactionResult::Committed(proof)) => {
+                AppendOutcome::Ok { prior, first: first.into_durable(proof).get(), count }
             }
-            (Self::Taken { prior, count, .. }, End::Committed(_)) => Outcome::Ok { prior, first: 0, count },
-            (Self::Taken { prior, .. }, End::NotNeeded) => Outcome::Ok { prior, first: 0, count: 0 },
-            (Self::Inserted { first: Place::Now(first), count, ts_us, duplicate }, End::Committed(proof)) => {
-                Outcome::Inserted { first: first.settle(proof).get(), count, ts_us, duplicate }
+            (Self::Appended { prior, count, .. }, TransactionResult::Committed(_)) => {
+                AppendOutcome::Ok { prior, first: 0, count }
             }
-            (Self::Inserted { .. }, End::NotNeeded) => failed("rows were not written"),
+            (Self::Appended { prior, .. }, TransactionResult::Empty) => AppendOutcome::Ok { prior, first: 0, count: 0 },
+            (
+                Self::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate },
+                TransactionResult::Committed(proof),
+            ) => AppendOutcome::Inserted { first: first.into_durable(proof).get(), count, ts_us, duplicate },
+            (Self::Inserted { .. }, TransactionResult::Empty) => failed("rows were not written"),
         }
     }
 }
 
-/// One transaction in the making.
+/// The batches, marks and receipts that one transaction will write, and the pending outcome of each append.
 #[derive(Default)]
-pub(super) struct Plan {
-    pub batches: Vec<Batch>,
-    fates: Vec<(u64, u32, Fate)>,
-    /// Receipts that the transaction has to write.
+pub(super) struct TransactionPlan {
+    pub batches: Vec<PlannedBatch>,
+    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    /// Receipts to write in this transaction.
     pub receipts: PendingReceipts,
-    /// Which batch a stream has, by index of the stream.
-    slots: HashMap<usize, usize>,
-    /// Streams whose marks move.
-    marking: Vec<usize>,
-    /// Frames that are stored and have no fate of their own, because they came as one job with the frame before them.
+    /// Maps a stream's index to its position in `batches`.
+    batch_by_stream: HashMap<usize, usize>,
+    /// Indexes of the streams whose marks change.
+    streams_with_marks: Vec<usize>,
+    /// Stored frames that have no outcome of their own because they were merged into the preceding frame's request.
     merged_frames: usize,
 }
 
-impl Plan {
+impl TransactionPlan {
     /// Whether the transaction would write nothing.
     pub(super) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// The frames and inserts of which it writes rows.
+    /// Number of frames and inserts that contribute rows to the transaction.
     pub(super) fn stored_frames(&self) -> usize {
-        let is_stored = |fate: &Fate| {
+        let is_stored = |pending: &PendingOutcome| {
             matches!(
-                fate,
-                Fate::Taken { first: Some(_), .. } | Fate::Inserted { first: Place::Now(_), duplicate: false, .. }
+                pending,
+                PendingOutcome::Appended { first: Some(_), .. }
+                    | PendingOutcome::Inserted { first: InsertOffset::Uncommitted(_), duplicate: false, .. }
             )
         };
-        self.fates.iter().filter(|(_, _, fate)| is_stored(fate)).count() + self.merged_frames
+        self.pending_outcomes.iter().filter(|(_, _, pending)| is_stored(pending)).count() + self.merged_frames
     }
 
-    /// Streams whose marks the transaction has to write.
-    pub(super) fn marking(&self) -> &[usize] {
-        &self.marking
+    /// Indexes of the streams whose marks the transaction must write.
+    pub(super) fn streams_with_marks(&self) -> &[usize] {
+        &self.streams_with_marks
     }
 
-    /// Judges `append`, whose claim holds, and takes its new rows in. `load` reads a mark that is not in memory.
+    /// Evaluates `append`, whose claim was already checked, and adds its non-duplicate rows. `load` reads an uncached
+    /// mark.
     pub(super) fn add<E: std::fmt::Display>(
         &mut self,
         stream: usize,
-        state: &mut StreamState,
-        append: Append,
+        state: &mut WriterStreamState,
+        append: AppendRequest,
         run: u64,
-        load: impl FnOnce(&str) -> Result<Mark, E>,
+        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
     ) {
         let (token, frames) = (append.token, append.frames as usize);
-        let fate = self.judge(stream, state, append, run, load);
-        if matches!(fate, Fate::Taken { first: Some(_), .. }) {
+        let pending = self.evaluate(stream, state, append, run, load);
+        if matches!(pending, PendingOutcome::Appended { first: Some(_), .. }) {
             self.merged_frames += frames.saturating_sub(1);
         }
-        self.fates.push((token, state.id, fate));
+        self.pending_outcomes.push((token, state.id, pending));
     }
 
-    /// Notes a frame whose connection had lost its claim when the frame came to its turn.
-    pub(super) fn lose(&mut self, token: u64, stream: u32) {
-        self.fates.push((token, stream, Fate::Lost));
+    /// Records the outcome for a frame whose connection no longer holds its publisher id.
+    pub(super) fn reject_fenced(&mut self, token: u64, stream: u32) {
+        self.pending_outcomes.push((token, stream, PendingOutcome::Fenced));
     }
 
-    /// Notes what becomes of a frame.
-    pub(super) fn foresee(&mut self, token: u64, stream: u32, fate: Fate) {
-        self.fates.push((token, stream, fate));
+    /// Records the pending outcome of an append.
+    pub(super) fn push_outcome(&mut self, token: u64, stream: u32, pending: PendingOutcome) {
+        self.pending_outcomes.push((token, stream, pending));
     }
 
-    /// Answers a frame without taking it in.
-    pub(super) fn refuse(&mut self, token: u64, stream: u32, detail: String) {
-        self.fates.push((token, stream, Fate::Failed(detail)));
+    /// Fails an append with the message `detail`, without adding its rows.
+    pub(super) fn reject(&mut self, token: u64, stream: u32, detail: String) {
+        self.pending_outcomes.push((token, stream, PendingOutcome::Failed(detail)));
     }
 
-    fn judge<E: std::fmt::Display>(
+    fn evaluate<E: std::fmt::Display>(
         &mut self,
         stream: usize,
-        state: &mut StreamState,
-        append: Append,
+        state: &mut WriterStreamState,
+        append: AppendRequest,
         run: u64,
-        load: impl FnOnce(&str) -> Result<Mark, E>,
-    ) -> Fate {
+        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
+    ) -> PendingOutcome {
         let rows = append.rows.ends.len() as u32;
         let (Some(publisher), Some(first_seq)) = (append.claim, append.first_seq) else {
-            let first = match self.take(stream, state, append.rows, 0, append.ts_us) {
+            let first = match self.append_rows(stream, state, append.rows, 0, append.ts_us) {
                 Ok(taken) => taken.map(|(first, _)| first),
-                Err(detail) => return Fate::Failed(detail),
+                Err(detail) => return PendingOutcome::Failed(detail),
             };
-            return Fate::Taken { prior: Vec::new(), first, count: rows };
+            return PendingOutcome::Appended { prior: Vec::new(), first, count: rows };
         };
-        if state.marks.settled(&publisher).is_none() {
+        if state.marks.committed(&publisher).is_none() {
             match load(&publisher) {
-                Ok(mark) => state.marks.admit(Arc::clone(&publisher), mark),
-                Err(error) => return Fate::Failed(format!("cannot read the mark of {publisher:?}: {error}")),
+                Ok(mark) => state.marks.insert(Arc::clone(&publisher), mark),
+                Err(error) => return PendingOutcome::Failed(format!("cannot read the mark of {publisher:?}: {error}")),
             }
         }
-        let prior = match state.marks.judge(&publisher, &first_seq, rows) {
-            Some(Verdict::Take { prior }) => prior,
-            Some(Verdict::Gap { expected }) => return Fate::Gap { expected, got: first_seq },
-            None => return Fate::Failed(format!("the mark of {publisher:?} is not in memory")),
+        let prior = match state.marks.deduplicate(&publisher, &first_seq, rows) {
+            Some(DedupDecision::Accept { prior }) => prior,
+            Some(DedupDecision::Gap { expected }) => return PendingOutcome::Gap { expected, got: first_seq },
+            None => return PendingOutcome::Failed(format!("the mark of {publisher:?} is not in memory")),
         };
         let count = rows - prior.len() as u32;
         if count == 0 {
-            return Fate::Taken { prior, first: None, count };
+            return PendingOutcome::Appended { prior, first: None, count };
         }
-        match self.take(stream, state, append.rows, prior.len(), append.ts_us) {
+        match self.append_rows(stream, state, append.rows, prior.len(), append.ts_us) {
             Ok(taken) => {
                 let first = taken.map(|(first, _)| first);
                 if let Some(first) = first {
                     state.marks.advance(&publisher, run, count, first);
-                    if !self.marking.contains(&stream) {
-                        self.marking.push(stream);
+                    if !self.streams_with_marks.contains(&stream) {
+                        self.streams_with_marks.push(stream);
                     }
                 }
-                Fate::Taken { prior, first, count }
+                PendingOutcome::Appended { prior, first, count }
             }
-            Err(detail) => Fate::Failed(detail),
+            Err(detail) => PendingOutcome::Failed(detail),
         }
     }
 
-    /// Takes the rows after the first `skip` into the stream's batch and gives them offsets and a stamp.
-    pub(super) fn take(
+    /// Appends `rows`, except the first `skip`, to the stream's batch. Returns their first offset and timestamp, or
+    /// `None` if no rows remain.
+    pub(super) fn append_rows(
         &mut self,
         stream: usize,
-        state: &mut StreamState,
+        state: &mut WriterStreamState,
         mut rows: RowBatch,
         skip: usize,
         ts_us: i64,
@@ -339,9 +347,9 @@ impl Plan {
             return Ok(None);
         }
         let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
-        let slot = self.slots.get(&stream).copied();
+        let slot = self.batch_by_stream.get(&stream).copied();
         let floor = slot.map_or(state.last_ts_us, |slot| self.batches[slot].last_ts_us());
-        if floor.saturating_sub(ts_us) > FAR_AHEAD_US && !std::mem::replace(&mut state.told_ahead, true) {
+        if floor.saturating_sub(ts_us) > CLOCK_SKEW_WARN_US && !std::mem::replace(&mut state.warned_clock_skew, true) {
             let ahead_s = floor.saturating_sub(ts_us) / 1_000_000;
             tracing::warn!(
                 stream = state.name,
@@ -362,49 +370,57 @@ impl Plan {
                     rest.append(&rows, skip);
                     rows = rest;
                 }
-                self.slots.insert(stream, self.batches.len());
-                self.batches.push(Batch { stream, first, rows, runs: vec![Run { rows: count, ts_us }] });
+                self.batch_by_stream.insert(stream, self.batches.len());
+                self.batches.push(PlannedBatch {
+                    stream,
+                    first,
+                    rows,
+                    runs: vec![TimestampRun { rows: count, ts_us }],
+                });
             }
         }
         Ok(Some((first, ts_us)))
     }
 
-    /// The transaction is on disk: moves every stream it wrote to, and gives the batches and the answers.
+    /// Makes the tentative offsets and marks final after a commit. Returns the batches and the outcomes.
     pub(super) fn settle(
         self,
-        streams: &mut [StreamState],
+        streams: &mut [WriterStreamState],
         proof: &CommitProof,
-    ) -> (Vec<Batch>, Vec<(u64, u32, Outcome)>) {
+    ) -> (Vec<PlannedBatch>, Vec<(u64, u32, AppendOutcome)>) {
         for batch in &self.batches {
             let state = &mut streams[batch.stream];
-            state.end.settle(proof);
+            state.end.commit(proof);
             state.last_ts_us = batch.last_ts_us();
         }
-        for stream in &self.marking {
-            streams[*stream].marks.settle(proof);
+        for stream in &self.streams_with_marks {
+            streams[*stream].marks.commit(proof);
         }
-        let outcomes = outcomes(self.fates, &End::Committed(proof));
+        let outcomes = outcomes(self.pending_outcomes, &TransactionResult::Committed(proof));
         (self.batches, outcomes)
     }
 
-    /// Answers frames of which nothing has to be written: duplicates, gaps and refusals.
-    pub(super) fn without_writing(self) -> Vec<(u64, u32, Outcome)> {
+    /// Returns the outcomes of a plan that has nothing to write: duplicates, gaps and rejections.
+    pub(super) fn into_outcomes(self) -> Vec<(u64, u32, AppendOutcome)> {
         debug_assert!(self.is_empty(), "rows are answered by their commit");
-        outcomes(self.fates, &End::NotNeeded)
+        outcomes(self.pending_outcomes, &TransactionResult::Empty)
     }
 
-    /// The transaction failed: nothing moved, and every frame in it is told so.
-    pub(super) fn abandon(self, streams: &mut [StreamState], detail: &str) -> Vec<(u64, u32, Outcome)> {
+    /// Rolls back the tentative offsets and marks after a failed commit, and returns the failure outcomes.
+    pub(super) fn abandon(self, streams: &mut [WriterStreamState], detail: &str) -> Vec<(u64, u32, AppendOutcome)> {
         for batch in &self.batches {
-            streams[batch.stream].end.abandon();
+            streams[batch.stream].end.rollback();
         }
-        for stream in &self.marking {
-            streams[*stream].marks.abandon();
+        for stream in &self.streams_with_marks {
+            streams[*stream].marks.rollback();
         }
-        outcomes(self.fates, &End::Failed(detail))
+        outcomes(self.pending_outcomes, &TransactionResult::Failed(detail))
     }
 }
 
-fn outcomes(fates: Vec<(u64, u32, Fate)>, end: &End<'_>) -> Vec<(u64, u32, Outcome)> {
-    fates.into_iter().map(|(token, stream, fate)| (token, stream, fate.outcome(end))).collect()
+fn outcomes(
+    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    end: &TransactionResult<'_>,
+) -> Vec<(u64, u32, AppendOutcome)> {
+    pending_outcomes.into_iter().map(|(token, stream, pending)| (token, stream, pending.resolve(end))).collect()
 }

@@ -1,11 +1,12 @@
-//! Taking the bytes of erased rows out of the journal (docs/batches.md, "Erasures"), in steps that are short enough to
-//! come between two commits: each is a transaction of its own, and a crash in between leaves the rest.
+//! Purge: physical removal of erased rows from the journal (docs/internals/storage-format.md, "Purging").
 //!
-//! First such rows are overwritten with blanks where they lie. Batches are not written anew without them: a page that gets
-//! full is divided, and then SQLite leaves copies of what was on it in parts of pages that nobody overwrites. Batches that are
-//! nothing but blanks are deleted when there are no others. Then everything that is free in the file is overwritten, for batches
-//! that were sealed leave their bytes behind in pages that wait to be used again. Last the write-ahead log begins anew, which
-//! has copies of all these pages.
+//! Each step is a short transaction between two commits, and a purge can resume after a crash. The phases are:
+//!
+//! 1. Overwrite erased rows with spaces, in place. Rewriting a batch at another size could split pages, which leaves
+//!    stale copies in their unused parts.
+//! 2. Delete the batches that contain only erased rows.
+//! 3. Overwrite all free pages, which still hold the bytes of evicted batches.
+//! 4. Reset the WAL, which holds copies of all those pages.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,136 +14,138 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::error::JournalError;
-use super::office::Office;
-use super::transaction::{Failed, in_transaction};
+use super::office::WriterContext;
+use super::transaction::{TransactionFailure, in_transaction};
 use super::{checksum, holes, store};
-use crate::vfs::checkpoint_within;
+use crate::vfs::checkpoint_with_timeout;
 
-/// Bytes of batches that one step rewrites, about.
+/// Approximate bytes of batches rewritten per purge step.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Batches and holes that one step looks at, at most.
-const STEP_LOOKS: usize = 4096;
+/// Maximum batches and holes examined per purge step.
+const STEP_LOOKUPS: usize = 4096;
 
-/// Bytes of free pages that one step overwrites, at most.
+/// Maximum bytes of free pages overwritten per scrub step.
 const STEP_FREE_BYTES: i64 = 256 << 10;
 
-/// Rows of zeros that one step gives back.
-const STEP_ZEROS: i64 = 4;
+/// Number of zero-filled rows deleted per scrub step.
+const STEP_ZERO_ROWS: i64 = 4;
 
-/// How long readers may keep the write-ahead log from beginning anew.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// How long a WAL reset waits for readers.
+const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Where the purge of a stream's batches goes on. The default is the beginning, for all erasures.
+/// Position at which the purge of a stream's batches resumes. The default starts from the beginning and covers all
+/// erasures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PurgeAt {
-    /// The marker of the first erasure whose rows may be there still.
+pub struct PurgeCursor {
+    /// Marker of the oldest erasure to purge.
     since: i64,
-    /// Whether all erased rows are overwritten, and batches are deleted that have no others.
-    deletes: bool,
-    /// The offset to go on from.
+    /// False while rows are being overwritten; true while fully erased batches are being deleted.
+    is_deleting: bool,
+    /// Offset at which the next step starts.
     from: i64,
 }
 
-impl PurgeAt {
-    /// The beginning, for the erasures from `marker` on.
+impl PurgeCursor {
+    /// Returns a cursor at the beginning that covers the erasures from `marker` on.
     #[must_use]
     pub fn since(marker: i64) -> Self {
         Self { since: marker, ..Self::default() }
     }
 }
 
-/// Whether the write-ahead log began anew.
+/// Result of [`WriterContext::reset_wal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
-    /// It did.
+pub enum WalResetOutcome {
+    /// The WAL was truncated.
     Done,
-    /// A pass moves it, or has failed: asking costs nothing.
-    Moving,
-    /// Somebody reads it: commits have waited for that a while.
-    Read,
+    /// A checkpoint is running or a sync has failed. Nothing was attempted, so retrying is cheap.
+    CheckpointPending,
+    /// A reader blocked the reset, and commits were stalled while the writer waited.
+    BlockedByReader,
 }
 
-impl Office<'_> {
-    /// The markers of the oldest and the newest erasure of a stream that are not purged, and the stamp of the oldest, in
-    /// microseconds. Who knows that all before one are purged gives it as `from`. A deleted stream has none: its rows go anyway.
+impl WriterContext<'_> {
+    /// Returns the markers of a stream's oldest and newest unpurged erasures, and the timestamp of the oldest in
+    /// microseconds. If given, `from` is a marker below which all erasures are known to be purged. Returns `None` for a
+    /// deleted stream, whose rows are removed anyway.
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// Fails if SQLite fails.
     pub fn unpurged(&self, stream: u32, from: Option<i64>) -> Result<Option<(i64, i64, i64)>, JournalError> {
-        // They are purged in their order and kept for ever, so the last one that is purged is looked for from the end.
+        // Erasures are purged in order and never deleted, so search backwards for the last purged one.
         let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1), ts_us FROM erasures
                    WHERE stream = (SELECT id FROM streams WHERE id = ?1) AND purged_us IS NULL AND marker >= coalesce(?2,
                    (SELECT marker FROM erasures WHERE stream = ?1 AND purged_us IS NOT NULL ORDER BY marker DESC LIMIT 1), 0)
                    ORDER BY marker LIMIT 1";
         let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
-        read().optional().map_err(self.refused("read erasures"))
+        read().optional().map_err(self.sql_error("read erasures"))
     }
 
-    /// Overwrites erased rows of a stream; gives where to go on, or none at the end.
+    /// Purges a bounded amount of a stream's erased rows. Returns the cursor for the next step, or `None` when done.
     ///
     /// # Errors
-    /// When SQLite refuses. The step may be repeated.
-    pub fn purge_step(&mut self, stream: u32, at: PurgeAt) -> Result<Option<PurgeAt>, JournalError> {
-        self.thoroughly("purge erased rows", |connection| purge(connection, stream, at))
+    /// Fails if SQLite fails. The step can be retried.
+    pub fn purge_step(&mut self, stream: u32, cursor: PurgeCursor) -> Result<Option<PurgeCursor>, JournalError> {
+        self.with_secure_delete("purge erased rows", |connection| purge(connection, stream, cursor))
     }
 
-    /// Overwrites some of what is free in the file; false when nothing is left to overwrite. The `first` step of all forgets
-    /// one that was cut off, which may have been giving pages back already.
+    /// Overwrites a bounded number of free pages. Returns false when done. Set `first` on the first step, to restart a
+    /// scrub that was interrupted while releasing pages.
     ///
     /// # Errors
-    /// When SQLite refuses. The step may be repeated.
+    /// Fails if SQLite fails. The step can be retried.
     pub fn scrub_step(&mut self, first: bool) -> Result<bool, JournalError> {
-        self.thoroughly("overwrite free pages", |connection| {
+        self.with_secure_delete("overwrite free pages", |connection| {
             in_transaction(connection, |connection| scrub(connection, first))
         })
     }
 
-    /// Begins the write-ahead log anew, filled with zeros, when everything in it is in the file.
+    /// Checkpoints and truncates the WAL, then starts preallocating it again with zeros.
     ///
     /// # Errors
-    /// When SQLite or the file system refuses.
-    pub fn renew_log(&mut self) -> Result<Renewal, JournalError> {
-        if !self.checkpointer.may_renew() {
-            return Ok(Renewal::Moving);
+    /// Fails if SQLite or the file system fails.
+    pub fn reset_wal(&mut self) -> Result<WalResetOutcome, JournalError> {
+        if !self.checkpointer.can_reset_wal() {
+            return Ok(WalResetOutcome::CheckpointPending);
         }
-        // Readers take milliseconds; commits must not wait for one that takes longer.
-        match checkpoint_within(self.connection, "TRUNCATE", PATIENCE) {
-            Ok(true) => self.reserve.begin().map(|()| Renewal::Done),
-            Ok(false) => Ok(Renewal::Read),
-            Err(error) if is_busy(&error) => Ok(Renewal::Read),
+        // Readers normally take milliseconds, and commits must not wait for a slower one.
+        match checkpoint_with_timeout(self.connection, "TRUNCATE", WAL_RESET_TIMEOUT) {
+            Ok(true) => self.preallocator.begin().map(|()| WalResetOutcome::Done),
+            Ok(false) => Ok(WalResetOutcome::BlockedByReader),
+            Err(error) if is_busy(&error) => Ok(WalResetOutcome::BlockedByReader),
             Err(error) => {
-                self.checkpointer.renewal_failed(&error);
-                Err(self.refused("begin the write-ahead log anew")(error))
+                self.checkpointer.record_reset_failure(&error);
+                Err(self.sql_error("begin the write-ahead log anew")(error))
             }
         }
     }
 
-    /// Notes that nothing is left of the rows that the erasures with these `markers` took.
+    /// Records that the erasures in `markers` are fully purged.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn note_purged(&mut self, stream: u32, markers: RangeInclusive<i64>, now_us: i64) -> Result<(), JournalError> {
+    /// Fails if SQLite fails.
+    pub fn mark_purged(&mut self, stream: u32, markers: RangeInclusive<i64>, now_us: i64) -> Result<(), JournalError> {
         let sql =
             "UPDATE erasures SET purged_us = ?4 WHERE stream = ?1 AND marker BETWEEN ?2 AND ?3 AND purged_us IS NULL";
         let (first, last) = markers.into_inner();
-        self.change("note a purge", |connection| {
+        self.transact("note a purge", |connection| {
             connection.execute(sql, params![stream, first, last, now_us]).map(drop)
         })
     }
 
-    /// Does something with every page that it frees overwritten at once.
-    fn thoroughly<T>(
+    /// Runs `step` with SQLite's `secure_delete` on, so that freed pages are zeroed immediately.
+    fn with_secure_delete<T>(
         &mut self,
         action: &'static str,
-        step: impl FnOnce(&mut Connection) -> Result<T, Failed>,
+        step: impl FnOnce(&mut Connection) -> Result<T, TransactionFailure>,
     ) -> Result<T, JournalError> {
-        self.may_commit(action)?;
-        self.connection.pragma_update(None, "secure_delete", true).map_err(self.refused(action))?;
+        self.ensure_can_commit(action)?;
+        self.connection.pragma_update(None, "secure_delete", true).map_err(self.sql_error(action))?;
         let done = step(self.connection);
-        // Only these deletions are worth what it costs.
-        self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.refused(action))?;
-        done.map_err(|failed| self.undone(action, failed))
+        // Full `secure_delete` is too expensive for ordinary deletes.
+        self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.sql_error(action))?;
+        done.map_err(|failed| self.record_failure(action, failed))
     }
 }
 
@@ -151,37 +154,43 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     matches!(code, Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked))
 }
 
-/// Overwrites rows in holes, or deletes batches that are nothing else, from `at` on, up to [`STEP_BYTES`].
-fn purge(connection: &mut Connection, stream: u32, mut at: PurgeAt) -> Result<Option<PurgeAt>, Failed> {
-    let after_all = if at.deletes { None } else { Some(PurgeAt { deletes: true, from: 0, ..at }) };
+/// Runs one purge step from `cursor`, limited to about [`STEP_BYTES`]: blanks erased rows or deletes fully erased
+/// batches.
+fn purge(
+    connection: &mut Connection,
+    stream: u32,
+    mut cursor: PurgeCursor,
+) -> Result<Option<PurgeCursor>, TransactionFailure> {
+    let next_phase = if cursor.is_deleting { None } else { Some(PurgeCursor { is_deleting: true, from: 0, ..cursor }) };
     in_transaction(connection, |connection| {
         let mut bytes = 0;
-        for _ in 0..STEP_LOOKS {
-            let Some((first, end)) = extent(connection, stream, at.from)? else { return Ok(after_all) };
-            let Some(hole) = next_erased(connection, stream, first.max(at.from), at.since)? else {
-                return Ok(after_all);
+        for _ in 0..STEP_LOOKUPS {
+            let Some((first, end)) = batch_range(connection, stream, cursor.from)? else { return Ok(next_phase) };
+            let Some(hole) = next_erased(connection, stream, first.max(cursor.from), cursor.since)? else {
+                return Ok(next_phase);
             };
             if hole >= end {
-                at.from = hole;
+                cursor.from = hole;
                 continue;
             }
-            bytes += match at.deletes {
-                false => blank(connection, stream, first, end)?,
-                true if holes::between(connection, stream, first, end)? == end.abs_diff(first) => {
+            bytes += match cursor.is_deleting {
+                false => blank_erased_rows(connection, stream, first, end)?,
+                true if holes::count_between(connection, stream, first, end)? == end.abs_diff(first) => {
                     delete(connection, stream, first)?
                 }
                 true => 0,
             };
-            at.from = end;
+            cursor.from = end;
             if bytes >= STEP_BYTES {
                 break;
             }
         }
-        Ok(Some(at))
+        Ok(Some(cursor))
     })
 }
 
-/// The first offset from `offset` on that an erasure took since that with the marker `since`. What others took is gone.
+/// First offset at or above `offset` that was erased by the erasure `since` or a later one. Earlier erasures are
+/// already purged.
 fn next_erased(connection: &Connection, stream: u32, offset: i64, since: i64) -> rusqlite::Result<Option<i64>> {
     let mut statement = connection.prepare_cached(
         "SELECT max(first_offset, ?2) FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND marker >= ?3 AND first_offset >=
@@ -191,8 +200,8 @@ fn next_erased(connection: &Connection, stream: u32, offset: i64, since: i64) ->
     statement.query_row(params![stream, offset, since], |row| row.get(0)).optional()
 }
 
-/// The offsets of the batch that holds `offset`, or of the first above it.
-fn extent(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
+/// Offset range of the batch that contains `offset`, or else of the first batch above it.
+fn batch_range(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
     let sql = format!(
         "SELECT first_offset, first_offset + count FROM batches_{stream}
          WHERE first_offset + count > ?1 AND first_offset >=
@@ -203,21 +212,22 @@ fn extent(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result
     statement.query_row([offset], |row| Ok((row.get(0)?, row.get(1)?))).optional()
 }
 
-/// Puts blanks in the place of rows in holes: readers pass them over by their offsets. Returns the bytes of the batch.
-fn blank(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> rusqlite::Result<usize> {
+/// Overwrites a batch's erased rows with spaces; readers skip them by offset. Returns the size of the batch in bytes.
+fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> rusqlite::Result<usize> {
     let sql = format!("SELECT {} FROM batches_{stream} WHERE first_offset = ?1", checksum::COLUMNS);
     let mut statement = connection.prepare_cached(&sql)?;
     let mut rows = statement.query([first_offset])?;
     let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
     let mut body = row.get_ref(4)?.as_bytes()?.to_vec();
     let count = end.abs_diff(first_offset);
-    // Lines are told by their places. Other rows would go, which can still be mended, and the erased ones stay.
+    // Rows are identified by line number. With a wrong line count, this would destroy recoverable rows and miss the
+    // erased ones.
     if memchr::memchr_iter(b'\n', &body).count() as u64 != count {
-        let why =
+        let message =
             format!("the batch at offset {first_offset} of the journal is damaged: it does not have {count} lines");
         return Err(rusqlite::Error::SqliteFailure(
             rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CORRUPT),
-            Some(why),
+            Some(message),
         ));
     }
     let mut holes = holes::within(connection, stream, first_offset, end)?.into_iter().peekable();
@@ -230,55 +240,56 @@ fn blank(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> r
         }
     }
     if is_changed {
-        let sum = checksum::for_body(row, &body)?;
+        let sum = checksum::recompute_for_body(row, &body)?;
         drop(rows);
-        // As long as before, so SQLite puts it where the old one is.
+        // The record keeps its size, so SQLite overwrites it in place.
         let sql = format!("UPDATE batches_{stream} SET body = ?2, checksum = ?3 WHERE first_offset = ?1");
-        connection.prepare_cached(&sql)?.execute(params![first_offset, store::Text(&body), sum])?;
+        connection.prepare_cached(&sql)?.execute(params![first_offset, store::UncheckedText(&body), sum])?;
     }
     Ok(body.len())
 }
 
-/// Deletes a batch. Returns its bytes.
+/// Deletes one batch and returns its size in bytes.
 fn delete(connection: &Connection, stream: u32, first_offset: i64) -> rusqlite::Result<usize> {
     let sql = format!("DELETE FROM batches_{stream} WHERE first_offset = ?1 RETURNING octet_length(body)");
     let bytes = connection.prepare_cached(&sql)?.query_row([first_offset], |row| row.get::<_, i64>(0))?;
     Ok(usize::try_from(bytes).unwrap_or(0))
 }
 
-/// Takes free pages up with rows of zeros until none is free, then gives them back; a crash leaves rows that the next
-/// purge gives back.
+/// Runs one scrub step: fills the free pages with rows of zeros, then deletes those rows. The next purge deletes rows
+/// left by a crash.
 fn scrub(connection: &Connection, first: bool) -> rusqlite::Result<bool> {
     let number = |pragma: &str| connection.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get::<_, i64>(0));
-    let made = connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = 'zeros'", [], |_| Ok(())).optional()?;
-    if first && made.is_some() {
+    let zeros_table =
+        connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = 'zeros'", [], |_| Ok(())).optional()?;
+    if first && zeros_table.is_some() {
         connection.execute("DELETE FROM zeros WHERE id < 0", [])?;
     }
-    let full = match made {
+    let is_releasing = match zeros_table {
         Some(()) => connection.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).optional()?.is_some(),
         None => false,
     };
     let free = number("freelist_count")?;
-    if !full && free > 0 {
+    if !is_releasing && free > 0 {
         connection.execute_batch("CREATE TABLE IF NOT EXISTS zeros (id INTEGER PRIMARY KEY, bytes BLOB) STRICT")?;
         let bytes = (free * (number("page_size")? - 4)).min(STEP_FREE_BYTES);
         connection.execute("INSERT INTO zeros (bytes) VALUES (zeroblob(?1))", [bytes])?;
         return Ok(true);
     }
-    if made.is_none() {
+    if zeros_table.is_none() {
         return Ok(false);
     }
-    // From here on pages become free that hold nothing; they must not be taken up again.
+    // The row with id -1 marks the release phase, so that pages freed from now on are not filled again.
     connection.execute("INSERT OR IGNORE INTO zeros (id) VALUES (-1)", [])?;
     let sql = "DELETE FROM zeros WHERE id IN (SELECT id FROM zeros WHERE id > 0 LIMIT ?1)";
-    if connection.execute(sql, [STEP_ZEROS])? > 0 {
+    if connection.execute(sql, [STEP_ZERO_ROWS])? > 0 {
         return Ok(true);
     }
     connection.execute_batch("DROP TABLE zeros")?;
     Ok(false)
 }
 
-/// Streams with erasures whose rows may not be gone yet.
+/// Ids of the streams that have unpurged erasures.
 pub(super) fn unpurged(connection: &Connection) -> rusqlite::Result<Vec<u32>> {
     let mut statement =
         connection.prepare("SELECT DISTINCT stream FROM erasures WHERE purged_us IS NULL ORDER BY stream")?;

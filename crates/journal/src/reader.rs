@@ -1,9 +1,9 @@
-//! Reading rows back for replays: threads and connections of their own, one short transaction a request.
+//! The reader pool, which serves replays from its own threads and connections, one short transaction per request.
 //!
-//! A replay asks for one page at a time and its next page waits for its [turn](super::turns), so replays share the
-//! threads and none holds a transaction that would keep the write-ahead log from starting over. Rows that are in a bucket
-//! alone are read by threads of their own: whoever waits for a bucket that does not answer keeps nobody else waiting. These
-//! also take over while all the others are stuck, as in a directory that hangs.
+//! A replay requests one page at a time through a [fair queue](super::fair_queue). Replays therefore share the threads,
+//! and none holds a transaction that would block a WAL reset. Rows that exist only in an object store are read by
+//! separate remote threads, so an unresponsive bucket does not delay local reads. The remote threads also take over
+//! when all local threads are stalled, for example on a hung mount.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -15,129 +15,136 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use rusqlite::Connection;
-use streamcast_proto::schema::{KeyColumns, Predicate};
-use streamcast_proto::stream::replay::{Resolution, ResolveRequest};
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_proto::schema::{CompiledFilter, ConflationKey};
+use streamcast_proto::stream::replay::{ReplayDecision, ReplayStartRequest};
+use streamcast_sys::telemetry::BrokerTelemetry;
 
-use super::archive::Archive;
+use super::archive::RowArchive;
 use super::error::JournalError;
-use super::page::{self, PageError};
-use super::recent::{KEPT_FOR, Recent};
+use super::page::{self, PageReadError};
+use super::recent::{CACHE_TTL, ReplayPageCache};
 use super::sql;
-use super::turns::{Lane, Shares, Turns};
+use super::turns::{FairQueue, LocationLimiter, RequestLane};
 
-/// Threads for what is read from far away. They wait most of the time.
-const FAR_THREADS: usize = 4;
+/// Number of threads for object store reads. They spend most of their time blocked.
+const REMOTE_THREADS: usize = 4;
 
-/// How many of them read from one place: one that falls silent must not take them all.
-const FAR_THREADS_A_PLACE: usize = FAR_THREADS - 1;
+/// Limit per remote location, so that one unresponsive bucket cannot occupy all remote threads.
+const REMOTE_THREADS_PER_LOCATION: usize = REMOTE_THREADS - 1;
 
-/// How long an end waits for those of them that are waiting for somebody else.
-const FAR_PATIENCE: Duration = Duration::from_secs(1);
+/// How long shutdown waits for remote threads that are blocked on an object store.
+const REMOTE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long it waits for the others, and so do their requests: sealed files may be in a directory that hangs.
-const NEAR_PATIENCE: Duration = Duration::from_secs(4);
+/// Time after which local reader threads count as stalled, for shutdown and for takeover. Sealed files may be on a hung
+/// mount.
+const LOCAL_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How often requests are fetched from threads that are stuck.
-const RELIEVE_EVERY: Duration = Duration::from_millis(5);
+/// How often remote threads poll the queue of stalled local threads.
+const TAKEOVER_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Requests that may wait at the same time; one replay has one.
-pub const MAX_WAITING_REQUESTS: usize = 65_536;
+/// Maximum number of queued read requests. Each replay has at most one.
+pub const MAX_QUEUED_READS: usize = 65_536;
 
-/// With so many of them, the readers are what replays wait for.
+/// Queue length from which the reader pool counts as the bottleneck for replays.
 const BUSY_REQUESTS: usize = 64;
 
-/// A request that looks at no more rows than this is a short one.
+/// Requests that scan at most this many rows are scheduled as short requests.
 const SHORT_ROWS: usize = 1_000;
 
-/// With so many others waiting for about the same rows, a filtered replay reads these for all. By itself it is quicker without.
-const COMPANY: usize = 4;
+/// Number of nearby queued requests from which a filtered replay reads an unfiltered page to share. With fewer,
+/// filtering directly is faster.
+const SHARED_READ_MIN_PEERS: usize = 4;
 
-/// They begin within so many offsets of it, and are among so many that come next.
-const COMPANY_OFFSETS: u64 = 4_096;
-const COMPANY_AMONG: usize = 1_024;
+/// Maximum offset distance at which a queued request counts as nearby. Only the next [`SHARED_READ_LOOKAHEAD`] requests
+/// are checked.
+const SHARED_READ_MAX_DISTANCE: u64 = 4_096;
+const SHARED_READ_LOOKAHEAD: usize = 1_024;
 
-/// Why a request is refused that comes too late.
-const CLOSED: &str = "the journal is closed";
+/// Error text for requests that arrive after shutdown has begun.
+const CLOSED_MESSAGE: &str = "the journal is closed";
 
-/// Says which rows a page is to have, by the row's bytes.
-pub type RowFilter = Arc<dyn RowTest>;
+/// Shared filter that selects the rows of a replay.
+pub type ReplayFilter = Arc<dyn RowMatcher>;
 
-/// A predicate, or any function of a row.
-pub trait RowTest: Send + Sync {
-    /// Whether a canonical row is wanted.
-    fn passes(&self, row: &[u8]) -> bool;
+/// Row selection for a replay, implemented by a compiled [`Predicate`] or any closure over the row's bytes.
+pub trait RowMatcher: Send + Sync {
+    /// Whether the canonically encoded `row` passes the filter.
+    fn accepts(&self, row: &[u8]) -> bool;
 
-    /// The predicate that it is. Replays with such share the rows that are read for them.
-    fn predicate(&self) -> Option<&Predicate> {
+    /// The compiled predicate, if there is one. Only replays with a predicate can share cached pages.
+    fn predicate(&self) -> Option<&CompiledFilter> {
         None
     }
 
-    /// The columns by which only the latest rows are wanted. A page may lack earlier ones then.
-    fn latest_by(&self) -> Option<&KeyColumns> {
+    /// Key columns for conflation. If present, a page may omit rows that a later row with the same key supersedes.
+    fn latest_by(&self) -> Option<&ConflationKey> {
         None
     }
 }
 
-impl<F: Fn(&[u8]) -> bool + Send + Sync> RowTest for F {
-    fn passes(&self, row: &[u8]) -> bool {
+impl<F: Fn(&[u8]) -> bool + Send + Sync> RowMatcher for F {
+    fn accepts(&self, row: &[u8]) -> bool {
         self(row)
     }
 }
 
-impl RowTest for Predicate {
-    fn passes(&self, row: &[u8]) -> bool {
+impl RowMatcher for CompiledFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
         self.matches(row)
     }
 
-    fn predicate(&self) -> Option<&Predicate> {
+    fn predicate(&self) -> Option<&CompiledFilter> {
         Some(self)
     }
 }
 
-/// What is left of an answer that pages are read for. A page that had to be cut afterwards would leave its file open at a row
-/// from which nobody goes on, and the next one would open, fetch and decode it anew.
+/// Remaining row and byte budget of a response that is assembled from several pages.
+///
+/// Applying the limit while reading matters: truncating a page afterwards would leave the Parquet reader past the
+/// resume offset, and the next request would have to fetch and decode the file again.
 #[derive(Debug, Clone, Copy)]
-pub struct Allowance {
-    /// The most rows.
+pub struct ResponseBudget {
+    /// Maximum number of rows.
     pub rows: usize,
-    /// The most bytes.
+    /// Maximum number of bytes, including the per-row overhead.
     pub bytes: usize,
-    /// What a row takes of these besides its frame.
-    pub row_more_bytes: usize,
-    /// Whether the first row is given however large it is.
-    pub takes_first: bool,
+    /// Bytes charged per row in addition to its frame.
+    pub row_overhead_bytes: usize,
+    /// Whether the first row is returned even if it exceeds `bytes`.
+    pub always_allow_first: bool,
 }
 
-impl Allowance {
-    /// Whether so many rows fit, whose frames have `frame_bytes` together.
+impl ResponseBudget {
+    /// Whether `rows` rows whose frames total `frame_bytes` fit in the budget.
     #[must_use]
     pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
-        rows <= self.rows && (frame_bytes + rows * self.row_more_bytes <= self.bytes || (self.takes_first && rows == 1))
+        rows <= self.rows
+            && (frame_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
     }
 }
 
-/// One page of a replay.
-pub struct PageRequest {
-    /// The stream's number in the journal.
+/// Request for one page of a replay.
+pub struct ReplayPageRequest {
+    /// Journal id of the stream.
     pub stream: u32,
-    /// The first offset wanted.
+    /// First offset to read.
     pub from: i64,
-    /// The offset to stop before.
+    /// Exclusive end offset of the replay.
     pub until: i64,
-    /// Bytes of frames at which the page ends; a single larger frame is a page of its own.
+    /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
     pub max_bytes: usize,
-    /// A further bound, by which a page may end where it began.
-    pub allowance: Option<Allowance>,
-    /// Which rows to give; all if absent.
-    pub filter: Option<RowFilter>,
-    /// Lives as long as somebody wants the page, if that can end: peers come and go faster than pages are read.
-    pub asker: Option<Weak<()>>,
-    /// Called once, on a reader thread.
-    pub reply: Box<dyn FnOnce(Page) + Send>,
+    /// Additional limit, which can result in an empty page that makes no progress.
+    pub budget: Option<ResponseBudget>,
+    /// Filter for the rows; `None` returns all rows.
+    pub filter: Option<ReplayFilter>,
+    /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
+    /// are read.
+    pub requester: Option<Weak<()>>,
+    /// Receives the page. Called exactly once, normally on a reader thread.
+    pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
 }
 
-impl std::fmt::Debug for PageRequest {
+impl std::fmt::Debug for ReplayPageRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, from, until, .. } = self;
         f.debug_struct("PageRequest")
@@ -148,181 +155,206 @@ impl std::fmt::Debug for PageRequest {
     }
 }
 
-/// What a page holds.
+/// Result of a [`ReplayPageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Page {
-    /// Rows, or none if the filter let none through so far.
+pub enum ReplayPage {
+    /// A page of rows, which is empty if the filter matched none of the scanned rows.
     Rows {
-        /// Complete WebSocket frames next to each other, the same bytes as went out live.
+        /// Concatenated WebSocket frames, byte-identical to the live frames.
         frames: Vec<u8>,
-        /// How many.
+        /// Number of frames.
         rows: u32,
-        /// Where the next page starts.
+        /// Offset at which the next page starts.
         next: i64,
-        /// Whether there is nothing left below `until`.
+        /// Whether the replay has reached `until`.
         done: bool,
     },
-    /// The log could not be read; the text is for the operator.
+    /// The rows could not be read, with a message for the operator.
     Failed(String),
 }
 
-enum Request {
+enum ReaderRequest {
     Stop,
-    Resolve { stream: u32, request: ResolveRequest, asker: Weak<()>, reply: Box<dyn FnOnce(Resolution) + Send> },
-    Page(PageRequest),
+    Resolve {
+        stream: u32,
+        request: ReplayStartRequest,
+        requester: Weak<()>,
+        reply: Box<dyn FnOnce(ReplayDecision) + Send>,
+    },
+    Page(ReplayPageRequest),
 }
 
-impl Request {
+impl ReaderRequest {
     fn is_abandoned(&self) -> bool {
-        matches!(self, Self::Resolve { asker, .. } | Self::Page(PageRequest { asker: Some(asker), .. }) if asker.strong_count() == 0)
+        matches!(self, Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) if requester.strong_count() == 0)
     }
 
-    fn has_company(&self, turns: &Turns<Self>) -> bool {
-        let Self::Page(PageRequest { from, filter: Some(_), allowance: None, .. }) = self else { return false };
-        let is_near = |other: &&Self| matches!(other, Self::Page(other) if other.allowance.is_none() && other.from.abs_diff(*from) <= COMPANY_OFFSETS);
-        turns.waiting_in(self.lane()).take(COMPANY_AMONG).filter(is_near).nth(COMPANY - 1).is_some()
+    fn has_peers(&self, fair_queue: &FairQueue<Self>) -> bool {
+        let Self::Page(ReplayPageRequest { from, filter: Some(_), budget: None, .. }) = self else { return false };
+        let is_near = |other: &&Self| matches!(other, Self::Page(other) if other.budget.is_none() && other.from.abs_diff(*from) <= SHARED_READ_MAX_DISTANCE);
+        fair_queue
+            .waiting_in(self.lane())
+            .take(SHARED_READ_LOOKAHEAD)
+            .filter(is_near)
+            .nth(SHARED_READ_MIN_PEERS - 1)
+            .is_some()
     }
 
-    fn lane(&self) -> Lane {
+    fn lane(&self) -> RequestLane {
         let page = match self {
-            Self::Stop => return Lane::default(),
-            Self::Resolve { stream, .. } => return Lane { stream: *stream, ..Lane::default() },
+            Self::Stop => return RequestLane::default(),
+            Self::Resolve { stream, .. } => return RequestLane { stream: *stream, ..RequestLane::default() },
             Self::Page(page) => page,
         };
         let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
-            || (page.filter.is_none() && page.allowance.is_some_and(|left| left.rows <= SHORT_ROWS));
-        Lane { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
+            || (page.filter.is_none() && page.budget.is_some_and(|remaining| remaining.rows <= SHORT_ROWS));
+        RequestLane { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
     }
 }
 
-/// The requests for some threads. These lock it; those who ask do not.
-struct Queue {
-    coming: Receiver<Request>,
-    turns: Turns<Request>,
-    /// When a thread last went off with one.
-    taken: Instant,
-    /// The queue whose requests come here while its own threads are stuck.
-    relieved: Weak<Mutex<Self>>,
+/// Request queue of a group of reader threads. Only those threads lock it; requesters use the channel.
+struct RequestQueue {
+    incoming: Receiver<ReaderRequest>,
+    fair_queue: FairQueue<ReaderRequest>,
+    /// Time at which a thread last took a request.
+    last_dequeue: Instant,
+    /// The queue whose requests this queue takes over while its threads are stalled.
+    backup_for: Weak<Mutex<Self>>,
 }
 
-impl Queue {
-    fn shared(relieved: Weak<Mutex<Self>>) -> (Sender<Request>, Arc<Mutex<Self>>) {
-        let (sender, coming) = unbounded();
-        (sender, Arc::new(Mutex::new(Self { coming, turns: Turns::new(), taken: Instant::now(), relieved })))
+impl RequestQueue {
+    fn shared(backup_for: Weak<Mutex<Self>>) -> (Sender<ReaderRequest>, Arc<Mutex<Self>>) {
+        let (sender, incoming) = unbounded();
+        (
+            sender,
+            Arc::new(Mutex::new(Self {
+                incoming,
+                fair_queue: FairQueue::new(),
+                last_dequeue: Instant::now(),
+                backup_for,
+            })),
+        )
     }
 
-    /// Whether all threads of `queue` are stuck. What waits for them is moved to `others` then.
-    fn relieve(queue: &Mutex<Self>, others: &mut Turns<Request>) -> bool {
-        // One that has nothing to do holds the lock.
-        let stuck = queue.try_lock().ok().filter(|queue| queue.taken.elapsed() >= NEAR_PATIENCE);
+    /// If all threads of `queue` are stalled, moves its requests to `others` and returns true.
+    fn take_over(queue: &Mutex<Self>, others: &mut FairQueue<ReaderRequest>) -> bool {
+        // An idle thread holds the lock while it waits, so a locked queue is not stalled.
+        let stuck = queue.try_lock().ok().filter(|queue| queue.last_dequeue.elapsed() >= LOCAL_STALL_TIMEOUT);
         let Some(mut stuck) = stuck else { return false };
-        let Self { coming, turns, .. } = &mut *stuck;
-        let waiting: Vec<_> = std::iter::from_fn(|| turns.pop()).chain(coming.try_iter()).collect();
+        let Self { incoming, fair_queue, .. } = &mut *stuck;
+        let waiting: Vec<_> = std::iter::from_fn(|| fair_queue.pop()).chain(incoming.try_iter()).collect();
         for request in waiting {
-            let next = if matches!(request, Request::Stop) { &mut *turns } else { &mut *others };
+            let next = if matches!(request, ReaderRequest::Stop) { &mut *fair_queue } else { &mut *others };
             next.push(request.lane(), request);
         }
         true
     }
 
-    /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
-    /// What is `recent` expires meanwhile. With it comes whether it has [company](COMPANY).
-    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<(Request, bool)> {
-        let Self { coming, turns, taken, relieved } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
-        turns.charge(lane, took);
-        coming.try_iter().for_each(|request| turns.push(request.lane(), request));
+    /// Charges the previous request's `elapsed` time to its `lane` and waits for the next request, expiring cached
+    /// pages meanwhile. Also returns whether nearby requests could share the read. Returns `None` once all senders are
+    /// gone.
+    fn next(
+        queue: &Mutex<Self>,
+        (lane, elapsed): (RequestLane, Duration),
+        cache: &ReplayPageCache,
+    ) -> Option<(ReaderRequest, bool)> {
+        let Self { incoming, fair_queue, last_dequeue: taken, backup_for } =
+            &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        fair_queue.charge(lane, elapsed);
+        incoming.try_iter().for_each(|request| fair_queue.push(request.lane(), request));
         loop {
-            recent.expire(Instant::now());
-            let relieves = relieved.upgrade().is_some_and(|other| Self::relieve(&other, turns));
-            let patience = if relieves { RELIEVE_EVERY } else { KEPT_FOR };
-            match turns.pop().map_or_else(|| coming.recv_timeout(patience), Ok) {
+            cache.expire(Instant::now());
+            let is_taking_over = backup_for.upgrade().is_some_and(|other| Self::take_over(&other, fair_queue));
+            let timeout = if is_taking_over { TAKEOVER_INTERVAL } else { CACHE_TTL };
+            match fair_queue.pop().map_or_else(|| incoming.recv_timeout(timeout), Ok) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Ok(request) => {
                     *taken = Instant::now();
-                    let has_company = request.has_company(turns);
-                    return Some((request, has_company));
+                    let has_peers = request.has_peers(fair_queue);
+                    return Some((request, has_peers));
                 }
             }
         }
     }
 }
 
-impl Drop for Queue {
+impl Drop for RequestQueue {
     fn drop(&mut self) {
-        std::iter::from_fn(|| self.turns.pop()).for_each(|request| refuse(request, CLOSED));
+        std::iter::from_fn(|| self.fair_queue.pop()).for_each(|request| reject(request, CLOSED_MESSAGE));
     }
 }
 
-/// The reader threads. Dropping it ends them; what is queued is refused.
-pub struct Readers {
-    handle: ReaderHandle,
+/// Thread pool that serves replays. Dropping it stops the threads and rejects queued requests.
+pub struct ReaderPool {
+    handle: ReaderPoolHandle,
     threads: Vec<JoinHandle<()>>,
-    far: Vec<JoinHandle<()>>,
-    /// Nobody wants anything read any more.
+    remote_threads: Vec<JoinHandle<()>>,
+    /// Set on shutdown, after which all requests are rejected.
     closing: Arc<AtomicBool>,
 }
 
-impl std::fmt::Debug for Readers {
+impl std::fmt::Debug for ReaderPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Readers").field("threads", &self.threads.len()).finish_non_exhaustive()
     }
 }
 
-/// Asks the reader threads; cheap to clone, never blocks.
+/// Cloneable, non-blocking handle for submitting requests to a [`ReaderPool`].
 #[derive(Clone)]
-pub struct ReaderHandle {
-    requests: Sender<Request>,
+pub struct ReaderPoolHandle {
+    requests: Sender<ReaderRequest>,
     waiting: Arc<AtomicUsize>,
 }
 
-impl std::fmt::Debug for ReaderHandle {
+impl std::fmt::Debug for ReaderPoolHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReaderHandle").field("waiting", &self.waiting).finish_non_exhaustive()
     }
 }
 
-impl Readers {
-    /// Starts `threads` threads (at least one) that read the journal `path`, and `archive` for what has left it. Each
-    /// calls `settle` first, which says where it runs.
+impl ReaderPool {
+    /// Starts `threads` local readers (at least one) and the remote readers for the journal at `path`. Evicted rows are
+    /// read from `archive`. Each thread first calls `on_thread_start`, for example to set its CPU affinity.
     ///
     /// # Errors
-    /// When the journal cannot be opened or a thread cannot start.
+    /// Fails if the journal cannot be opened or a thread cannot be spawned.
     pub fn start(
         path: &Path,
-        archive: &Arc<dyn Archive>,
+        archive: &Arc<dyn RowArchive>,
         threads: usize,
-        settle: impl Fn() + Clone + Send + 'static,
-        telemetry: Arc<Telemetry>,
+        on_thread_start: impl Fn() + Clone + Send + 'static,
+        telemetry: Arc<BrokerTelemetry>,
     ) -> Result<Self, JournalError> {
-        let (requests, queue) = Queue::shared(Weak::new());
-        let (to_far, far_queue) = Queue::shared(Arc::downgrade(&queue));
+        let (requests, queue) = RequestQueue::shared(Weak::new());
+        let (to_remote, remote_queue) = RequestQueue::shared(Arc::downgrade(&queue));
         let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
         let closing = Arc::new(AtomicBool::new(false));
-        let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
-        let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
-        let recent = Arc::new(Recent::new(Arc::clone(&telemetry)));
-        let shares = Arc::new(Mutex::new(Shares::new(FAR_THREADS_A_PLACE)));
-        let reader = |connection, queue: &Arc<Mutex<Queue>>, far| Reader {
+        let handle = ReaderPoolHandle { requests, waiting: Arc::clone(&waiting) };
+        let mut readers =
+            Self { handle, threads: Vec::new(), remote_threads: Vec::new(), closing: Arc::clone(&closing) };
+        let cache = Arc::new(ReplayPageCache::new(Arc::clone(&telemetry)));
+        let limiter = Arc::new(Mutex::new(LocationLimiter::new(REMOTE_THREADS_PER_LOCATION)));
+        let reader = |connection, queue: &Arc<Mutex<RequestQueue>>, remote| ReaderThread {
             path: path.to_owned(),
             archive: Arc::clone(archive),
             connection,
             queue: Arc::clone(queue),
-            far,
-            shares: Arc::clone(&shares),
-            recent: Arc::clone(&recent),
+            remote_sender: remote,
+            limiter: Arc::clone(&limiter),
+            cache: Arc::clone(&cache),
             closing: Arc::clone(&closing),
             waiting: Arc::clone(&waiting),
             telemetry: Arc::clone(&telemetry),
         };
-        let start = |name: String, reader: Reader| {
-            let settle = settle.clone();
+        let start = |name: String, reader: ReaderThread| {
+            let on_thread_start = on_thread_start.clone();
             let run = move || {
-                settle();
+                on_thread_start();
                 reader.run();
             };
             let started = std::thread::Builder::new().name(name.clone()).spawn(run);
-            started.map_err(|source| JournalError::Thread { name, source })
+            started.map_err(|source| JournalError::ThreadSpawn { name, source })
         };
         for index in 0..threads.max(1) {
             let connection = sql::open_reader(path).map_err(|source| JournalError::Sql {
@@ -330,41 +362,43 @@ impl Readers {
                 path: path.to_owned(),
                 source,
             })?;
-            let reader = reader(Some(connection), &queue, Some(to_far.clone()));
+            let reader = reader(Some(connection), &queue, Some(to_remote.clone()));
             readers.threads.push(start(format!("sc-reader-{index}"), reader)?);
         }
-        for index in 0..FAR_THREADS {
-            // They open the journal when somebody needs them.
-            readers.far.push(start(format!("sc-far-{index}"), reader(None, &far_queue, None))?);
+        for index in 0..REMOTE_THREADS {
+            // Remote threads open their connections lazily.
+            readers.remote_threads.push(start(format!("sc-far-{index}"), reader(None, &remote_queue, None))?);
         }
         Ok(readers)
     }
 
-    /// A handle to ask with.
+    /// Returns a handle for submitting requests.
     #[must_use]
-    pub fn handle(&self) -> ReaderHandle {
+    pub fn handle(&self) -> ReaderPoolHandle {
         self.handle.clone()
     }
 }
 
-impl Drop for Readers {
+impl Drop for ReaderPool {
     fn drop(&mut self) {
         self.closing.store(true, Relaxed);
         for _ in &self.threads {
-            self.handle.send(Request::Stop);
+            self.handle.send(ReaderRequest::Stop);
         }
-        if have_ended(&self.threads, NEAR_PATIENCE) {
-            // Their queue has ended with these. One that waits for a bucket ends with the process.
-            have_ended(&self.far, FAR_PATIENCE);
+        if wait_for_exit(&self.threads, LOCAL_STALL_TIMEOUT) {
+            // The remote queue closes when the local threads exit. A thread blocked on a bucket is left until the
+            // process exits.
+            wait_for_exit(&self.remote_threads, REMOTE_SHUTDOWN_TIMEOUT);
         } else {
             tracing::warn!("a directory or a disk does not answer; a replay that reads from it is not waited for");
         }
     }
 }
 
-/// Waits for the end of threads, `patience` at most. A panic there has been printed already and concerns nobody any more.
-fn have_ended(threads: &[JoinHandle<()>], patience: Duration) -> bool {
-    let until = Instant::now() + patience;
+/// Waits up to `timeout` for all `threads` to exit, and returns whether they did. Panics were already printed and are
+/// ignored.
+fn wait_for_exit(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
+    let until = Instant::now() + timeout;
     while !threads.iter().all(JoinHandle::is_finished) {
         if Instant::now() >= until {
             return false;
@@ -374,162 +408,172 @@ fn have_ended(threads: &[JoinHandle<()>], patience: Duration) -> bool {
     true
 }
 
-impl ReaderHandle {
-    /// Finds out where a replay starts (wire.md sections 7.2 to 7.5). `reply` is called once, on a reader thread. Nothing is looked up
-    /// for one who has dropped what is returned: it can take a sum over all holes, and peers come and go faster than that.
+impl ReaderPoolHandle {
+    /// Resolves the start offset of a replay (docs/reference/protocol.md, "Replay") and calls `reply` once, normally on
+    /// a reader thread. Dropping the returned token cancels the lookup, which may have to sum over all holes.
     #[must_use]
-    pub fn resolve(&self, stream: u32, request: ResolveRequest, reply: Box<dyn FnOnce(Resolution) + Send>) -> Arc<()> {
-        let asker = Arc::new(());
-        self.send(Request::Resolve { stream, request, asker: Arc::downgrade(&asker), reply });
-        asker
+    pub fn resolve(
+        &self,
+        stream: u32,
+        request: ReplayStartRequest,
+        reply: Box<dyn FnOnce(ReplayDecision) + Send>,
+    ) -> Arc<()> {
+        let requester = Arc::new(());
+        self.send(ReaderRequest::Resolve { stream, request, requester: Arc::downgrade(&requester), reply });
+        requester
     }
 
-    /// Whether many wait for the readers.
+    /// Whether so many requests are queued that the readers are the bottleneck.
     #[must_use]
-    pub fn are_busy(&self) -> bool {
+    pub fn is_busy(&self) -> bool {
         self.waiting.load(Relaxed) >= BUSY_REQUESTS
     }
 
-    /// Reads one page.
-    pub fn page(&self, request: PageRequest) {
-        self.send(Request::Page(request));
+    /// Queues a request for one page.
+    pub fn page(&self, request: ReplayPageRequest) {
+        self.send(ReaderRequest::Page(request));
     }
 
-    fn send(&self, request: Request) {
+    fn send(&self, request: ReaderRequest) {
         let waiting = self.waiting.fetch_add(1, Relaxed);
-        if waiting >= MAX_WAITING_REQUESTS && !matches!(request, Request::Stop) {
+        if waiting >= MAX_QUEUED_READS && !matches!(request, ReaderRequest::Stop) {
             self.waiting.fetch_sub(1, Relaxed);
-            refuse(request, "too many replays wait for the journal");
+            reject(request, "too many replays wait for the journal");
             return;
         }
-        if let Err(refused) = self.requests.send(request) {
-            refuse(refused.0, CLOSED);
+        if let Err(rejected) = self.requests.send(request) {
+            reject(rejected.0, CLOSED_MESSAGE);
         }
     }
 }
 
-fn refuse(request: Request, why: &str) {
+fn reject(request: ReaderRequest, reason: &str) {
     match request {
-        Request::Stop => {}
-        Request::Resolve { reply, .. } => reply(Resolution::Failed(why.to_owned())),
-        Request::Page(PageRequest { reply, .. }) => reply(Page::Failed(why.to_owned())),
+        ReaderRequest::Stop => {}
+        ReaderRequest::Resolve { reply, .. } => reply(ReplayDecision::Failed(reason.to_owned())),
+        ReaderRequest::Page(ReplayPageRequest { reply, .. }) => reply(ReplayPage::Failed(reason.to_owned())),
     }
 }
 
-struct Reader {
+struct ReaderThread {
     path: PathBuf,
-    archive: Arc<dyn Archive>,
-    /// Absent after a failure, until it can be opened again.
+    archive: Arc<dyn RowArchive>,
+    /// `None` until first needed, and after an error until reopened.
     connection: Option<Connection>,
-    queue: Arc<Mutex<Queue>>,
-    /// Who reads what is far; nobody else if that is this one.
-    far: Option<Sender<Request>>,
-    /// How those share the places.
-    shares: Arc<Mutex<Shares<Request>>>,
-    recent: Arc<Recent>,
+    queue: Arc<Mutex<RequestQueue>>,
+    /// Channel to the remote threads; `None` on a remote thread.
+    remote_sender: Option<Sender<ReaderRequest>>,
+    /// Limits the number of remote threads per location.
+    limiter: Arc<Mutex<LocationLimiter<ReaderRequest>>>,
+    cache: Arc<ReplayPageCache>,
     closing: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
-    telemetry: Arc<Telemetry>,
+    telemetry: Arc<BrokerTelemetry>,
 }
 
-impl Reader {
+impl ReaderThread {
     fn run(mut self) {
-        let _vital = self.telemetry.vitals.of("a reader");
-        let mut last = (Lane::default(), Duration::ZERO);
-        while let Some((request, has_company)) = Queue::next(&self.queue, last, &self.recent) {
+        let _panic_guard = self.telemetry.panic_monitor.guard("a reader");
+        let mut last = (RequestLane::default(), Duration::ZERO);
+        while let Some((request, has_peers)) = RequestQueue::next(&self.queue, last, &self.cache) {
             last = match &request {
-                Request::Stop => break,
-                Request::Page(page) if self.far.is_none() => {
-                    self.answer_far(&self.archive.far_place(page.stream, page.from), request)
+                ReaderRequest::Stop => break,
+                ReaderRequest::Page(page) if self.remote_sender.is_none() => {
+                    self.serve_remote(&self.archive.remote_location(page.stream, page.from), request)
                 }
-                _ => self.answer(request, has_company),
+                _ => self.serve(request, has_peers),
             };
         }
     }
 
-    /// Answers a request and those that come to wait for its place meanwhile, unless that has its share of threads.
-    fn answer_far(&mut self, place: &str, request: Request) -> (Lane, Duration) {
-        let shares = Arc::clone(&self.shares);
-        let shares = || shares.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Serves `request` and then the requests queued for the same location. If the location is at its thread limit,
+    /// queues `request` instead.
+    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (RequestLane, Duration) {
+        let limiter = Arc::clone(&self.limiter);
+        let limiter = || limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let mut last = (request.lane(), Duration::ZERO);
-        let mut next = shares().enter(place, last.0, request);
+        let mut next = limiter().enter(location, last.0, request);
         while let Some(request) = next {
-            last = self.answer(request, false);
-            next = shares().next(place, last);
+            last = self.serve(request, false);
+            next = limiter().next(location, last);
         }
         last
     }
 
-    /// Returns where the request has waited, and how long it took.
-    fn answer(&mut self, request: Request, has_company: bool) -> (Lane, Duration) {
+    /// Serves one request, and returns its lane and the time it took.
+    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (RequestLane, Duration) {
         self.waiting.fetch_sub(1, Relaxed);
-        let (lane, begun) = (request.lane(), Instant::now());
+        let (lane, started) = (request.lane(), Instant::now());
         match request {
-            request if self.closing.load(Relaxed) => refuse(request, CLOSED),
-            request if request.is_abandoned() => refuse(request, "nobody wants it any more"),
-            Request::Stop => {}
-            Request::Resolve { stream, request, reply, .. } => {
+            request if self.closing.load(Relaxed) => reject(request, CLOSED_MESSAGE),
+            request if request.is_abandoned() => reject(request, "nobody wants it any more"),
+            ReaderRequest::Stop => {}
+            ReaderRequest::Resolve { stream, request, reply, .. } => {
                 let archive = Arc::clone(&self.archive);
-                let resolution = self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
-                reply(resolution.unwrap_or_else(Resolution::Failed));
+                let resolution =
+                    self.with_connection(stream, |connection| page::resolve(connection, &*archive, stream, &request));
+                reply(resolution.unwrap_or_else(ReplayDecision::Failed));
             }
-            Request::Page(request) => self.read_page(request, has_company),
+            ReaderRequest::Page(request) => self.read_page(request, has_peers),
         }
-        (lane, begun.elapsed())
+        (lane, started.elapsed())
     }
 
-    /// Answers with a page, or leaves that to those who read what is far.
-    fn read_page(&mut self, request: PageRequest, has_company: bool) {
-        let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
-        let wanted = page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
-        let (archive, recent, waiting) =
-            (Arc::clone(&self.archive), Arc::clone(&self.recent), Arc::clone(&self.waiting));
-        let only_near = self.far.is_some();
-        let page = self.ask(stream, |connection| {
-            if let Some(page) = recent.page(connection, &wanted)? {
+    /// Replies with a page, or forwards the request to the remote threads.
+    fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
+        let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
+        let query = page::PageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };
+        let (archive, cache, waiting) = (Arc::clone(&self.archive), Arc::clone(&self.cache), Arc::clone(&self.waiting));
+        let local_only = self.remote_sender.is_some();
+        let page = self.with_connection(stream, |connection| {
+            if let Some(page) = cache.page(connection, &query)? {
                 return Ok(Some(page));
             }
-            let read = |wanted: &page::Wanted<'_>| page::read(connection, &*archive, wanted, only_near);
-            if let Some(page) = recent.filtered_page(connection, &wanted, has_company.then_some(read))? {
+            let read = |query: &page::PageQuery<'_>| page::read(connection, &*archive, query, local_only);
+            if let Some(page) = cache.filtered_page(connection, &query, has_peers.then_some(read))? {
                 return Ok(Some(page));
             }
-            let page = read(&wanted)?;
-            // A replay that is alone is spared the copy.
+            let page = read(&query)?;
+            // Caching copies the page, so skip it when no other request is waiting.
             if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
-                recent.keep(&wanted, page);
+                cache.insert(&query, page);
             }
             Ok(page)
         });
-        let page = match (page, &self.far) {
-            (Ok(None), Some(far)) => {
+        let page = match (page, &self.remote_sender) {
+            (Ok(None), Some(remote)) => {
                 self.waiting.fetch_add(1, Relaxed);
-                if let Err(refused) = far.send(Request::Page(request)) {
-                    refuse(refused.0, CLOSED);
+                if let Err(rejected) = remote.send(ReaderRequest::Page(request)) {
+                    reject(rejected.0, CLOSED_MESSAGE);
                 }
                 return;
             }
             (Ok(Some(page)), _) => page,
-            (Ok(None), None) => Page::Failed("nobody reads these rows".to_owned()),
-            (Err(why), _) => Page::Failed(why),
+            (Ok(None), None) => ReplayPage::Failed("nobody reads these rows".to_owned()),
+            (Err(reason), _) => ReplayPage::Failed(reason),
         };
-        if let Page::Rows { rows, .. } = &page {
+        if let ReplayPage::Rows { rows, .. } = &page {
             self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
             self.telemetry.writer.replay_rows_total.fetch_add(u64::from(*rows), Relaxed);
         }
         (request.reply)(page);
     }
 
-    /// Asks the journal; opens it again next time if it fails. A panic is the answer to one request and no more: others wait
-    /// for this thread.
-    fn ask<T>(&mut self, stream: u32, question: impl FnOnce(&Connection) -> Result<T, PageError>) -> Result<T, String> {
+    /// Runs `operation` on this thread's connection, which is reopened after a SQLite error. A panic fails only the
+    /// current request, because other replays depend on this thread.
+    fn with_connection<T>(
+        &mut self,
+        stream: u32,
+        operation: impl FnOnce(&Connection) -> Result<T, PageReadError>,
+    ) -> Result<T, String> {
         let connection = match self.connection.take() {
             Some(connection) => connection,
             None => sql::open_reader(&self.path).map_err(|error| error.to_string())?,
         };
-        let explain = |error| page::explain(&connection, stream, error);
-        let asked = catch_unwind(AssertUnwindSafe(|| question(&connection).map_err(explain)));
-        let answer = asked.map_err(|_| "a defect; see the broker's standard error for where".to_owned())?;
-        if let Err(PageError::Sql(error)) = &answer {
+        let explain = |error| page::explain_deleted_stream(&connection, stream, error);
+        let result = catch_unwind(AssertUnwindSafe(|| operation(&connection).map_err(explain)));
+        let answer = result.map_err(|_| "a defect; see the broker's standard error for where".to_owned())?;
+        if let Err(PageReadError::Sql(error)) = &answer {
             tracing::error!(%error, journal = %self.path.display(), "the journal cannot be read");
         } else {
             self.connection = Some(connection);

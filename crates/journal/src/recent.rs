@@ -1,12 +1,12 @@
-//! Pages that were read a moment ago, for replays that want the same rows.
+//! Replay page cache: short-lived sharing of pages between replays of the same rows.
 //!
-//! When a network comes back, everybody resumes at about the same offset. Whoever begins within a page that is kept gets the rest
-//! of it, and from there on asks for the very pages that the others do: rows are read and framed once for all of them.
+//! After a network outage, many subscribers resume at about the same offset. A replay that starts inside a cached page
+//! gets the rest of that page and is then aligned with the other replays, so rows are read and framed once.
 //!
-//! Filtered replays share such pages as well, and each looks its values up in them: if each read and looked at every row, a thousand of them
-//! would be slower than their stream, and never get back to its feeds.
+//! Filtered replays share pages too and look up their values in a per-page index. If each scanned every row, a thousand
+//! of them would be slower than the stream and never catch up with the live feed.
 //!
-//! Only pages with a row at every offset are kept, and whether one of these has been erased since is asked of the journal each time.
+//! Only pages without holes are cached, and every hit is checked against the journal for erasures.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -16,72 +16,76 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use streamcast_proto::frame;
-use streamcast_proto::schema::{Sieve, Sifted};
+use streamcast_proto::schema::{CandidateRows, RowValueIndex};
 use streamcast_proto::wire::row::row_of_frame;
-use streamcast_sys::manner::give_way;
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_sys::manner::throttle;
+use streamcast_sys::telemetry::BrokerTelemetry;
 
 use super::holes;
-use super::page::{MAX_SCANNED_BYTES, PageError, Wanted};
-use super::reader::Page;
+use super::page::{MAX_SCANNED_BYTES, PageQuery, PageReadError};
+use super::reader::ReplayPage;
 
-/// How long a page is kept.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(2);
+/// Time to live of a cached page.
+pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 
-/// The most that is kept, over all streams; the oldest page makes room.
+/// Capacity of the page cache over all streams. The oldest page is dropped first.
 const MAX_BYTES: usize = 16 << 20;
 
-/// What a page counts as at least, so that there are never many to look through.
-const LEAST_PAGE_BYTES: usize = 16 << 10;
+/// Minimum size charged per cached page, which bounds the length of the list to search.
+const MIN_CHARGED_BYTES: usize = 16 << 10;
 
-/// Bytes of frames of a page that is read for filtered replays. Those who keep together get on by one in each round.
+/// Size of the frames in a page that is read for sharing between filtered replays.
 const FILTERED_PAGE_BYTES: usize = 1 << 20;
 
-/// Fewer rows before a hole are not worth sharing among those: a read of one's own goes past it.
-const LEAST_FILTERED_ROWS: i64 = 256;
+/// A shorter run of rows before a hole is not shared between filtered replays, since a direct read continues past the
+/// hole.
+const MIN_SHARED_FILTERED_ROWS: i64 = 256;
 
-/// Bytes of frames that are looked at between two offers of the core to those that need it for rows on their way.
-const PIECE_BYTES: usize = 4 << 10;
+/// Bytes of frames scanned between two calls to the background throttle.
+const THROTTLE_INTERVAL_BYTES: usize = 4 << 10;
 
-/// The frames of all offsets of `[from, next)`.
-struct Kept {
+/// The frames of every offset in `[from, next)` of one stream.
+struct CachedPage {
     stream: u32,
     from: i64,
     next: i64,
     frames: Vec<u8>,
-    read: Instant,
-    /// Where each frame begins and the last one ends, if it was read for filtered replays.
+    read_at: Instant,
+    /// Start position of each frame, plus the end of the last. Empty unless the page was read for filtered replays.
     bounds: Vec<u32>,
-    sieve: Mutex<Sieve>,
+    value_index: Mutex<RowValueIndex>,
 }
 
-impl Kept {
-    fn counted_bytes(&self) -> usize {
-        (self.frames.len() + self.bounds.len() * (size_of::<u32>() + Sieve::ROW_BYTES)).max(LEAST_PAGE_BYTES)
+impl CachedPage {
+    fn charged_bytes(&self) -> usize {
+        (self.frames.len() + self.bounds.len() * (size_of::<u32>() + RowValueIndex::MAX_BYTES_PER_ROW))
+            .max(MIN_CHARGED_BYTES)
     }
 
     fn frame(&self, number: u32) -> &[u8] {
         &self.frames[self.bounds[number as usize] as usize..self.bounds[number as usize + 1] as usize]
     }
 
-    /// The row in a frame. Whoever looks at many gives way to others now and then.
-    fn row(&self, number: u32, looked_bytes: &Cell<usize>) -> &[u8] {
+    /// Returns the row in frame `number`, calling the background throttle as `scanned_bytes` grows.
+    fn row(&self, number: u32, scanned_bytes: &Cell<usize>) -> &[u8] {
         let frame = self.frame(number);
-        if looked_bytes.replace(looked_bytes.get() + frame.len()) / PIECE_BYTES != looked_bytes.get() / PIECE_BYTES {
-            give_way();
+        if scanned_bytes.replace(scanned_bytes.get() + frame.len()) / THROTTLE_INTERVAL_BYTES
+            != scanned_bytes.get() / THROTTLE_INTERVAL_BYTES
+        {
+            throttle();
         }
         row_of_frame(frame)
     }
 
-    /// The frames from offset `from` on, before `until`, up to `max_bytes` but one at least, and how many these are.
-    fn part(&self, from: i64, until: i64, max_bytes: usize) -> (&[u8], u32) {
-        let start = frame::each(&self.frames).take((from - self.from) as usize).map(<[u8]>::len).sum();
+    /// Returns the frames of `[from, until)` up to `max_bytes`, but at least one, and their count.
+    fn slice(&self, from: i64, until: i64, max_bytes: usize) -> (&[u8], u32) {
+        let start = frame::iter_frames(&self.frames).take((from - self.from) as usize).map(<[u8]>::len).sum();
         let rest = &self.frames[start..];
         if until >= self.next && rest.len() <= max_bytes {
             return (rest, (self.next - from) as u32);
         }
         let (mut bytes, mut rows) = (0, 0);
-        for frame in frame::each(rest).take((until - from) as usize) {
+        for frame in frame::iter_frames(rest).take((until - from) as usize) {
             if rows > 0 && bytes + frame.len() > max_bytes {
                 break;
             }
@@ -92,107 +96,108 @@ impl Kept {
 }
 
 #[derive(Default)]
-struct Pages {
-    /// Oldest first.
-    list: VecDeque<Arc<Kept>>,
-    counted_bytes: usize,
+struct CachedPageList {
+    /// Cached pages, oldest first.
+    list: VecDeque<Arc<CachedPage>>,
+    charged_bytes: usize,
 }
 
-/// The pages that are kept. Reader threads lock it, and nobody else.
-pub(super) struct Recent {
-    pages: Mutex<Pages>,
-    telemetry: Arc<Telemetry>,
+/// Cache of recently read replay pages, shared by the reader threads.
+pub(super) struct ReplayPageCache {
+    pages: Mutex<CachedPageList>,
+    telemetry: Arc<BrokerTelemetry>,
 }
 
-impl Recent {
-    pub(super) fn new(telemetry: Arc<Telemetry>) -> Self {
+impl ReplayPageCache {
+    pub(super) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
         Self { pages: Mutex::default(), telemetry }
     }
 
-    fn pages(&self) -> MutexGuard<'_, Pages> {
+    fn pages(&self) -> MutexGuard<'_, CachedPageList> {
         self.pages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a copy of the page that was read for `wanted`, if it can be of use to others.
-    pub(super) fn keep(&self, wanted: &Wanted<'_>, page: &Page) {
-        if let Page::Rows { frames, .. } = page
-            && let Some(next) = dense_to(wanted, page)
+    /// Caches a copy of the page read for `query`, if it is unfiltered and has no holes.
+    pub(super) fn insert(&self, query: &PageQuery<'_>, page: &ReplayPage) {
+        if let ReplayPage::Rows { frames, .. } = page
+            && let Some(next) = dense_end(query, page)
         {
-            self.add(wanted, next, frames.clone(), Vec::new());
+            self.add(query, next, frames.clone(), Vec::new());
         }
     }
 
-    /// The same for filtered replays, which go to single frames of it.
-    fn keep_for_filters(&self, wanted: &Wanted<'_>, page: Page) -> Option<Arc<Kept>> {
-        let (next, Page::Rows { mut frames, .. }) = (dense_to(wanted, &page)?, page) else { return None };
+    /// Caches a page together with its frame boundaries, which filtered replays need for random access.
+    fn insert_indexed(&self, query: &PageQuery<'_>, page: ReplayPage) -> Option<Arc<CachedPage>> {
+        let (next, ReplayPage::Rows { mut frames, .. }) = (dense_end(query, &page)?, page) else { return None };
         frames.shrink_to_fit();
-        let ends = frame::each(&frames).scan(0, |end, frame| {
+        let ends = frame::iter_frames(&frames).scan(0, |end, frame| {
             *end += frame.len() as u32;
             Some(*end)
         });
         let bounds = std::iter::once(0).chain(ends).collect();
-        Some(self.add(wanted, next, frames, bounds))
+        Some(self.add(query, next, frames, bounds))
     }
 
     fn add(
         &self,
-        &Wanted { stream, from, .. }: &Wanted<'_>,
+        &PageQuery { stream, from, .. }: &PageQuery<'_>,
         next: i64,
         frames: Vec<u8>,
         bounds: Vec<u32>,
-    ) -> Arc<Kept> {
-        let read = Instant::now();
-        let kept = Arc::new(Kept { stream, from, next, frames, read, bounds, sieve: Mutex::default() });
+    ) -> Arc<CachedPage> {
+        let read_at = Instant::now();
+        let cached =
+            Arc::new(CachedPage { stream, from, next, frames, read_at, bounds, value_index: Mutex::default() });
         let mut pages = self.pages();
-        pages.counted_bytes += kept.counted_bytes();
-        pages.list.push_back(Arc::clone(&kept));
+        pages.charged_bytes += cached.charged_bytes();
+        pages.list.push_back(Arc::clone(&cached));
         drop(pages);
-        self.expire(read);
-        kept
+        self.expire(read_at);
+        cached
     }
 
-    /// The page that has `offset` and reaches furthest.
-    fn find(&self, stream: u32, offset: i64, is_filtered: bool) -> Option<Arc<Kept>> {
-        let has_it = |page: &&Arc<Kept>| {
+    /// Finds the cached page that contains `offset` and extends furthest.
+    fn find(&self, stream: u32, offset: i64, is_filtered: bool) -> Option<Arc<CachedPage>> {
+        let contains_offset = |page: &&Arc<CachedPage>| {
             page.stream == stream
                 && (page.from..page.next).contains(&offset)
                 && !(is_filtered && page.bounds.is_empty())
         };
-        self.pages().list.iter().filter(has_it).max_by_key(|page| page.next).cloned()
+        self.pages().list.iter().filter(contains_offset).max_by_key(|page| page.next).cloned()
     }
 
-    /// Drops what is too old or too much.
+    /// Drops pages that have expired or exceed the capacity.
     pub(super) fn expire(&self, now: Instant) {
-        let Pages { list, counted_bytes } = &mut *self.pages();
-        while let Some(oldest) = list.pop_front_if(|it| *counted_bytes > MAX_BYTES || now >= it.read + KEPT_FOR) {
-            *counted_bytes -= oldest.counted_bytes();
+        let CachedPageList { list, charged_bytes } = &mut *self.pages();
+        while let Some(oldest) = list.pop_front_if(|it| *charged_bytes > MAX_BYTES || now >= it.read_at + CACHE_TTL) {
+            *charged_bytes -= oldest.charged_bytes();
         }
-        self.telemetry.writer.replay_kept_bytes.store(*counted_bytes as u64, Relaxed);
+        self.telemetry.writer.replay_cache_bytes.store(*charged_bytes as u64, Relaxed);
     }
 
-    /// A page for `wanted` out of one that is kept. It may end earlier than one that is read would.
-    pub(super) fn page(&self, connection: &Connection, wanted: &Wanted<'_>) -> rusqlite::Result<Option<Page>> {
-        let &Wanted { stream, from, until, max_bytes, .. } = wanted;
-        if !is_plain(wanted) {
+    /// Serves an unfiltered `query` from the cache. The result may be shorter than a page read from the journal.
+    pub(super) fn page(&self, connection: &Connection, query: &PageQuery<'_>) -> rusqlite::Result<Option<ReplayPage>> {
+        let &PageQuery { stream, from, until, max_bytes, .. } = query;
+        if !is_unfiltered(query) {
             return Ok(None);
         }
-        let Some(kept) = self.find(stream, from, false) else { return Ok(None) };
-        let Some(good_to) = good_to(connection, wanted)? else { return Ok(None) };
-        let (frames, rows) = kept.part(from, good_to, max_bytes);
+        let Some(cached) = self.find(stream, from, false) else { return Ok(None) };
+        let Some(valid_until) = valid_until(connection, query)? else { return Ok(None) };
+        let (frames, rows) = cached.slice(from, valid_until, max_bytes);
         let next = from + i64::from(rows);
         self.telemetry.writer.replay_shared_rows_total.fetch_add(u64::from(rows), Relaxed);
-        Ok(Some(Page::Rows { frames: frames.to_vec(), rows, next, done: next >= until }))
+        Ok(Some(ReplayPage::Rows { frames: frames.to_vec(), rows, next, done: next >= until }))
     }
 
-    /// The same for a filtered replay, out of all pages that are kept in a row: so it catches up with those before it. Where the first
-    /// is not, `read` is to read it for all.
+    /// Serves a filtered `query` from consecutive cached pages, which lets a replay catch up with those ahead of it. On
+    /// a miss, `read`, if given, reads an unfiltered page to share.
     pub(super) fn filtered_page(
         &self,
         connection: &Connection,
-        wanted: &Wanted<'_>,
-        read: Option<impl FnOnce(&Wanted<'_>) -> Result<Option<Page>, PageError>>,
-    ) -> Result<Option<Page>, PageError> {
-        let &Wanted { stream, from, until, max_bytes, allowance: None, filter: Some(filter) } = wanted else {
+        query: &PageQuery<'_>,
+        read: Option<impl FnOnce(&PageQuery<'_>) -> Result<Option<ReplayPage>, PageReadError>>,
+    ) -> Result<Option<ReplayPage>, PageReadError> {
+        let &PageQuery { stream, from, until, max_bytes, budget: None, filter: Some(filter) } = query else {
             return Ok(None);
         };
         let Some(predicate) = filter.predicate() else { return Ok(None) };
@@ -200,80 +205,87 @@ impl Recent {
         if found.is_none() && read.is_none() {
             return Ok(None);
         }
-        let is_worth_it = |good_to: &i64| *good_to == until || good_to - from >= LEAST_FILTERED_ROWS;
-        let Some(good_to) = good_to(connection, wanted)?.filter(is_worth_it) else { return Ok(None) };
+        let is_worth_sharing =
+            |valid_until: &i64| *valid_until == until || valid_until - from >= MIN_SHARED_FILTERED_ROWS;
+        let Some(valid_until) = valid_until(connection, query)?.filter(is_worth_sharing) else { return Ok(None) };
         let is_shared = found.is_some();
         if let Some(read) = read.filter(|_| !is_shared) {
-            let all = Wanted { until: good_to, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*wanted };
-            found = read(&all)?.and_then(|page| self.keep_for_filters(&all, page));
+            let all = PageQuery { until: valid_until, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*query };
+            found = read(&all)?.and_then(|page| self.insert_indexed(&all, page));
         }
-        let (mut frames, mut rows, mut next, looked_bytes) = (Vec::new(), 0, from, Cell::new(0));
-        'pages: while let Some(kept) = found {
-            let (count, row) = ((kept.next - kept.from) as u32, |number| kept.row(number, &looked_bytes));
-            // The row that takes the place of another has to be among those that are wanted.
-            let latest_by = filter.latest_by().filter(|_| kept.next <= good_to);
-            let Sifted { numbers, is_exact } =
-                kept.sieve.lock().unwrap_or_else(PoisonError::into_inner).sift(predicate, latest_by, count, row);
-            let before = |offset: i64| numbers.partition_point(|number| kept.from + i64::from(*number) < offset);
-            for &number in &numbers[before(next)..before(good_to)] {
+        let (mut frames, mut rows, mut next, scanned_bytes) = (Vec::new(), 0, from, Cell::new(0));
+        'pages: while let Some(cached) = found {
+            let (count, row) = ((cached.next - cached.from) as u32, |number| cached.row(number, &scanned_bytes));
+            // Conflate only if the whole page is in range: the superseding row must be among the rows returned.
+            let latest_by = filter.latest_by().filter(|_| cached.next <= valid_until);
+            let CandidateRows { row_numbers: numbers, is_exact } = cached
+                .value_index
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .select(predicate, latest_by, count, row);
+            let before = |offset: i64| numbers.partition_point(|number| cached.from + i64::from(*number) < offset);
+            for &number in &numbers[before(next)..before(valid_until)] {
                 if !is_exact && !predicate.matches(row(number)) {
                     continue;
                 }
-                let frame = kept.frame(number);
+                let frame = cached.frame(number);
                 if rows > 0 && frames.len() + frame.len() > max_bytes {
-                    next = kept.from + i64::from(number);
+                    next = cached.from + i64::from(number);
                     break 'pages;
                 }
                 frames.extend_from_slice(frame);
                 rows += 1;
             }
-            next = kept.next.min(good_to);
-            // A long filter is work for every page, however few rows that has.
-            looked_bytes.update(|bytes| bytes + 16 * predicate.key().len());
-            give_way();
-            found = (next < good_to && looked_bytes.get() < MAX_SCANNED_BYTES)
+            next = cached.next.min(valid_until);
+            // Charge for the size of the filter, which costs time on every page regardless of its row count.
+            scanned_bytes.update(|bytes| bytes + 16 * predicate.key().len());
+            throttle();
+            found = (next < valid_until && scanned_bytes.get() < MAX_SCANNED_BYTES)
                 .then(|| self.find(stream, next, true))
                 .flatten();
         }
         if is_shared {
             self.telemetry.writer.replay_shared_rows_total.fetch_add(u64::from(rows), Relaxed);
         }
-        Ok((next > from).then_some(Page::Rows { frames, rows, next, done: next >= until }))
+        Ok((next > from).then_some(ReplayPage::Rows { frames, rows, next, done: next >= until }))
     }
 }
 
-/// Where a page that was read for `wanted` ends, if it has a row at every offset and may be kept.
-fn dense_to(wanted: &Wanted<'_>, page: &Page) -> Option<i64> {
-    let &Page::Rows { ref frames, rows, next, .. } = page else { return None };
-    (rows > 0 && i64::from(rows) == next - wanted.from && frames.len() <= MAX_BYTES / 4 && is_plain(wanted))
+/// End offset of `page` if it is cacheable: unfiltered, not too large, and with a row at every offset.
+fn dense_end(query: &PageQuery<'_>, page: &ReplayPage) -> Option<i64> {
+    let &ReplayPage::Rows { ref frames, rows, next, .. } = page else { return None };
+    (rows > 0 && i64::from(rows) == next - query.from && frames.len() <= MAX_BYTES / 4 && is_unfiltered(query))
         .then_some(next)
 }
 
-/// How far none of the rows that are wanted has been erased, unless the first has.
-fn good_to(connection: &Connection, &Wanted { stream, from, until, .. }: &Wanted<'_>) -> rusqlite::Result<Option<i64>> {
-    let good_to = holes::at_or_above(connection, stream, from)?.map_or(until, |(first, _)| first.min(until));
-    // Asked second: a stream that is deleted has no holes any more.
-    let is_good =
-        good_to > from && connection.prepare_cached("SELECT 1 FROM streams WHERE id = ?1")?.exists([stream])?;
-    Ok(is_good.then_some(good_to))
+/// End of the hole-free prefix of the queried range; `None` if the first offset is in a hole or the stream was deleted.
+fn valid_until(
+    connection: &Connection,
+    &PageQuery { stream, from, until, .. }: &PageQuery<'_>,
+) -> rusqlite::Result<Option<i64>> {
+    let valid_until = holes::at_or_above(connection, stream, from)?.map_or(until, |(first, _)| first.min(until));
+    // Check that the stream exists after reading the holes, because deleting a stream also deletes its holes.
+    let is_valid =
+        valid_until > from && connection.prepare_cached("SELECT 1 FROM streams WHERE id = ?1")?.exists([stream])?;
+    Ok(is_valid.then_some(valid_until))
 }
 
-/// Whether all rows are wanted, as many as fit.
-fn is_plain(wanted: &Wanted<'_>) -> bool {
-    wanted.filter.is_none() && wanted.allowance.is_none()
+/// Whether the query has neither a filter nor a response budget.
+fn is_unfiltered(query: &PageQuery<'_>) -> bool {
+    query.filter.is_none() && query.budget.is_none()
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use streamcast_proto::schema::{Filter, Predicate};
+    use streamcast_proto::schema::{CompiledFilter, RowFilter};
 
     use super::*;
-    use crate::archive::NoArchive;
-    use crate::reader::RowFilter;
+    use crate::archive::EmptyArchive;
+    use crate::reader::ReplayFilter;
     use crate::{page, sql};
 
-    /// A journal whose stream 1 has rows of many lengths at the offsets 1 to 30.
+    /// Creates an in-memory journal whose stream 1 has rows of varying length at offsets 1 to 30.
     fn journal() -> Connection {
         let connection = Connection::open_in_memory().expect("opens");
         let tables = "CREATE TABLE streams (id INTEGER); INSERT INTO streams VALUES (1);
@@ -284,28 +296,28 @@ mod tests {
         connection
     }
 
-    fn wanted((from, rows, max_bytes): (i64, i64, usize)) -> Wanted<'static> {
-        Wanted { stream: 1, from, until: (from + rows).min(31), max_bytes, allowance: None, filter: None }
+    fn query((from, rows, max_bytes): (i64, i64, usize)) -> PageQuery<'static> {
+        PageQuery { stream: 1, from, until: (from + rows).min(31), max_bytes, budget: None, filter: None }
     }
 
-    fn read(connection: &Connection, wanted: &Wanted<'_>) -> Page {
-        page::read(connection, &NoArchive, wanted, false).expect("read").expect("near")
+    fn read(connection: &Connection, query: &PageQuery<'_>) -> ReplayPage {
+        page::read(connection, &EmptyArchive, query, false).expect("read").expect("near")
     }
 
     proptest! {
         #[test]
-        fn a_shared_page_is_what_the_journal_would_give_now(
+        fn cached_page_matches_a_fresh_read(
             steps in prop::collection::vec(((1_i64..31, 0_i64..31, 1_usize..3_000), prop::option::weighted(0.2, 1_i64..31)), 1..20),
         ) {
-            let (connection, recent) = (journal(), Recent::new(Arc::new(Telemetry::new(1))));
-            for (asked, erased) in steps {
-                let asked = wanted(asked);
-                if let Some(shared @ Page::Rows { next, done, .. }) = recent.page(&connection, &asked).expect("asked") {
-                    prop_assert!(next > asked.from && next <= asked.until && done == (next == asked.until));
-                    let Page::Rows { frames, rows, .. } = read(&connection, &Wanted { until: next, ..asked }) else { panic!() };
-                    prop_assert_eq!(shared, Page::Rows { frames, rows, next, done });
+            let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
+            for (requested, erased) in steps {
+                let requested = query(requested);
+                if let Some(shared @ ReplayPage::Rows { next, done, .. }) = cache.page(&connection, &requested).expect("asked") {
+                    prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
+                    let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
+                    prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                 }
-                recent.keep(&asked, &read(&connection, &asked));
+                cache.insert(&requested, &read(&connection, &requested));
                 if let Some(offset) = erased {
                     connection.execute("INSERT INTO skipped VALUES (1, ?1, ?1 + 1)", [offset]).expect("erased");
                 }
@@ -315,63 +327,66 @@ mod tests {
 
     proptest! {
         #[test]
-        fn so_is_a_filtered_one(
+        fn cached_filtered_page_matches_a_fresh_read(
             steps in prop::collection::vec(
                 ((1_i64..31, 0_i64..31, 1_usize..600), prop::collection::vec(0_usize..30, 1..20), any::<bool>(), prop::option::weighted(0.1, 1_i64..31)),
                 1..20,
             ),
         ) {
-            let (connection, recent) = (journal(), Recent::new(Arc::new(Telemetry::new(1))));
-            let mut is_whole = true;
-            for (asked, texts, has_company, erased) in steps {
+            let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
+            let mut has_no_holes = true;
+            for (requested, texts, has_peers, erased) in steps {
                 let texts: Vec<_> = texts.iter().map(|row| "x".repeat(row * 7)).collect();
-                let filter = Filter::parse(&format!("{{\"t\":{texts:?}}}")).expect("a filter");
-                let filter: RowFilter = Arc::new(Predicate::compile(&filter, None).expect("compiled"));
-                let asked = Wanted { filter: Some(&filter), ..wanted(asked) };
-                let for_all = has_company.then_some(|all: &Wanted<'_>| Ok(Some(read(&connection, all))));
-                match recent.filtered_page(&connection, &asked, for_all).expect("asked") {
-                    Some(shared @ Page::Rows { next, done, .. }) => {
-                        prop_assert!(next > asked.from && next <= asked.until && done == (next == asked.until));
-                        let Page::Rows { frames, rows, .. } = read(&connection, &Wanted { until: next, ..asked }) else { panic!() };
-                        prop_assert_eq!(shared, Page::Rows { frames, rows, next, done });
+                let filter = RowFilter::parse(&format!("{{\"t\":{texts:?}}}")).expect("a filter");
+                let filter: ReplayFilter = Arc::new(CompiledFilter::compile(&filter, None).expect("compiled"));
+                let requested = PageQuery { filter: Some(&filter), ..query(requested) };
+                let shared_read = has_peers.then_some(|all: &PageQuery<'_>| Ok(Some(read(&connection, all))));
+                match cache.filtered_page(&connection, &requested, shared_read).expect("asked") {
+                    Some(shared @ ReplayPage::Rows { next, done, .. }) => {
+                        prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
+                        let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
+                        prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                     }
-                    _ => prop_assert!(!(has_company && is_whole && asked.from < asked.until)),
+                    _ => prop_assert!(!(has_peers && has_no_holes && requested.from < requested.until)),
                 }
                 if let Some(offset) = erased {
                     connection.execute("INSERT INTO skipped VALUES (1, ?1, ?1 + 1)", [offset]).expect("erased");
-                    is_whole = false;
+                    has_no_holes = false;
                 }
             }
         }
     }
 
     #[test]
-    fn no_page_is_given_whole_to_a_filter_another_stream_or_a_deleted_one() {
-        let (connection, recent) = (journal(), Recent::new(Arc::new(Telemetry::new(1))));
-        let all = wanted((1, 30, 1 << 20));
-        let gets = |wanted: &Wanted<'_>| recent.page(&connection, wanted).expect("asked");
-        recent.keep(&all, &read(&connection, &all));
+    fn cache_misses_for_filters_other_streams_and_deleted_streams() {
+        let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
+        let all = query((1, 30, 1 << 20));
+        let gets = |query: &PageQuery<'_>| cache.page(&connection, query).expect("asked");
+        cache.insert(&all, &read(&connection, &all));
         assert_eq!(gets(&all), Some(read(&connection, &all)));
         connection.execute("INSERT INTO streams VALUES (2)", []).expect("inserted");
-        assert_eq!(gets(&Wanted { stream: 2, ..all }), None);
-        assert_eq!(gets(&Wanted { filter: Some(&(Arc::new(|_: &[u8]| false) as _)), ..all }), None);
+        assert_eq!(gets(&PageQuery { stream: 2, ..all }), None);
+        assert_eq!(gets(&PageQuery { filter: Some(&(Arc::new(|_: &[u8]| false) as _)), ..all }), None);
         connection.execute("DELETE FROM streams", []).expect("deleted");
         assert_eq!(gets(&all), None);
     }
 
     #[test]
-    fn what_is_kept_is_bounded_and_goes_with_time() {
-        let telemetry = Arc::new(Telemetry::new(1));
-        let recent = Recent::new(Arc::clone(&telemetry));
-        let kept_bytes = || telemetry.writer.replay_kept_bytes.load(Relaxed) as usize;
-        for (page_bytes, most_pages) in [(1 << 20, 16), (10, 1_024)] {
-            for from in 0..2 * most_pages as i64 {
-                let wanted = Wanted { stream: 1, from, until: i64::MAX, max_bytes: 1, allowance: None, filter: None };
-                recent.keep(&wanted, &Page::Rows { frames: vec![0; page_bytes], rows: 1, next: from + 1, done: false });
-                assert!((1..=MAX_BYTES).contains(&kept_bytes()) && recent.pages().list.len() <= most_pages);
+    fn cache_is_bounded_and_expires() {
+        let telemetry = Arc::new(BrokerTelemetry::new(1));
+        let cache = ReplayPageCache::new(Arc::clone(&telemetry));
+        let cached_bytes = || telemetry.writer.replay_cache_bytes.load(Relaxed) as usize;
+        for (page_bytes, max_pages) in [(1 << 20, 16), (10, 1_024)] {
+            for from in 0..2 * max_pages as i64 {
+                let query = PageQuery { stream: 1, from, until: i64::MAX, max_bytes: 1, budget: None, filter: None };
+                cache.insert(
+                    &query,
+                    &ReplayPage::Rows { frames: vec![0; page_bytes], rows: 1, next: from + 1, done: false },
+                );
+                assert!((1..=MAX_BYTES).contains(&cached_bytes()) && cache.pages().list.len() <= max_pages);
             }
-            recent.expire(Instant::now() + KEPT_FOR);
-            assert_eq!((kept_bytes(), recent.pages().list.len()), (0, 0));
+            cache.expire(Instant::now() + CACHE_TTL);
+            assert_eq!((cached_bytes(), cache.pages().list.len()), (0, 0));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Streams as the journal's tables record them: reading, checking and creating records.
+//! Reading, validating and creating rows of the `streams` table.
 
 use std::path::Path;
 
@@ -12,25 +12,29 @@ use streamcast_sys::telemetry::now_us;
 use super::error::JournalError;
 use super::{sql, stamps};
 
-/// A record and the stamp of the stream's last row.
-pub(super) type Recorded = (StreamRecord, Option<i64>);
+/// A stream's record and the timestamp of its last row in microseconds.
+pub(super) type RecordWithTimestamp = (StreamRecord, Option<i64>);
 
 const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
                        created_us, log, last_ts_us";
 
-/// All streams by number, each with its end checked.
-pub(super) fn all(connection: &Connection, path: &Path) -> Result<Vec<Recorded>, JournalError> {
+/// Reads all streams in id order, validating each stream's end offset and marks.
+pub(super) fn all(connection: &Connection, path: &Path) -> Result<Vec<RecordWithTimestamp>, JournalError> {
     let fail = |source| JournalError::Sql { action: "read the streams", path: path.to_owned(), source };
     let mut statement = connection.prepare(&format!("SELECT {COLUMNS} FROM streams ORDER BY id")).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
-    let streams: Vec<Recorded> =
-        rows.map(|row| checked(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
+    let streams: Vec<RecordWithTimestamp> =
+        rows.map(|row| with_checked_end(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
     streams.iter().try_for_each(|(record, _)| check_marks(connection, path, record))?;
     Ok(streams)
 }
 
-/// The stream of a name, with its end checked.
-pub(super) fn find(connection: &Connection, path: &Path, name: &str) -> Result<Option<Recorded>, JournalError> {
+/// Reads the stream `name` and validates its end offset.
+pub(super) fn find(
+    connection: &Connection,
+    path: &Path,
+    name: &str,
+) -> Result<Option<RecordWithTimestamp>, JournalError> {
     let fail = |source| JournalError::Sql { action: "read a stream", path: path.to_owned(), source };
     let found = connection
         .query_row(&format!("SELECT {COLUMNS} FROM streams WHERE name = ?1"), [name], |row| {
@@ -38,23 +42,27 @@ pub(super) fn find(connection: &Connection, path: &Path, name: &str) -> Result<O
         })
         .optional()
         .map_err(fail)?;
-    found.map(|found| checked(connection, path, found)).transpose()
+    found.map(|found| with_checked_end(connection, path, found)).transpose()
 }
 
-/// Records whether publishers of a stream may number their rows.
-pub(super) fn choose_exactly_once(connection: &Connection, stream: u32, exactly_once: bool) -> rusqlite::Result<()> {
+/// Stores whether a stream accepts exactly-once publishers.
+pub(super) fn set_exactly_once(connection: &Connection, stream: u32, exactly_once: bool) -> rusqlite::Result<()> {
     connection.execute("UPDATE streams SET exactly_once = ?2 WHERE id = ?1", params![stream, exactly_once]).map(drop)
 }
 
-/// Moves the recorded end to that of the last batch, and finds out whether the two fit.
-fn checked(connection: &Connection, path: &Path, recorded: Recorded) -> Result<Recorded, JournalError> {
+/// Validates a stream's last batch and advances the record's end offset to the end of that batch.
+fn with_checked_end(
+    connection: &Connection,
+    path: &Path,
+    recorded: RecordWithTimestamp,
+) -> Result<RecordWithTimestamp, JournalError> {
     let (mut record, mut last_ts_us) = recorded;
     let fail = |source| JournalError::Sql { action: "read the end of a stream", path: path.to_owned(), source };
-    let damaged =
-        |what| JournalError::Damaged { path: path.to_owned(), what: format!("stream {:?}: {what}", record.name) };
+    let corrupt =
+        |what| JournalError::Corrupt { path: path.to_owned(), detail: format!("stream {:?}: {what}", record.name) };
     let mut end_offset = record.end_offset;
-    if let Some(tail) = read_tail(connection, record.id).map_err(fail)? {
-        let (end, ts_us) = tail.check(record.end_offset).map_err(damaged)?;
+    if let Some(tail) = read_last_batch(connection, record.id).map_err(fail)? {
+        let (end, ts_us) = tail.check(record.end_offset).map_err(corrupt)?;
         end_offset = end_offset.max(end);
         last_ts_us = last_ts_us.max(Some(ts_us));
     }
@@ -62,8 +70,8 @@ fn checked(connection: &Connection, path: &Path, recorded: Recorded) -> Result<R
     Ok((record, last_ts_us))
 }
 
-/// Finds out whether publishers' marks are of rows that there are. Only at the start: there may be as many marks as there ever
-/// were publishers.
+/// Checks that no publisher mark points beyond the stream's end. Runs only at startup, because there is one mark for
+/// every publisher id ever used.
 fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> Result<(), JournalError> {
     let highest = connection
         .query_row("SELECT max(last_offset) FROM marks WHERE stream = ?1", [record.id], |row| {
@@ -74,13 +82,13 @@ fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> R
         Some(highest) => {
             let (name, end) = (&record.name, record.end_offset);
             let what = format!("stream {name:?}: a publisher's mark is at offset {highest}, the log ends before {end}");
-            Err(JournalError::Damaged { path: path.to_owned(), what })
+            Err(JournalError::Corrupt { path: path.to_owned(), detail: what })
         }
         None => Ok(()),
     }
 }
 
-/// Records a new stream, whose name is checked, and makes its table.
+/// Inserts the record of a new stream and creates its batch table. The caller has validated the name.
 pub(super) fn create(transaction: &Transaction<'_>, spec: &StreamSpec) -> rusqlite::Result<StreamRecord> {
     let mut record = StreamRecord {
         id: 0,
@@ -116,19 +124,19 @@ pub(super) fn create(transaction: &Transaction<'_>, spec: &StreamSpec) -> rusqli
     Ok(record)
 }
 
-/// The last batch of a stream.
-struct Tail {
+/// The fields of a stream's last batch that the consistency check needs.
+struct LastBatch {
     first_offset: i64,
     rows: u32,
     ts_us: i64,
     stamps: Option<String>,
     body_rows: u32,
-    /// The offset after the batch before it.
-    end_before: Option<i64>,
+    /// End offset of the preceding batch, if there is one.
+    previous_end: Option<i64>,
 }
 
-impl Tail {
-    /// The offset after the last row and its stamp.
+impl LastBatch {
+    /// Validates the batch, and returns its end offset and last timestamp.
     fn check(&self, recorded_end: i64) -> Result<(i64, i64), String> {
         let at = self.first_offset;
         if self.rows == 0 || self.body_rows != self.rows {
@@ -140,13 +148,13 @@ impl Tail {
                 return Err(format!("the stamps of the batch at offset {at} are not those of its rows"));
             }
         }
-        if self.end_before.is_some_and(|end| end > at) {
+        if self.previous_end.is_some_and(|end| end > at) {
             return Err(format!("the batches around offset {at} overlap"));
         }
         let end = at
             .checked_add(i64::from(self.rows))
             .ok_or_else(|| format!("the batch at offset {at} leaves the offset space"))?;
-        // After an eviction the recorded end may equal the tail's; it is above it only when offsets were skipped.
+        // After an eviction the recorded end may equal the batch's end; it is higher only if offsets were skipped.
         if at < FIRST_OFFSET || (recorded_end > at && recorded_end < end) {
             return Err(format!("the batch at offset {at} does not fit the recorded end {recorded_end}"));
         }
@@ -154,7 +162,7 @@ impl Tail {
     }
 }
 
-fn read_tail(connection: &Connection, stream: u32) -> rusqlite::Result<Option<Tail>> {
+fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Option<LastBatch>> {
     let sql = format!(
         "SELECT first_offset, count, ts_us, stamps, body FROM batches_{stream} ORDER BY first_offset DESC LIMIT 1"
     );
@@ -163,13 +171,13 @@ fn read_tail(connection: &Connection, stream: u32) -> rusqlite::Result<Option<Ta
             let body = row.get_ref(4)?.as_bytes()?;
             let complete = body.ends_with(b"\n");
             let lines = memchr::memchr_iter(b'\n', body).count();
-            Ok(Tail {
+            Ok(LastBatch {
                 first_offset: row.get(0)?,
                 rows: row.get(1)?,
                 ts_us: row.get(2)?,
                 stamps: row.get(3)?,
                 body_rows: if complete { u32::try_from(lines).unwrap_or(u32::MAX) } else { 0 },
-                end_before: None,
+                previous_end: None,
             })
         })
         .optional()?;
@@ -177,7 +185,7 @@ fn read_tail(connection: &Connection, stream: u32) -> rusqlite::Result<Option<Ta
     let sql = format!(
         "SELECT first_offset + count FROM batches_{stream} WHERE first_offset < ?1 ORDER BY first_offset DESC LIMIT 1"
     );
-    tail.end_before = connection.query_row(&sql, [tail.first_offset], |row| row.get(0)).optional()?;
+    tail.previous_end = connection.query_row(&sql, [tail.first_offset], |row| row.get(0)).optional()?;
     Ok(Some(tail))
 }
 
@@ -205,8 +213,9 @@ pub(super) fn sort_by_text(sort_by: &[String]) -> String {
     serde_json::Value::from(sort_by).to_string()
 }
 
-/// What two schemas say of the columns in which they differ; all of both if that is not in their columns.
-fn differences(one: &str, other: &str) -> (String, String) {
+/// Describes the differing columns of two schemas, one string for each. Falls back to the column order, and then to the
+/// full schemas.
+fn schema_differences(one: &str, other: &str) -> (String, String) {
     let columns = |text: &str| -> Option<Map<String, Value>> {
         let mut schema: Value = json::deserialize(text).ok()?;
         let required = schema["required"].take();
@@ -230,34 +239,34 @@ fn differences(one: &str, other: &str) -> (String, String) {
         };
         return if ours.keys().eq(theirs.keys()) { whole() } else { (order(&ours), order(&theirs)) };
     }
-    let told = |columns: &Map<String, Value>| {
+    let describe = |columns: &Map<String, Value>| {
         let of = |name: &&String| match columns.get(*name) {
             Some(column) => format!("{name:?}: {column}"),
             None => format!("{name:?}: absent"),
         };
         names.iter().map(of).collect::<Vec<_>>().join(", ")
     };
-    (told(&ours), told(&theirs))
+    (describe(&ours), describe(&theirs))
 }
 
-/// Refuses a declaration that differs from what is recorded. An order that is not given is the recorded one, which a migration
-/// may have chosen since the declaration was written.
-pub(super) fn check_same(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
-    let differs = |what, declared: String, recorded: String| JournalError::Differs {
+/// Rejects a declaration that differs from the record. An empty `sort_by` matches any recorded order, which a migration
+/// may have set since the declaration was written.
+pub(super) fn check_declaration(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
+    let mismatch = |what, declared: String, recorded: String| JournalError::DeclarationMismatch {
         name: spec.name.clone(),
-        what,
+        field: what,
         declared,
         recorded,
     };
     if spec.schema_canonical != recorded.schema_canonical {
-        let (declared, recorded) = differences(&spec.schema_canonical, &recorded.schema_canonical);
-        return Err(differs("schema", declared, recorded));
+        let (declared, recorded) = schema_differences(&spec.schema_canonical, &recorded.schema_canonical);
+        return Err(mismatch("schema", declared, recorded));
     }
     if !spec.sort_by.is_empty() && spec.sort_by != recorded.sort_by {
-        return Err(differs("sort_by", sort_by_text(&spec.sort_by), sort_by_text(&recorded.sort_by)));
+        return Err(mismatch("sort_by", sort_by_text(&spec.sort_by), sort_by_text(&recorded.sort_by)));
     }
     if spec.exactly_once != recorded.exactly_once {
-        return Err(differs("exactly_once", spec.exactly_once.to_string(), recorded.exactly_once.to_string()));
+        return Err(mismatch("exactly_once", spec.exactly_once.to_string(), recorded.exactly_once.to_string()));
     }
     Ok(())
 }

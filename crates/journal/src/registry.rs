@@ -1,4 +1,4 @@
-//! Opening the journal and recording streams in it, before the writer starts.
+//! Opening the journal, and changing it before the writer thread starts.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -7,39 +7,40 @@ use std::sync::Arc;
 use rusqlite::{Connection, TransactionBehavior};
 use streamcast_proto::stream::name::check_durable_name;
 use streamcast_proto::stream::record::{StreamRecord, StreamSpec};
-use streamcast_sys::SharedCore;
-use streamcast_sys::telemetry::{StreamCounters, Telemetry};
+use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::telemetry::{BrokerTelemetry, StreamCounters};
 
-use super::change::{self, Deleted};
+use super::change::{self, DeletedStream};
 use super::error::JournalError;
-use super::evict::{self, End};
+use super::evict::{self, StreamEnd};
 use super::job::CommitSink;
-use super::lock::RootLock;
-use super::plan::StreamState;
+use super::lock::DataRootLock;
+use super::plan::WriterStreamState;
 use super::settings::JournalSettings;
 use super::sql::{self, JOURNAL_FILE};
-use super::store::Store;
+use super::store::JournalStore;
 use super::transaction::in_transaction;
-use super::writer::Writer;
+use super::writer::JournalWriter;
 use super::{holes, purge, receipts, records, succession};
-use crate::vfs::hand_over_database;
+use crate::vfs::chown_database_to_parent;
 
-/// An open journal whose writer has not started: streams can be declared.
+/// An open journal whose writer has not started yet. Holds the data root lock. Declare streams on it, then call
+/// [`Journal::start`].
 pub struct Journal {
-    lock: RootLock,
+    lock: DataRootLock,
     pub(super) path: PathBuf,
     pub(super) settings: JournalSettings,
     pub(super) connection: Connection,
-    /// By number, ascending.
+    /// Stream records in ascending id order.
     pub(super) streams: Vec<StreamRecord>,
-    /// Their numbers by their names.
+    /// Stream ids by name.
     ids: HashMap<String, u32>,
-    /// The stamp of the last row of each stream, by stream number.
+    /// Timestamp of each stream's last row in microseconds, by stream id.
     pub(super) last_ts_us: HashMap<u32, i64>,
-    /// Streams whose frames each have a transaction of their own.
-    alone: Vec<u32>,
+    /// Ids of the streams declared without group commit.
+    ungrouped_streams: Vec<u32>,
     counters: HashMap<u32, Arc<StreamCounters>>,
-    core: Arc<SharedCore>,
+    core: Arc<SharedCoreSignals>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -48,48 +49,50 @@ impl std::fmt::Debug for Journal {
     }
 }
 
-/// What is recorded for the batch API (docs/batches.md), by the streams' numbers.
+/// Per-stream state that the HTTP API loads from the journal at startup.
 #[derive(Debug, Default)]
-pub struct Recorded {
-    /// The validators: version and expression.
+pub struct RecordedStreamState {
+    /// Version and expression of each validator, by stream id.
     pub validators: HashMap<u32, (u64, Option<String>)>,
-    /// How many offsets hold no row.
-    pub left_out: HashMap<u32, i64>,
-    /// Streams with erasures whose rows may not be gone yet.
+    /// Number of offsets in holes, by stream id.
+    pub hole_counts: HashMap<u32, i64>,
+    /// Ids of the streams that have unpurged erasures.
     pub unpurged: Vec<u32>,
-    /// Streams that are no more.
-    pub deleted: Vec<Deleted>,
-    /// The names of streams that a start has had no room to serve, or that could not be served again since.
+    /// Tombstones of deleted streams.
+    pub deleted: Vec<DeletedStream>,
+    /// Names of streams that are recorded but could not be served. The journal leaves this empty for the broker to
+    /// fill.
     pub unserved: Vec<String>,
-    /// The names of the streams that there were at the start, by their UUIDs.
+    /// Names of the streams that existed at startup, by UUID.
     pub names: HashMap<String, String>,
 }
 
-/// Takes the data root `root` (made if it is missing) for this process and opens its journal: recovers what
-/// a crash left, brings the tables to the current format and checks the end of every stream.
+/// Locks the data root `root`, creating it if needed, and opens its journal. Performs crash recovery, migrates the
+/// format and validates the end of every stream.
 ///
 /// # Errors
-/// When another process holds the root, the file system or SQLite refuses, or the journal is of a newer
-/// version, foreign, damaged, or has lost rows. Its files are left as they were found then.
-pub fn open(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
-    let journal = open_as_it_is(root, settings)?;
-    let lost = journal.lost()?;
+/// Fails if another process holds the data root, if the file system or SQLite fails, or if the journal is foreign, too
+/// new, corrupt or has lost acknowledged rows. A rejected journal's files are left unchanged.
+pub fn open_journal(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
+    let journal = open_journal_for_repair(root, settings)?;
+    let lost = journal.lost_offsets()?;
     if !lost.is_empty() {
-        return Err(JournalError::Lost { path: journal.path, lost });
+        return Err(JournalError::RowsLost { path: journal.path, lost });
     }
-    sql::settle(&journal.connection, &journal.path, &journal.settings)?;
+    sql::prepare_for_commits(&journal.connection, &journal.path, &journal.settings)?;
     Ok(journal)
 }
 
-/// As [`open`], for one that may have lost rows: see [`Journal::mend`].
+/// Opens a journal that may have lost acknowledged rows, for [`Journal::repair_loss`]. Call
+/// [`Journal::check_integrity`] before changing it.
 ///
 /// # Errors
-/// As there, but for that.
-pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
-    let lock = RootLock::acquire(root)?;
+/// Fails like [`open_journal`], except that lost rows are not an error.
+pub fn open_journal_for_repair(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
+    let lock = DataRootLock::acquire(root)?;
     let path = lock.root().join(JOURNAL_FILE);
     let connection = sql::open_writer(&path, &settings)?;
-    hand_over_database(&path);
+    chown_database_to_parent(&path);
     let mut journal = Journal {
         lock,
         path,
@@ -98,7 +101,7 @@ pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, 
         streams: Vec::new(),
         ids: HashMap::new(),
         last_ts_us: HashMap::new(),
-        alone: Vec::new(),
+        ungrouped_streams: Vec::new(),
         counters: HashMap::new(),
         core: Arc::default(),
     };
@@ -107,70 +110,74 @@ pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, 
 }
 
 impl Journal {
-    /// The data root as an absolute path.
+    /// Absolute path of the data root.
     #[must_use]
     pub fn root(&self) -> &Path {
         self.lock.root()
     }
 
-    /// The journal's file.
+    /// Path of the journal's database file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What others on the writer's core and the writer know of each other.
+    /// State through which the writer coordinates with a shard on the same CPU core.
     #[must_use]
-    pub fn core(&self) -> Arc<SharedCore> {
+    pub fn core(&self) -> Arc<SharedCoreSignals> {
         Arc::clone(&self.core)
     }
 
-    /// All streams that are recorded, by number, whether declared in this process or not.
+    /// Records of all streams in id order, including streams not declared by this process.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamRecord> {
         self.streams.clone()
     }
 
-    /// The offset after the last row of a stream, or its end if that cannot be found out.
+    /// Offset after the stream's last row, ignoring trailing holes. Falls back to the end offset if the query fails.
     #[must_use]
     pub fn rows_end(&self, stream: &StreamRecord) -> i64 {
-        holes::Tails::default().rows_end(&self.connection, stream.id, stream.end_offset).unwrap_or(stream.end_offset)
+        holes::TrailingHoleCache::default()
+            .rows_end(&self.connection, stream.id, stream.end_offset)
+            .unwrap_or(stream.end_offset)
     }
 
-    /// What is recorded of a stream.
+    /// Returns the record of the stream `name`.
     #[must_use]
     pub fn record(&self, name: &str) -> Option<&StreamRecord> {
-        Some(&self.streams[self.place_of(*self.ids.get(name)?).ok()?])
+        Some(&self.streams[self.position_of(*self.ids.get(name)?).ok()?])
     }
 
-    /// Where the record of a stream is among the others.
-    pub(super) fn place_of(&self, stream: u32) -> Result<usize, JournalError> {
-        self.streams.binary_search_by_key(&stream, |record| record.id).map_err(|_| JournalError::Unknown { stream })
+    /// Position of a stream's record in `streams`.
+    pub(super) fn position_of(&self, stream: u32) -> Result<usize, JournalError> {
+        self.streams
+            .binary_search_by_key(&stream, |record| record.id)
+            .map_err(|_| JournalError::UnknownStream { stream })
     }
 
-    /// Notes a record, in the place of the one with its number.
-    pub(super) fn note(&mut self, record: StreamRecord) {
+    /// Inserts or replaces a record in the in-memory list.
+    pub(super) fn cache_record(&mut self, record: StreamRecord) {
         self.ids.insert(record.name.clone(), record.id);
         match self.streams.binary_search_by_key(&record.id, |stream| stream.id) {
-            Ok(place) => self.streams[place] = record,
-            Err(place) => self.streams.insert(place, record),
+            Ok(position) => self.streams[position] = record,
+            Err(position) => self.streams.insert(position, record),
         }
     }
 
-    /// Whether [`Journal::declare`] would take the declaration.
+    /// Validates a declaration without recording it.
     ///
     /// # Errors
-    /// As there, but for what SQLite may refuse.
+    /// Fails if [`Journal::declare`] would reject the name or the declaration.
     pub fn check(&self, spec: &StreamSpec) -> Result<(), JournalError> {
         check_durable_name(&spec.name)?;
-        self.record(&spec.name).map_or(Ok(()), |recorded| records::check_same(spec, recorded))
+        self.record(&spec.name).map_or(Ok(()), |recorded| records::check_declaration(spec, recorded))
     }
 
-    /// Creates the stream, or opens it if it is recorded.
+    /// Creates the stream, or returns its record if it already exists.
     ///
     /// # Errors
-    /// When the name cannot be a durable stream's, or `schema`, `sort_by` or `exactly_once` differ from what
-    /// is recorded.
+    /// Fails if the name is invalid for a durable stream, if `schema`, `sort_by` or `exactly_once` differ from the
+    /// record, or if SQLite fails.
     pub fn declare(&mut self, spec: &StreamSpec) -> Result<StreamRecord, JournalError> {
         self.check(spec)?;
         let record = match self.record(&spec.name) {
@@ -179,78 +186,79 @@ impl Journal {
                 let fail = |source| JournalError::Sql { action: "record a stream", path: self.path.clone(), source };
                 let created = in_transaction(&mut self.connection, |transaction| records::create(transaction, spec));
                 let record = created.map_err(|failed| fail(failed.source))?;
-                self.note(record.clone());
+                self.cache_record(record.clone());
                 record
             }
         };
-        self.alone.retain(|stream| *stream != record.id);
+        self.ungrouped_streams.retain(|stream| *stream != record.id);
         if !spec.group_commit {
-            self.alone.push(record.id);
+            self.ungrouped_streams.push(record.id);
         }
         Ok(record)
     }
 
-    /// Records whether publishers of a stream may number their rows. Marks are kept either way.
+    /// Sets whether a stream accepts exactly-once publishers. Existing marks are kept.
     ///
     /// # Errors
-    /// When the stream is unknown or SQLite refuses.
-    pub fn choose_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
-        let place = self.place_of(stream)?;
-        records::choose_exactly_once(&self.connection, stream, exactly_once).map_err(|source| JournalError::Sql {
+    /// Fails if the stream is unknown or SQLite fails.
+    pub fn set_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
+        let position = self.position_of(stream)?;
+        records::set_exactly_once(&self.connection, stream, exactly_once).map_err(|source| JournalError::Sql {
             action: "record a choice",
             path: self.path.clone(),
             source,
         })?;
-        self.streams[place].exactly_once = exactly_once;
+        self.streams[position].exactly_once = exactly_once;
         Ok(())
     }
 
-    /// Gives the writer the counters of a stream.
+    /// Registers the metrics that the writer updates for a stream.
     pub fn attach_counters(&mut self, stream: u32, counters: Arc<StreamCounters>) {
         self.counters.insert(stream, counters);
     }
 
-    /// Deletes the batches of a stream that lie wholly below `below`, whose rows are safe elsewhere, before the writer
-    /// starts. Afterwards it is done with [`super::Job::Evict`].
+    /// Deletes a stream's batches that lie entirely below `below`. Their rows must already be sealed. Once the writer
+    /// runs, use [`WriterJob::Evict`](crate::WriterJob::Evict) instead.
     ///
     /// # Errors
-    /// When the stream is unknown or SQLite refuses; what was deleted until then stays deleted.
+    /// Fails if the stream is unknown or SQLite fails. Completed steps are not rolled back.
     pub fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
-        let record = &self.streams[self.place_of(stream)?];
-        let end = End { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
+        let record = &self.streams[self.position_of(stream)?];
+        let end = StreamEnd { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "delete rows that were moved", path: path.clone(), source };
         let mut batches = 0;
         loop {
-            // One that has begun by reading does not wait for the lock.
+            // A deferred transaction that starts with a read would not wait for the write lock.
             let transaction =
                 self.connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(fail)?;
             let step = evict::step(&transaction, stream, below, end, evict::OFFLINE_STEP).map_err(fail)?;
             transaction.commit().map_err(fail)?;
             batches += step.batches;
-            if !step.more {
+            if !step.has_more {
                 break;
             }
         }
-        // Every start comes here for every retired stream, also on a full disk or beside a reader.
+        // Skip the checkpoint if nothing was deleted: this runs for every retired stream on every start, even on a full
+        // disk.
         if batches == 0 {
             return Ok(());
         }
-        // Nothing else moves the write-ahead log while the writer has not started.
-        sql::empty_log(&self.connection, &self.path, &self.settings).map_err(fail)
+        // The checkpointer does not run until the writer starts.
+        sql::empty_wal(&self.connection, &self.path, &self.settings).map_err(fail)
     }
 
-    /// The stamp of the last row of a stream, in microseconds.
+    /// Timestamp of a stream's last row, in microseconds.
     #[must_use]
     pub fn last_ts_us(&self, stream: u32) -> Option<i64> {
         self.last_ts_us.get(&stream).copied()
     }
 
-    /// Goes on with a stream in a new log of another shape, from its present end on (docs/storage.md). The rows of the
-    /// log before must have left the journal. Doing it again changes nothing.
+    /// Starts a new log with a new schema at the stream's current end offset. All rows of the previous log must have
+    /// been evicted. Idempotent.
     ///
     /// # Errors
-    /// When the stream is unknown, rows are left, or SQLite refuses.
+    /// Fails if the stream is unknown, rows remain in the journal, or SQLite fails.
     pub fn begin_log(
         &mut self,
         stream: u32,
@@ -261,8 +269,8 @@ impl Journal {
     ) -> Result<StreamRecord, JournalError> {
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "begin a log", path: path.clone(), source };
-        let place = self.place_of(stream)?;
-        let record = &mut self.streams[place];
+        let position = self.position_of(stream)?;
+        let record = &mut self.streams[position];
         let changed = StreamRecord {
             log: log.to_owned(),
             schema_canonical: schema_canonical.to_owned(),
@@ -273,63 +281,66 @@ impl Journal {
         if changed == *record {
             return Ok(changed);
         }
-        let begun = in_transaction(&mut self.connection, |connection| succession::begin_log(connection, &changed));
-        if let Some(first) = begun.map_err(|failed| fail(failed.source))? {
-            return Err(JournalError::RowsLeft { name: changed.name, first });
+        let result = in_transaction(&mut self.connection, |connection| succession::begin_log(connection, &changed));
+        if let Some(first) = result.map_err(|failed| fail(failed.source))? {
+            return Err(JournalError::UnsealedRows { name: changed.name, first });
         }
         *record = changed.clone();
         Ok(changed)
     }
 
-    /// Starts the writer on a thread of its own, pinned to `core` if given. It delivers to `sink`.
+    /// Starts the writer thread, pinned to `core` if given. The writer reports its results to `sink`.
     ///
     /// # Errors
-    /// When the write-ahead log cannot be made ready or a thread cannot start.
+    /// Fails if the WAL cannot be prepared or a thread cannot be spawned.
     pub fn start(
         self,
         sink: Box<dyn CommitSink>,
-        telemetry: Arc<Telemetry>,
+        telemetry: Arc<BrokerTelemetry>,
         core: Option<usize>,
-    ) -> Result<Writer, JournalError> {
+    ) -> Result<JournalWriter, JournalError> {
         let validators = self.validators()?;
         let fail = |source| JournalError::Sql { action: "find the first row", path: self.path.clone(), source };
         for record in &self.streams {
             if let Some(counters) = self.counters.get(&record.id) {
-                note_rows(&self.connection, record, counters).map_err(fail)?;
+                init_row_counters(&self.connection, record, counters).map_err(fail)?;
             }
         }
-        let store = Store::new(self.connection, self.path, self.settings)?;
+        let store = JournalStore::new(self.connection, self.path, self.settings)?;
         let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
-            let group_commit = !self.alone.contains(&record.id);
+            let group_commit = !self.ungrouped_streams.contains(&record.id);
             let counters = self.counters.get(&record.id).cloned();
             let validator_version = validators.get(&record.id).map_or(0, |(version, _)| *version);
-            StreamState { validator_version, ..StreamState::new(record, last_ts_us, group_commit, counters) }
+            WriterStreamState {
+                validator_version,
+                ..WriterStreamState::new(record, last_ts_us, group_commit, counters)
+            }
         });
         let streams = streams.collect();
-        Writer::start(self.lock, store, (self.streams, streams), sink, telemetry, core, self.core)
+        JournalWriter::start(self.lock, store, (self.streams, streams), sink, telemetry, core, self.core)
     }
 
-    /// The validators that are recorded: version and expression, by the stream's number (docs/batches.md).
+    /// Version and expression of each recorded validator, by stream id.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn validators(&self) -> Result<HashMap<u32, (u64, Option<String>)>, JournalError> {
+    /// Fails if SQLite fails.
+    pub(crate) fn validators(&self) -> Result<HashMap<u32, (u64, Option<String>)>, JournalError> {
         let fail = |source| JournalError::Sql { action: "read the validators", path: self.path.clone(), source };
         receipts::validators(&self.connection).map_err(fail)
     }
 
-    /// What the batch API has to know at start.
+    /// Reads the per-stream state that the HTTP API needs at startup.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn recorded(&self) -> Result<Recorded, JournalError> {
+    /// Fails if SQLite fails.
+    pub fn recorded(&self) -> Result<RecordedStreamState, JournalError> {
         let fail = |source| JournalError::Sql { action: "read what is recorded", path: self.path.clone(), source };
-        Ok(Recorded {
+        Ok(RecordedStreamState {
             unserved: Vec::new(),
             names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),
             validators: self.validators()?,
-            left_out: holes::totals(&self.connection).map_err(fail)?.into_iter().collect(),
+            hole_counts: holes::totals(&self.connection).map_err(fail)?.into_iter().collect(),
             unpurged: purge::unpurged(&self.connection).map_err(fail)?,
             deleted: change::deleted(&self.connection, None).map_err(fail)?,
         })
@@ -340,21 +351,21 @@ impl Journal {
             if let Some(ts_us) = last_ts_us {
                 self.last_ts_us.insert(record.id, ts_us);
             }
-            self.note(record);
+            self.cache_record(record);
         }
         Ok(())
     }
 }
 
-/// Tells a stream's counters between which offsets its rows are.
-pub(super) fn note_rows(
+/// Initialises a stream's counters with the offset range of its rows in the journal.
+pub(super) fn init_row_counters(
     connection: &Connection,
     record: &StreamRecord,
     counters: &StreamCounters,
 ) -> rusqlite::Result<()> {
-    let first = evict::first_kept(connection, record.id)?;
-    counters.lake.evicted(first.unwrap_or(record.end_offset));
-    let rows_end = holes::Tails::default().rows_end(connection, record.id, record.end_offset)?;
+    let first = evict::first_stored_offset(connection, record.id)?;
+    counters.lake.set_evicted_end(first.unwrap_or(record.end_offset));
+    let rows_end = holes::TrailingHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
     counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())

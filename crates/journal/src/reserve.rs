@@ -1,10 +1,11 @@
-//! Giving the write-ahead log its length before commits need it: they overwrite it then, which costs the disk less than extending
-//! it. SQLite takes zeros for no pages at all.
+//! WAL preallocation. Overwriting a file is cheaper than extending it, so the WAL is filled with zeros in advance;
+//! SQLite treats zeros as the end of the WAL.
 //!
-//! Writing all of them takes as long as the rest of a start, or as a hundred commits. So a log begins with one step, and the writer
-//! takes the others when it has nothing else to do.
+//! Writing all the zeros takes as long as a hundred commits. So only the first step runs at startup, and the writer
+//! runs the others when idle.
 //!
-//! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
+//! SQLite holds no locks on the WAL file. The main file must never be opened this way: closing the descriptor would
+//! release SQLite's POSIX locks.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -12,48 +13,49 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 use rustix::fs::FallocateFlags;
-use streamcast_sys::disk::{no_link, sync_directory};
+use streamcast_sys::disk::{nofollow_options, sync_directory};
 
 use super::error::JournalError;
 use crate::vfs::index::REGION_BYTES;
 use crate::vfs::layer::call_on_main_file;
-use crate::vfs::{index_of, log_of};
+use crate::vfs::{wal_index_path, wal_path};
 
-/// Zeros that are written and synced at once. A commit may have to wait for as many.
+/// Bytes of zeros written and synced per step. A commit may wait for one step.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// A region of the log's index is for at least so many pages (sqlite.org/walformat.html).
+/// Minimum number of WAL frames that one region of the WAL index covers (sqlite.org/walformat.html).
 const REGION_PAGES: u64 = 4_062;
 
-/// A write-ahead log on the way to its length.
-pub(super) struct Reserve {
-    log: PathBuf,
-    bytes: u64,
+/// Extends the WAL file with zeros, step by step, to its configured size.
+pub(super) struct WalPreallocator {
+    wal: PathBuf,
+    target_bytes: u64,
     is_due: bool,
-    /// Whether a full disk has ended the steps.
-    lacks_room: bool,
+    /// Whether preallocation is paused because the disk is full.
+    is_disk_full: bool,
 }
 
-impl Reserve {
-    /// For the log of `journal`, which is to have at least `bytes`.
+impl WalPreallocator {
+    /// Creates a preallocator that extends the WAL of `journal` to at least `bytes`.
     pub(super) fn new(journal: &Path, bytes: u64) -> Self {
-        Self { log: log_of(journal), bytes, is_due: false, lacks_room: false }
+        Self { wal: wal_path(journal), target_bytes: bytes, is_due: false, is_disk_full: false }
     }
 
-    /// Takes the first step for a log that was just opened or truncated.
+    /// Runs the first preallocation step for a WAL that was just opened or truncated.
     pub(super) fn begin(&mut self) -> Result<(), JournalError> {
         let begun = self.extend().and_then(|()| {
-            // The log's name must be on disk before commits rely on what is in it.
-            self.log.parent().map_or(Ok(()), sync_directory)
+            // The WAL's directory entry must be durable before commits rely on the file.
+            self.wal.parent().map_or(Ok(()), sync_directory)
         });
         begun.map_err(|source| JournalError::Io {
             action: "extend the write-ahead log",
-            path: self.log.clone(),
+            path: self.wal.clone(),
             source,
         })
     }
 
-    /// Takes another step, between two transactions; false if none was left. One that fails is the last.
+    /// Runs the next step between two transactions; returns false if none was due. A failed step ends the
+    /// preallocation.
     pub(super) fn step(&mut self) -> bool {
         let was_due = self.is_due;
         if was_due && let Err(error) = self.extend() {
@@ -62,72 +64,75 @@ impl Reserve {
         was_due
     }
 
-    /// Has the steps go on that a full disk has ended, once that has room for others as well.
+    /// Resumes a preallocation that a full disk paused, once twice the target size is free.
     pub(super) fn resume(&mut self) {
-        self.is_due |= self.lacks_room && require_room(&self.log, self.bytes.saturating_mul(2)).is_ok();
+        self.is_due |= self.is_disk_full && require_free_space(&self.wal, self.target_bytes.saturating_mul(2)).is_ok();
     }
 
     fn extend(&mut self) -> io::Result<()> {
-        (self.is_due, self.lacks_room) = (false, false);
-        // Appended, so that no zero can land on a page, whoever has written it and when.
-        let mut file = no_link().append(true).create(true).open(&self.log)?;
-        let missing = self.bytes.saturating_sub(file.metadata()?.len());
+        (self.is_due, self.is_disk_full) = (false, false);
+        // Append mode guarantees that zeros never overwrite a WAL frame.
+        let mut file = nofollow_options().append(true).create(true).open(&self.wal)?;
+        let missing = self.target_bytes.saturating_sub(file.metadata()?.len());
         let zeros = vec![0; missing.min(STEP_BYTES) as usize];
-        let goes_on = match require_room(&self.log, missing).and_then(|()| file.write_all(&zeros)) {
+        let has_more = match require_free_space(&self.wal, missing).and_then(|()| file.write_all(&zeros)) {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "no room for the whole write-ahead log; commits fail when it is used up");
-                self.lacks_room = true;
+                self.is_disk_full = true;
                 false
             }
             appended => appended.map(|()| missing > STEP_BYTES)?,
         };
-        // Also where nothing was missing: a process that was killed may have left pages that are not on disk.
+        // Sync even if nothing was appended: a killed process may have left unsynced frames.
         file.sync_all()?;
-        self.is_due = goes_on;
+        self.is_due = has_more;
         Ok(())
     }
 }
 
-/// Has the disk set `bytes` aside for the write-ahead log of an open `database`, unless it has. The log keeps its length, and
-/// nothing is written.
+/// Allocates `bytes` of disk space for the WAL of an open `database` with `fallocate`, without changing the file's
+/// length or contents.
 ///
 /// # Errors
-/// When the disk would not have `spare_bytes` left for others, or its file system cannot do that.
-pub fn keep_room_for_log(database: &Path, bytes: u64, spare_bytes: u64) -> io::Result<()> {
-    let log = log_of(database);
-    let missing = bytes.saturating_sub(std::fs::metadata(&log)?.blocks() * 512);
+/// Fails if less than `spare_bytes` would remain free, or if the file system does not support `fallocate`.
+pub fn reserve_wal_space(database: &Path, bytes: u64, spare_bytes: u64) -> io::Result<()> {
+    let wal = wal_path(database);
+    let missing = bytes.saturating_sub(std::fs::metadata(&wal)?.blocks() * 512);
     if missing > 0 {
-        require_room(&log, missing + spare_bytes)?;
-        rustix::fs::fallocate(no_link().write(true).open(&log)?, FallocateFlags::KEEP_SIZE, 0, bytes)?;
+        require_free_space(&wal, missing + spare_bytes)?;
+        rustix::fs::fallocate(nofollow_options().write(true).open(&wal)?, FallocateFlags::KEEP_SIZE, 0, bytes)?;
     }
     Ok(())
 }
 
-/// Gives the index of an open log room for `bytes` of it, and a region more. A commit that fits into the log and not into the index
-/// fails when it is on disk already; on a full disk it can neither be made void then, nor recovered by the next start.
-pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
+/// Preallocates the WAL index for a WAL of `bytes`, plus one region. A commit that fits in the WAL but not in the index
+/// fails after it is already durable, and on a full disk it can then be neither voided nor recovered.
+pub(super) fn extend_wal_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
     let page_bytes: u32 =
         connection.pragma_query_value(None, "page_size", |row| row.get(0)).map_err(io::Error::other)?;
     let regions = u16::try_from((bytes / u64::from(page_bytes)).div_ceil(REGION_PAGES) + 1).unwrap_or(u16::MAX);
-    let length = std::fs::metadata(index_of(journal))?.len();
-    require_room(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
+    let length = std::fs::metadata(wal_index_path(journal))?.len();
+    require_free_space(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
     for number in 0..regions {
         let mut region = std::ptr::null_mut();
-        // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.
+        // SAFETY: the method belongs to this open file and is called as SQLite calls it. SQLite unmaps the region with
+        // its own.
         let mapped = call_on_main_file(connection, |file, methods| unsafe {
             Some(methods.xShmMap?(file, number.into(), REGION_BYTES, 1, &raw mut region))
         });
         mapped.map_err(io::Error::other)?;
-        // SQLite writes one byte in 4,096. That leaves holes where blocks are smaller, and a store into one on a full disk is a
-        // SIGBUS. This is refused for a region that begins within a page of memory, which was seen to with the one before.
-        // SAFETY: the region is mapped, and no byte of it changes.
+        // SQLite touches only one byte per 4,096, which leaves the file sparse if blocks are smaller, and a store into
+        // a sparse block on a full disk raises `SIGBUS`. `madvise` fails for a region that is not page-aligned, but the
+        // previous region has covered that page.
+        // SAFETY: the region is mapped, and populating it changes no byte.
         unsafe { libc::madvise(region, REGION_BYTES as usize, libc::MADV_POPULATE_WRITE) };
     }
     Ok(())
 }
 
-/// Fails unless a file's disk has room for all of so many `bytes`, or does not tell: the last of it is of more use to the main file.
-pub(super) fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
+/// Fails with `StorageFull` if the file system of `file` reports less than `bytes` free. The last free space is more
+/// useful to the main file than to a partial preallocation.
+pub(super) fn require_free_space(file: &Path, bytes: u64) -> io::Result<()> {
     match rustix::fs::statvfs(file) {
         Ok(disk) if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes => {
             Err(ErrorKind::StorageFull.into())
@@ -143,35 +148,35 @@ mod tests {
 
     use super::*;
 
-    fn begun(bytes: u64) -> (tempfile::TempDir, Reserve, File) {
+    fn begun(bytes: u64) -> (tempfile::TempDir, WalPreallocator, File) {
         let directory = tempfile::tempdir().unwrap();
-        let mut reserve = Reserve::new(&directory.path().join("journal.db"), bytes);
-        reserve.begin().unwrap();
-        let log = no_link().write(true).open(&reserve.log).unwrap();
-        (directory, reserve, log)
+        let mut preallocator = WalPreallocator::new(&directory.path().join("journal.db"), bytes);
+        preallocator.begin().unwrap();
+        let wal = nofollow_options().write(true).open(&preallocator.wal).unwrap();
+        (directory, preallocator, wal)
     }
 
     #[test]
-    fn steps_leave_alone_what_commits_have_written_between_them() {
-        let (_directory, mut reserve, log) = begun(3 * STEP_BYTES);
-        assert_eq!(log.metadata().unwrap().len(), STEP_BYTES);
-        let mut wanted = vec![7; STEP_BYTES as usize + 100];
-        log.write_all_at(&wanted, 0).unwrap();
-        assert_eq!([reserve.step(), reserve.step(), reserve.step()], [true, true, false]);
-        wanted.resize(3 * STEP_BYTES as usize, 0);
-        assert!(std::fs::read(&reserve.log).unwrap() == wanted);
+    fn steps_preserve_concurrently_written_frames() {
+        let (_directory, mut preallocator, wal) = begun(3 * STEP_BYTES);
+        assert_eq!(wal.metadata().unwrap().len(), STEP_BYTES);
+        let mut expected = vec![7; STEP_BYTES as usize + 100];
+        wal.write_all_at(&expected, 0).unwrap();
+        assert_eq!([preallocator.step(), preallocator.step(), preallocator.step()], [true, true, false]);
+        expected.resize(3 * STEP_BYTES as usize, 0);
+        assert!(std::fs::read(&preallocator.wal).unwrap() == expected);
     }
 
     #[test]
-    fn a_log_that_does_not_fit_takes_no_room() {
-        let (_directory, mut reserve, log) = begun(u64::MAX);
-        assert_eq!((reserve.step(), log.metadata().unwrap().len()), (false, 0));
+    fn nothing_is_allocated_if_the_target_does_not_fit() {
+        let (_directory, mut preallocator, wal) = begun(u64::MAX);
+        assert_eq!((preallocator.step(), wal.metadata().unwrap().len()), (false, 0));
     }
 
     #[test]
-    fn a_step_that_fails_is_not_tried_for_ever() {
-        let (directory, mut reserve, _) = begun(9 * STEP_BYTES);
+    fn failed_step_is_not_retried() {
+        let (directory, mut preallocator, _) = begun(9 * STEP_BYTES);
         drop(directory);
-        assert_eq!([reserve.step(), reserve.step()], [true, false]);
+        assert_eq!([preallocator.step(), preallocator.step()], [true, false]);
     }
 }

@@ -1,27 +1,27 @@
-//! The way to the writer from other threads.
+//! The channel through which other threads submit jobs to the writer.
 
 use std::sync::Arc;
 
 use crossbeam_channel::Sender;
-use streamcast_sys::SharedCore;
+use streamcast_sys::SharedCoreSignals;
 
-use super::job::Job;
+use super::job::WriterJob;
 
-/// What the writer is told.
-pub(super) enum Command {
-    Job(Job),
-    /// Jobs that came together, and may be committed together.
-    Jobs(Vec<Job>),
+/// A message on the writer's channel.
+pub(super) enum WriterMessage {
+    Job(WriterJob),
+    /// Jobs submitted together, which can share a transaction.
+    Jobs(Vec<WriterJob>),
     Stop,
 }
 
-/// Sends jobs to the writer; cheap to clone, never blocks. The number of jobs is bounded by the callers:
-/// at most `max_inbound` rows per stream and `max_in_flight` frames per connection are under way.
+/// Cloneable, non-blocking handle for submitting jobs to the writer. The queue is unbounded, so callers apply
+/// backpressure: at most `max_inbound` rows per stream and `max_in_flight` frames per connection.
 #[derive(Clone)]
 pub struct JobSender {
-    pub(super) queue: Sender<Command>,
-    /// The writer's core, where a shard may have to know that there is work for the writer.
-    pub(super) core: Arc<SharedCore>,
+    pub(super) queue: Sender<WriterMessage>,
+    /// Signals a shard on the writer's core that the writer has work.
+    pub(super) core: Arc<SharedCoreSignals>,
 }
 
 impl std::fmt::Debug for JobSender {
@@ -31,32 +31,33 @@ impl std::fmt::Debug for JobSender {
 }
 
 impl JobSender {
-    /// Queues `job`. The caller has counted its rows and bytes as queued; the writer takes them off again
-    /// with the outcome.
+    /// Queues `job`. The caller must already have added its rows and bytes to the queue gauges; the writer subtracts
+    /// them when the outcome is known.
     ///
     /// # Errors
-    /// Gives the job back when the writer has stopped.
+    /// Returns the job if the writer has stopped.
     #[expect(
         clippy::result_large_err,
         reason = "it is given back as it came; a box would be an allocation for each frame"
     )]
-    pub fn send(&self, job: Job) -> Result<(), Job> {
-        self.core.works();
-        self.queue.send(Command::Job(job)).map_err(|refused| match refused.0 {
-            Command::Job(job) => job,
-            Command::Jobs(_) | Command::Stop => Job::Note(0, 0, 0),
+    pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
+        self.core.set_writer_busy();
+        self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
+            WriterMessage::Job(job) => job,
+            WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest(0, 0, 0),
         })
     }
 
-    /// Queues jobs in one go, so that the writer finds them all when it wakes. The same holds for them.
+    /// Queues several jobs as one message, so that the writer sees them all when it wakes. Queue accounting is as for
+    /// [`JobSender::send`].
     ///
     /// # Errors
-    /// Gives the jobs back when the writer has stopped.
-    pub fn send_all(&self, jobs: Vec<Job>) -> Result<(), Vec<Job>> {
-        self.core.works();
-        self.queue.send(Command::Jobs(jobs)).map_err(|refused| match refused.0 {
-            Command::Jobs(jobs) => jobs,
-            Command::Job(_) | Command::Stop => Vec::new(),
+    /// Returns the jobs if the writer has stopped.
+    pub fn send_all(&self, jobs: Vec<WriterJob>) -> Result<(), Vec<WriterJob>> {
+        self.core.set_writer_busy();
+        self.queue.send(WriterMessage::Jobs(jobs)).map_err(|rejected| match rejected.0 {
+            WriterMessage::Jobs(jobs) => jobs,
+            WriterMessage::Job(_) | WriterMessage::Stop => Vec::new(),
         })
     }
 }

@@ -1,33 +1,33 @@
-//! What can be chosen about the journal, with the defaults that measurements favoured (docs/storage.md).
+//! Tuning parameters of the journal.
 
-/// Settings of the journal; the defaults are right for almost everyone.
+/// Tuning parameters of the journal. The defaults were chosen by measurement and rarely need changing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalSettings {
-    /// Page size of a new journal; an existing one keeps its own.
+    /// SQLite page size for a new journal. An existing journal keeps its page size.
     pub page_size_bytes: u32,
-    /// Pages the writer keeps in memory.
+    /// Size of the SQLite page cache of the writer's connection.
     pub cache_bytes: u64,
-    /// Length that the write-ahead log gets right after a start, so that commits overwrite it.
+    /// Size to which the WAL is preallocated after startup.
     pub wal_reserve_bytes: u64,
-    /// Growth of the write-ahead log after which it is moved into the file in the background.
+    /// WAL growth that triggers a background checkpoint.
     pub wal_step_bytes: u64,
-    /// Length of the write-ahead log at which all of it is moved, so that it starts over.
+    /// WAL size at which the WAL is checkpointed completely so that SQLite can reset it.
     pub wal_checkpoint_bytes: u64,
-    /// Length of the write-ahead log at which commits wait until it is moved.
+    /// WAL size at which commits block until a checkpoint has run.
     pub wal_limit_bytes: u64,
-    /// Rows at which a transaction takes no further frame.
+    /// Row count at which a transaction accepts no further frames.
     pub max_group_rows: u32,
-    /// Bytes of rows at which a transaction takes no further frame.
+    /// Bytes of rows at which a transaction accepts no further frames.
     pub max_group_bytes: usize,
-    /// Bytes of rows in one SQL row; a larger batch is spread over several.
+    /// Maximum bytes of rows per SQL row. A larger batch is split.
     pub max_batch_bytes: usize,
-    /// How long a commit waits for another process that locks the file.
+    /// How long a commit waits for a database lock held by another process.
     pub busy_timeout_ms: u64,
     /// Whether the writer's core is kept awake while transactions follow each other closely.
     pub keep_awake: bool,
-    /// Whether the writer has a core that no shard has.
+    /// Whether the writer runs on a CPU core that no shard uses.
     pub has_own_core: bool,
-    /// Where the thread that moves the write-ahead log into the file may run; empty is anywhere.
+    /// CPU cores on which the checkpoint thread may run; empty means any.
     pub checkpoint_cores: Vec<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! The journal's file: how it is opened, its tables and their versions.
+//! The journal's SQLite database: opening and configuring connections, the schema, and format migrations.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,19 +8,21 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
-use super::store::VOID;
+use super::store::VOID_COMMIT_SQL;
 use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
 use crate::vfs::layer::connect;
-use crate::vfs::{Unsynced, check_writable, checkpoint_within, keep_log_at_close, log_of, write_log_again};
+use crate::vfs::{
+    WalSyncError, check_database_writable, checkpoint_with_timeout, keep_wal_on_close, rewrite_wal, wal_path,
+};
 
-/// The journal's file below the data root.
+/// Name of the journal's database file in the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
 
-/// `scuj` in ASCII: tells a journal from any other SQLite file.
+/// SQLite application id of a journal: `scuj` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_756a;
 
-/// The steps from an empty file to the current format; format `n` is what the first `n` steps make.
-const FORMATS: [&str; 7] = [
+/// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
+const MIGRATIONS: [&str; 7] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -60,19 +62,19 @@ const FORMATS: [&str; 7] = [
     receipts::TABLES,
     erase::TABLES,
     change::TABLES,
-    CHECKSUMS,
+    CHECKSUM_MIGRATION,
     "
     ALTER TABLE marks ADD COLUMN run INTEGER NOT NULL DEFAULT 0;
 ",
 ];
 
-/// From this format on the streams and their ends are read as in the current one.
-const FIRST_READABLE: i32 = 2;
+/// Oldest format whose stream records can be read and validated without migrating first.
+const MIN_READABLE_FORMAT: i32 = 2;
 
-/// Stands for the step that depends on which streams there are.
-const CHECKSUMS: &str = "a column in each table of batches";
+/// Placeholder for the migration that adds checksums, whose SQL depends on the existing streams.
+const CHECKSUM_MIGRATION: &str = "a column in each table of batches";
 
-/// Creates the table of a stream's batches.
+/// Returns the SQL that creates a stream's batch table.
 pub(super) fn create_batches(stream: u32) -> String {
     format!(
         "CREATE TABLE batches_{stream} (
@@ -86,68 +88,74 @@ pub(super) fn create_batches(stream: u32) -> String {
     )
 }
 
-/// Opens the journal for writing. What a crash left in its log stays there, also when the connection is closed, until [`settle`]. So
-/// does an earlier format: a commit to an older copy that is refused would stay in the log, and damage the file that is put back.
+/// Opens the journal for writing. Checkpoints and most migrations are deferred to [`prepare_for_commits`]: if the file
+/// is then rejected as an outdated copy, a commit left in its WAL would corrupt the file that replaces it.
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
-    check_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
+    check_database_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
-    keep_log_at_close(&connection, true).map_err(fail("open the file"))?;
-    let version = check_owner(&connection, path)?;
+    keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
+    let version = check_format(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
     let unsynced =
-        |Unsynced { log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
-    write_log_again(&connection, path).map_err(unsynced)?;
-    if version < FIRST_READABLE {
+        |WalSyncError { wal: log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
+    rewrite_wal(&connection, path).map_err(unsynced)?;
+    if version < MIN_READABLE_FORMAT {
         upgrade(&connection, path)?;
     }
     Ok(connection)
 }
 
-/// Makes ready for commits a journal that was opened and found good: it has the current format then, and if possible an empty log.
-pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
+/// Prepares a validated journal for commits: migrates it to the current format and, if possible, empties the WAL.
+pub(super) fn prepare_for_commits(
+    connection: &Connection,
+    path: &Path,
+    settings: &JournalSettings,
+) -> Result<(), JournalError> {
     upgrade(connection, path)?;
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
-    keep_log_at_close(connection, false).map_err(fail)?;
-    if let Err(error) = forget_statistics(connection) {
+    keep_wal_on_close(connection, false).map_err(fail)?;
+    if let Err(error) = drop_statistics(connection) {
         tracing::warn!(%error, journal = %path.display(), "what ANALYZE has left in the journal cannot be deleted yet");
     }
-    if let Err(error) = empty_log(connection, path, settings) {
+    if let Err(error) = empty_wal(connection, path, settings) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
     }
-    if let Err(error) = reserve::extend_index(connection, path, settings.wal_reserve_bytes) {
+    if let Err(error) = reserve::extend_wal_index(connection, path, settings.wal_reserve_bytes) {
         tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
     }
     Ok(())
 }
 
-/// After somebody's ANALYZE has found few batches in a table, SQLite reads all of them for any one, however many they have become.
-fn forget_statistics(connection: &Connection) -> rusqlite::Result<()> {
+/// Drops statistics left by a manual `ANALYZE`. If a batch table was small at the time, they make SQLite scan it on
+/// every lookup.
+fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
     if !has_table(connection, "sqlite_stat1")? {
         return Ok(());
     }
-    // This connection has read them already, and keeps them until it reads the schema again.
+    // This connection has cached the statistics until it reloads the schema.
     connection.execute_batch("DROP TABLE sqlite_stat1; PRAGMA writable_schema = RESET")
 }
 
-/// Moves the log into the file before the writer starts. Where the disk has no room for another, the log keeps its own: the last commits
-/// of a full disk depend on that, and so does the deletion that makes room. Another process may be in the way.
-pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
-    // Nothing depends on it that would be worth waiting for a reader.
-    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO);
-    // One that has grown far beyond its length may be what fills the disk.
-    let is_grown = std::fs::metadata(log_of(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
-    if !is_grown && reserve::require_room(path, settings.wal_reserve_bytes).is_err() {
-        // Its pages stay valid until the next commit. After a failed sync the disk has only the older ones, which a crash would put
-        // over the newer ones in the file.
-        if !checkpoint("RESTART")? || connection.execute(VOID, []).is_ok() {
+/// Checkpoints the WAL before the writer starts; a reader in another process can prevent this. If the disk has no space
+/// for a new WAL, the file keeps its size, because commits on a full disk, including the deletes that free space,
+/// depend on it.
+pub(super) fn empty_wal(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
+    // This checkpoint is optional, so do not wait for readers.
+    let checkpoint = |mode| checkpoint_with_timeout(connection, mode, Duration::ZERO);
+    // A WAL far above its configured size may be what filled the disk.
+    let is_oversized = std::fs::metadata(wal_path(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
+    if !is_oversized && reserve::require_free_space(path, settings.wal_reserve_bytes).is_err() {
+        // The old WAL frames stay valid until the next commit, so commit once. After a failed sync the disk may hold
+        // only older frames, which crash recovery would apply over newer pages.
+        if !checkpoint("RESTART")? || connection.execute(VOID_COMMIT_SQL, []).is_ok() {
             return Ok(());
         }
     }
     checkpoint("TRUNCATE").map(drop)
 }
 
-/// Opens the journal for writing once more, after an error that the first connection may not have survived.
+/// Opens a new writer connection after an error that may have left the previous connection unusable.
 pub(super) fn reopen_writer(path: &Path, settings: &JournalSettings) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI;
     let connection = connect_writer(path, flags)?;
@@ -155,12 +163,12 @@ pub(super) fn reopen_writer(path: &Path, settings: &JournalSettings) -> rusqlite
     Ok(connection)
 }
 
-/// The pages of a transaction go to the log together.
+/// Opens a connection through the VFS shim that coalesces WAL writes.
 fn connect_writer(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     connect(path, flags, together::vfs())
 }
 
-/// Whether there is a table for the rows of the stream with this number. There is one until the stream is deleted.
+/// Whether the batch table of a stream exists, which it does until the deleted stream is purged.
 pub(super) fn has_batches(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
     has_table(connection, &format!("batches_{stream}"))
 }
@@ -170,69 +178,73 @@ fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     Ok(found.optional()?.is_some())
 }
 
-/// Opens the journal for reading.
+/// Opens a read-only connection through the read-ahead VFS shim.
 pub(super) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = connect(path, flags, ahead::vfs())?;
-    keep_plans(&connection)?;
+    enable_stable_query_plans(&connection)?;
     connection.busy_timeout(Duration::from_secs(2))?;
     connection.pragma_update(None, "query_only", true)?;
     Ok(connection)
 }
 
-/// Opens the journal for moving its log into the file.
+/// Opens the checkpointer's connection through the checkpoint VFS shim.
 pub(super) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = connect(path, flags, by_pieces::vfs())?;
     connection.busy_timeout(Duration::ZERO)?;
     connection.pragma_update(None, "synchronous", "FULL")?;
     connection.pragma_update(None, "wal_autocheckpoint", 0)?;
-    // The writer alone decides what becomes of the log at the end.
-    keep_log_at_close(&connection, true)?;
+    // Only the writer's connection may checkpoint on close.
+    keep_wal_on_close(&connection, true)?;
     Ok(connection)
 }
 
-/// The format of a file that is ours, or empty.
-fn check_owner(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
+/// Checks that the database is empty or a journal in a supported format, and returns the format version.
+fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
     let fail = |source| JournalError::Sql { action: "read the format", path: path.to_owned(), source };
     let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
     let (found, version) = (number("application_id")?, number("user_version")?);
-    if version > FORMATS.len() as i32 && found == APPLICATION_ID {
-        return Err(JournalError::Newer { path: path.to_owned(), found: version, known: FORMATS.len() as i32 });
+    if version > MIGRATIONS.len() as i32 && found == APPLICATION_ID {
+        return Err(JournalError::UnsupportedFormat {
+            path: path.to_owned(),
+            found: version,
+            known: MIGRATIONS.len() as i32,
+        });
     }
     let empty =
         connection.query_row("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(())).optional().map_err(fail)?.is_none();
     if found == APPLICATION_ID || (empty && version == 0) {
         Ok(version)
     } else {
-        Err(JournalError::Foreign { path: path.to_owned(), found })
+        Err(JournalError::NotAJournal { path: path.to_owned(), found })
     }
 }
 
-/// Without this a statement whose plan might depend on what is bound to it is made anew for every call, which takes ten times as
-/// long as to carry it out.
-fn keep_plans(connection: &Connection) -> rusqlite::Result<()> {
+/// Enables SQLite's query planner stability guarantee. Otherwise a statement whose plan may depend on bound values is
+/// recompiled on every call, at ten times the cost of running it.
+fn enable_stable_query_plans(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
 }
 
 fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusqlite::Result<()> {
-    keep_plans(connection)?;
+    enable_stable_query_plans(connection)?;
     connection.busy_timeout(Duration::from_millis(settings.busy_timeout_ms))?;
-    // Takes effect on a new file only.
+    // The page size applies only to a new database.
     connection.pragma_update(None, "page_size", settings.page_size_bytes)?;
     connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(()))?;
-    // Each transaction ends with a sync, before anybody is told of it; `together` relies on it, too.
+    // Every commit must be synced before it is acknowledged. The WAL coalescing shim also relies on this sync.
     connection.pragma_update(None, "synchronous", "FULL")?;
-    // The checkpointer decides when; a commit never pays for one unasked.
+    // The checkpointer schedules all checkpoints, so that no commit triggers one implicitly.
     connection.pragma_update(None, "wal_autocheckpoint", 0)?;
-    // The log keeps its length, so commits overwrite instead of extending.
+    // Keep the WAL file's size after a reset, so that commits overwrite it instead of extending it.
     connection.pragma_update_and_check(None, "journal_size_limit", -1, |_| Ok(()))?;
     connection.pragma_update(None, "cache_size", -((settings.cache_bytes / 1024).max(64) as i64))?;
-    // What is deleted within a page that is written anyway is overwritten with zeros there.
+    // Zero deleted content within pages that are being written anyway.
     connection.pragma_update_and_check(None, "secure_delete", "FAST", |_| Ok(()))?;
-    // What a statement needs to be undone would go to a file in /tmp: there may be none, and erased rows are not to leave the data root.
+    // Keep statement journals in memory: `/tmp` may not exist, and erased rows must not leave the data root.
     connection.pragma_update(None, "temp_store", "MEMORY")?;
-    // References are documentation for people; the writer keeps them true.
+    // The foreign keys in the schema are documentation only; the writer maintains them.
     connection.pragma_update(None, "foreign_keys", false)?;
     Ok(())
 }
@@ -241,13 +253,14 @@ fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
     let fail =
         |source| JournalError::Sql { action: "bring the tables to the current format", path: path.to_owned(), source };
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
-    if (1..FORMATS.len() as i32).contains(&version) {
-        let (from, to) = (version, FORMATS.len());
+    if (1..MIGRATIONS.len() as i32).contains(&version) {
+        let (from, to) = (version, MIGRATIONS.len());
         tracing::warn!(journal = %path.display(), from, to, "the format is raised; earlier versions cannot open the journal then");
     }
-    for (step, tables) in FORMATS.iter().enumerate().skip(version.max(0) as usize) {
+    for (step, tables) in MIGRATIONS.iter().enumerate().skip(version.max(0) as usize) {
         let next = step + 1;
-        let tables = if *tables == CHECKSUMS { &checksum::upgrade(connection).map_err(fail)? } else { *tables };
+        let tables =
+            if *tables == CHECKSUM_MIGRATION { &checksum::upgrade(connection).map_err(fail)? } else { *tables };
         connection
             .execute_batch(&format!(
                 "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"

@@ -1,69 +1,71 @@
-//! Stamps of a batch whose rows came in several frames, as short text that a person can read.
+//! Run-length text encoding of the timestamps of a batch whose rows arrived in several frames.
 //!
-//! Runs are separated by blanks. The first is the stamp in microseconds, each later one the distance from
-//! the run before with a `+`; `x` and a count follow where a run has more than one row:
-//! `1795979200460601x3 +12 +907x2` stamps six rows.
+//! Runs are separated by spaces. The first run has an absolute timestamp in microseconds, and each later run has `+`
+//! and the delta to the previous run. A run of several rows ends in `x` and the row count. For example,
+//! `1795979200460601x3 +12 +907x2` describes six rows.
 
 use std::fmt::Write as _;
 
-/// Rows next to each other that share one stamp.
+/// Consecutive rows that share one timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run {
-    /// How many rows.
+pub struct TimestampRun {
+    /// Number of rows in the run.
     pub rows: u32,
-    /// Their stamp in microseconds.
+    /// Timestamp of the rows, in microseconds.
     pub ts_us: i64,
 }
 
-/// Adds rows to the last run, or starts one.
-pub fn push_run(runs: &mut Vec<Run>, rows: u32, ts_us: i64) {
+/// Extends the last run if it has the same timestamp, and otherwise starts a new run.
+pub fn push_run(runs: &mut Vec<TimestampRun>, rows: u32, ts_us: i64) {
     match runs.last_mut() {
         Some(last) if last.ts_us == ts_us => last.rows += rows,
-        _ => runs.push(Run { rows, ts_us }),
+        _ => runs.push(TimestampRun { rows, ts_us }),
     }
 }
 
-/// The text of `runs`, whose stamps must not fall.
+/// Encodes `runs`, whose timestamps must not decrease.
 #[must_use]
-pub fn format(runs: &[Run]) -> String {
+pub fn format(runs: &[TimestampRun]) -> String {
     let mut text = String::with_capacity(16 + runs.len() * 6);
-    let mut before = None;
+    let mut previous = None;
     for run in runs {
-        // Writing to a string cannot fail.
-        let _ = match before {
+        // Writing to a `String` cannot fail.
+        let _ = match previous {
             None => write!(text, "{}", run.ts_us),
-            Some(before) => write!(text, " +{}", run.ts_us - before),
+            Some(previous) => write!(text, " +{}", run.ts_us - previous),
         };
         if run.rows != 1 {
             let _ = write!(text, "x{}", run.rows);
         }
-        before = Some(run.ts_us);
+        previous = Some(run.ts_us);
     }
     text
 }
 
-/// Reads `text` back; `None` if it is not the stamps of exactly `rows` rows.
+/// Decodes timestamp runs; `None` if `text` is malformed or does not describe exactly `rows` rows.
 #[must_use]
-pub fn parse(text: &str, rows: u32) -> Option<Vec<Run>> {
+pub fn parse(text: &str, rows: u32) -> Option<Vec<TimestampRun>> {
     let mut runs = Vec::new();
-    let mut stamped = 0_u32;
-    let mut before = None;
+    let mut total_rows = 0_u32;
+    let mut previous = None;
     for word in text.split(' ') {
         let (stamp, count) = match word.split_once('x') {
             Some((stamp, count)) => (stamp, count.parse::<u32>().ok().filter(|count| *count > 0)?),
             None => (word, 1),
         };
-        let ts_us = match before {
+        let ts_us = match previous {
             None => stamp.parse::<i64>().ok()?,
-            Some(before) => {
-                stamp.strip_prefix('+')?.parse::<u64>().ok().and_then(|step| i64::checked_add_unsigned(before, step))?
-            }
+            Some(previous) => stamp
+                .strip_prefix('+')?
+                .parse::<u64>()
+                .ok()
+                .and_then(|step| i64::checked_add_unsigned(previous, step))?,
         };
-        stamped = stamped.checked_add(count)?;
-        runs.push(Run { rows: count, ts_us });
-        before = Some(ts_us);
+        total_rows = total_rows.checked_add(count)?;
+        runs.push(TimestampRun { rows: count, ts_us });
+        previous = Some(ts_us);
     }
-    (stamped == rows).then_some(runs)
+    (total_rows == rows).then_some(runs)
 }
 
 #[cfg(test)]
@@ -73,15 +75,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_short_and_readable() {
+    fn runs_are_delta_encoded() {
         let runs = [(3, 1_795_979_200_460_601), (1, 1_795_979_200_460_613), (2, 1_795_979_200_461_520)];
-        let runs: Vec<Run> = runs.into_iter().map(|(rows, ts_us)| Run { rows, ts_us }).collect();
+        let runs: Vec<TimestampRun> = runs.into_iter().map(|(rows, ts_us)| TimestampRun { rows, ts_us }).collect();
         assert_eq!(format(&runs), "1795979200460601x3 +12 +907x2");
         assert_eq!(parse("1795979200460601x3 +12 +907x2", 6), Some(runs));
     }
 
     #[test]
-    fn text_that_is_not_stamps_of_so_many_rows_is_refused() {
+    fn malformed_text_or_wrong_row_count_is_rejected() {
         for (text, rows) in
             [("", 0), ("5", 2), ("5x2", 1), ("5 6", 2), ("5 +", 2), ("5 +-1", 2), ("5x0", 0), ("x", 1), ("5  +1", 2)]
         {
@@ -93,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(
+        fn format_and_parse_round_trip(
             first in 0..i64::MAX / 2,
             steps in prop::collection::vec((1_u32..5, 0_i64..10_000), 1..50),
         ) {

@@ -1,10 +1,9 @@
-//! Carrying out a planned transaction in SQLite, and what is known after one that failed.
+//! Executes planned transactions in SQLite, and recovers from failed commits.
 //!
-//! A COMMIT that returns an error may have left a complete transaction in the write-ahead log: the frames
-//! are written before the sync that failed. Nobody can see them, but a recovery after a crash would. Before
-//! anything else is done, the store therefore commits a small transaction of its own, which overwrites the
-//! first of these frames and so breaks the chain of checksums. Only when that is on disk is the failed
-//! transaction known to be void. Until then no transaction is tried.
+//! A `COMMIT` that returns an error may have left a complete transaction in the WAL, because the frames are written
+//! before the sync that failed. No reader sees those frames, but crash recovery would. So the store first *voids* the
+//! failed commit: it commits a small transaction that overwrites the first frame and breaks the WAL's checksum chain.
+//! Until that transaction is durable the failed commit is in doubt, and no other transaction is attempted.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,57 +14,57 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use rusqlite::types::{Assign, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
-use streamcast_proto::stream::marks::Mark;
+use streamcast_proto::stream::marks::SequenceMark;
 use streamcast_proto::stream::offsets::CommitProof;
 
 use super::error::JournalError;
-use super::evict::{self, End, Step};
-use super::plan::{Batch, Plan, StreamState};
-use super::receipts::{self, Keyed, Receipt, Tally};
+use super::evict::{self, EvictionProgress, StreamEnd};
+use super::plan::{PlannedBatch, TransactionPlan, WriterStreamState};
+use super::receipts::{self, IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
 use super::settings::JournalSettings;
 use super::{checkpoint, sql, stamps};
-use crate::vfs::keep_log_at_close;
+use crate::vfs::keep_wal_on_close;
 
-/// A transaction that overwrites what a failed COMMIT has left in the write-ahead log.
-pub(super) const VOID: &str = "UPDATE voided SET commits = commits + 1";
+/// A minimal write whose commit overwrites the frames that a failed `COMMIT` left in the WAL.
+pub(super) const VOID_COMMIT_SQL: &str = "UPDATE voided SET commits = commits + 1";
 
-/// How often an idle writer tries that again.
-const VOID_AGAIN: Duration = Duration::from_millis(200);
+/// Interval at which an idle writer retries voiding a failed commit.
+const VOID_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The writer's side of the journal's file.
-pub(super) struct Store {
+/// The writer's SQLite connection, with its failed-commit recovery state.
+pub(super) struct JournalStore {
     connection: Connection,
     pub path: PathBuf,
     pub settings: JournalSettings,
-    /// Pages in the write-ahead log after the last commit.
+    /// Pages in the WAL after the last commit, set by SQLite's WAL hook.
     wal_pages: Arc<AtomicU64>,
-    /// Bytes of one page in the write-ahead log, its header included.
+    /// Size of one WAL frame, header included.
     wal_page_bytes: u64,
-    /// Whether a failed COMMIT has not been made void yet.
-    unsure: bool,
-    /// Whether one was made void since somebody asked.
-    pub made_good: bool,
-    receipts: Tally,
+    /// Whether a failed `COMMIT` has not been voided yet.
+    in_doubt: bool,
+    /// Set when a failed commit was voided; the writer clears it after notifying the checkpointer.
+    pub recovered: bool,
+    receipt_count: ReceiptCounter,
 }
 
-/// Statements that are kept compiled, of a few KiB each. A stream that gets rows has three; where streams take turns and these do not
-/// fit, every batch has its own compiled anew.
+/// Capacity of the prepared statement cache, at a few KiB each. An active stream uses three statements; if they do not
+/// all fit, every batch causes a recompilation.
 const MAX_STATEMENTS: usize = 8_192;
 
-/// Text that is bound without a look at its bytes: canonical rows are UTF-8 by construction.
-pub(super) struct Text<'a>(pub &'a [u8]);
+/// Bytes bound as SQL text without UTF-8 validation. Canonical rows are valid UTF-8 by construction.
+pub(super) struct UncheckedText<'a>(pub &'a [u8]);
 
-impl ToSql for Text<'_> {
+impl ToSql for UncheckedText<'_> {
     fn to_sql(&self, to: Assign<'_>) -> rusqlite::Result<()> {
         ValueRef::Text(self.0).to_sql(to)
     }
 }
 
-impl Store {
+impl JournalStore {
     pub(super) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
         let fail = |source| JournalError::Sql { action: "read the page size", path: path.clone(), source };
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
-        let receipts = Tally::new(&connection).map_err(|source| JournalError::Sql {
+        let receipts = ReceiptCounter::new(&connection).map_err(|source| JournalError::Sql {
             action: "count the receipts",
             path: path.clone(),
             source,
@@ -76,61 +75,77 @@ impl Store {
             settings,
             wal_pages: Arc::default(),
             wal_page_bytes: u64::from(page_bytes) + 24,
-            unsure: false,
-            made_good: false,
-            receipts,
+            in_doubt: false,
+            recovered: false,
+            receipt_count: receipts,
         };
-        store.watch().map_err(fail)?;
+        store.configure_connection().map_err(fail)?;
         Ok(store)
     }
 
-    /// Pages in the write-ahead log, and the bytes that one takes there.
+    /// Returns the number of pages in the WAL and the size of one frame.
     pub(super) fn wal_pages(&self) -> (u64, u64) {
         (self.wal_pages.load(Relaxed), self.wal_page_bytes)
     }
 
-    /// Reads the mark of `publisher`; the default if it has none.
-    pub(super) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<Mark> {
+    /// Reads the mark of `publisher`, or the default mark if it has none.
+    pub(super) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<SequenceMark> {
         let mut statement = self
             .connection
             .prepare_cached("SELECT last_seq, last_offset, run FROM marks WHERE stream = ?1 AND publisher = ?2")?;
         let mark = statement
             .query_row(params![stream, publisher], |row| {
                 let (last_seq, run) = (row.get::<_, i64>(0)? as u64, row.get::<_, i64>(2)? as u64);
-                Ok(Mark { last_seq, last_offset: Some(row.get(1)?), run })
+                Ok(SequenceMark { last_seq, last_offset: Some(row.get(1)?), run })
             })
             .optional()?;
         Ok(mark.unwrap_or_default())
     }
 
-    /// Finds the receipt of a key.
-    pub(super) fn find_receipt(&self, stream: u32, keyed: &Keyed, now_us: i64) -> rusqlite::Result<Option<Receipt>> {
-        receipts::find(&self.connection, stream, keyed.operation, &keyed.key, now_us)
+    /// Looks up the unexpired receipt for an idempotency key.
+    pub(super) fn find_receipt(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> rusqlite::Result<Option<IdempotencyReceipt>> {
+        receipts::find(&self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
     }
 
-    /// How many receipts there are.
-    pub(super) fn receipts(&self) -> u64 {
-        self.receipts.get()
+    /// Cached number of receipts over all streams.
+    pub(super) fn receipt_count(&self) -> u64 {
+        self.receipt_count.get()
     }
 
-    /// Whether a transaction with `pending` receipts may write one more.
-    pub(super) fn has_room_for_receipt(&self, pending: usize, now_us: i64) -> bool {
-        self.receipts.has_room(&self.connection, pending, now_us)
+    /// Whether a transaction that already has `pending` receipts may write one more.
+    pub(super) fn has_receipt_capacity(&self, pending: usize, now_us: i64) -> bool {
+        self.receipt_count.has_capacity(&self.connection, pending, now_us)
     }
 
-    /// Writes `plan` in one transaction. The text of the error is for the publishers.
-    pub(super) fn commit(&mut self, plan: &Plan, streams: &[StreamState], now_us: i64) -> Result<CommitProof, String> {
-        let receipts = self.receipts.get();
-        self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipts.put_back(receipts))
+    /// Commits `plan` in one transaction. The error text is sent to the publishers.
+    pub(super) fn commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+    ) -> Result<CommitProof, String> {
+        let receipts = self.receipt_count.get();
+        self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipt_count.restore(receipts))
     }
 
-    fn try_commit(&mut self, plan: &Plan, streams: &[StreamState], now_us: i64) -> Result<CommitProof, String> {
-        if self.unsure {
-            self.make_void().map_err(|error| format!("an earlier commit failed and is not yet undone: {error}"))?;
+    fn try_commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+    ) -> Result<CommitProof, String> {
+        if self.in_doubt {
+            self.void_failed_commit()
+                .map_err(|error| format!("an earlier commit failed and is not yet undone: {error}"))?;
         }
-        let committed = match self.only_part(plan) {
-            // One statement begins and commits by itself. It may fail as a COMMIT does, with its rows in the log;
-            // but a lock that it waited for in vain is the one it begins with, and rows that were in its way are not its own.
+        let committed = match self.single_statement_batch(plan) {
+            // A single statement autocommits, and can fail like a `COMMIT`, with its frames in the WAL. A busy or
+            // constraint error occurs before anything is written, so it needs no recovery.
             Some(batch) => match self.insert(&streams[batch.stream], batch) {
                 Err(error)
                     if matches!(
@@ -154,45 +169,54 @@ impl Store {
             return Ok(CommitProof::after_commit());
         };
         self.roll_back();
-        self.unsure = true;
+        self.in_doubt = true;
         tracing::error!(%error, journal = %self.path.display(), "a commit failed");
         match self.after_failed_commit(plan, streams) {
             Ok(Some(proof)) => Ok(proof),
             Ok(None) => Err(error.to_string()),
-            Err(again) => {
-                tracing::error!(error = %again, "the failed commit cannot be undone yet; nothing is committed until it is");
+            Err(void_error) => {
+                tracing::error!(error = %void_error, "the failed commit cannot be undone yet; nothing is committed until it is");
                 Err(error.to_string())
             }
         }
     }
 
-    /// The batch of a plan that is nothing but one SQL row.
-    fn only_part<'a>(&self, plan: &'a Plan) -> Option<&'a Batch> {
+    /// Returns the plan's only batch if the whole transaction is a single `INSERT`.
+    fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a PlannedBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
         let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
-        (whole && plan.marking().is_empty() && plan.receipts.is_empty()).then_some(batch)
+        (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty()).then_some(batch)
     }
 
-    /// Lends the connection between two transactions.
-    ///
-    /// What a COMMIT of the borrower's that failed has left is made void before the next one, as if it were our own.
-    pub(super) fn lend(&mut self, borrower: impl FnOnce(&mut Connection, &Path, &mut bool, &Tally)) {
-        if self.unsure
-            && let Err(error) = self.make_void()
+    /// Runs `operation` on the connection between two transactions. If it flags a commit as in doubt, that commit is
+    /// voided before the next one.
+    pub(super) fn with_connection(
+        &mut self,
+        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &ReceiptCounter),
+    ) {
+        if self.in_doubt
+            && let Err(error) = self.void_failed_commit()
         {
             tracing::error!(%error, "the failed commit cannot be undone yet");
         }
-        borrower(&mut self.connection, &self.path, &mut self.unsure, &self.receipts);
+        operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
         self.roll_back();
     }
 
-    /// Deletes some of the batches of a stream that lie below `below`, in a transaction of its own.
-    pub(super) fn evict(&mut self, state: &StreamState, below: i64, budget: evict::Budget) -> rusqlite::Result<Step> {
-        if self.unsure {
-            self.make_void()?;
+    /// Runs one eviction step for a stream in its own transaction.
+    pub(super) fn evict(
+        &mut self,
+        state: &WriterStreamState,
+        below: i64,
+        budget: evict::EvictionBudget,
+    ) -> rusqlite::Result<EvictionProgress> {
+        if self.in_doubt {
+            self.void_failed_commit()?;
         }
-        let end =
-            End { offset: state.end.durable(), last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN) };
+        let end = StreamEnd {
+            offset: state.end.durable(),
+            last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN),
+        };
         self.run("BEGIN IMMEDIATE")?;
         let step = match evict::step(&self.connection, state.id, below, end, budget) {
             Ok(step) if step.batches > 0 => step,
@@ -202,28 +226,28 @@ impl Store {
             }
         };
         if let Err(error) = self.run("COMMIT") {
-            // Whether the batches are there or not makes no difference to anybody, but what the failed commit left in
-            // the log must not come before the next one.
+            // It does not matter whether the batches were deleted, but the failed commit's frames must not precede the
+            // next commit in the WAL.
             self.roll_back();
-            self.unsure = true;
-            self.make_void()?;
+            self.in_doubt = true;
+            self.void_failed_commit()?;
             return Err(error);
         }
         Ok(step)
     }
 
-    fn write(&mut self, plan: &Plan, streams: &[StreamState], now_us: i64) -> rusqlite::Result<()> {
+    fn write(&mut self, plan: &TransactionPlan, streams: &[WriterStreamState], now_us: i64) -> rusqlite::Result<()> {
         self.run("BEGIN IMMEDIATE")?;
         for batch in &plan.batches {
             self.insert(&streams[batch.stream], batch)?;
         }
-        for stream in plan.marking() {
+        for stream in plan.streams_with_marks() {
             let state = &streams[*stream];
             let mut statement = self.connection.prepare_cached(
                 "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
                  ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",
             )?;
-            for (publisher, mark) in state.marks.moving() {
+            for (publisher, mark) in state.marks.dirty() {
                 statement.execute(params![
                     state.id,
                     publisher,
@@ -236,24 +260,38 @@ impl Store {
         if !plan.receipts.is_empty() {
             for ((stream, operation, key), pending) in &plan.receipts {
                 let first_offset = pending.first.get();
-                let receipt =
-                    Receipt { body_hash: pending.body_hash, first_offset, count: pending.count, ts_us: pending.ts_us };
+                let receipt = IdempotencyReceipt {
+                    body_hash: pending.body_hash,
+                    first_offset,
+                    count: pending.count,
+                    ts_us: pending.ts_us,
+                };
                 receipts::write(&self.connection, (*stream, *operation, key), &receipt, now_us)?;
             }
-            self.receipts.add(&self.connection, plan.receipts.len() as u64, now_us)?;
+            self.receipt_count.add(&self.connection, plan.receipts.len() as u64, now_us)?;
         }
         Ok(())
     }
 
-    /// Writes the rows of one stream, in one SQL row if they are not too large.
-    fn insert(&self, state: &StreamState, batch: &Batch) -> rusqlite::Result<()> {
+    /// Inserts one stream's batch, split into several SQL rows if it exceeds `max_batch_bytes`.
+    fn insert(&self, state: &WriterStreamState, batch: &PlannedBatch) -> rusqlite::Result<()> {
         let mut statement = self.connection.prepare_cached(&state.insert_sql)?;
-        for part in Parts::new(batch, self.settings.max_batch_bytes) {
-            let stamps = (part.runs.len() > 1).then(|| stamps::format(&part.runs));
-            let last_ts_us = part.runs.last().map_or(0, |run| run.ts_us);
-            let sum =
-                super::checksum::of([part.first_offset, part.rows as i64, last_ts_us], stamps.as_deref(), part.body);
-            statement.execute(params![part.first_offset, part.rows, last_ts_us, stamps, Text(part.body), sum])?;
+        for chunk in BatchChunks::new(batch, self.settings.max_batch_bytes) {
+            let stamps = (chunk.runs.len() > 1).then(|| stamps::format(&chunk.runs));
+            let last_ts_us = chunk.runs.last().map_or(0, |run| run.ts_us);
+            let sum = super::checksum::compute(
+                [chunk.first_offset, chunk.rows as i64, last_ts_us],
+                stamps.as_deref(),
+                chunk.body,
+            );
+            statement.execute(params![
+                chunk.first_offset,
+                chunk.rows,
+                last_ts_us,
+                stamps,
+                UncheckedText(chunk.body),
+                sum
+            ])?;
         }
         Ok(())
     }
@@ -270,29 +308,34 @@ impl Store {
         }
     }
 
-    /// Finds out what a failed COMMIT did and makes that final: `None` if it did nothing, a proof if its rows
-    /// are in the log after all and synced.
-    fn after_failed_commit(&mut self, plan: &Plan, streams: &[StreamState]) -> rusqlite::Result<Option<CommitProof>> {
-        self.make_void()?;
+    /// Voids a failed `COMMIT` and determines its result: `None` if it had no effect, or a proof if its rows are
+    /// durable after all.
+    fn after_failed_commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+    ) -> rusqlite::Result<Option<CommitProof>> {
+        self.void_failed_commit()?;
         let Some(batch) = plan.batches.first() else { return Ok(None) };
         let sql = format!("SELECT 1 FROM batches_{} WHERE first_offset = ?1", streams[batch.stream].id);
-        let there = self.connection.query_row(&sql, [batch.first.get()], |_| Ok(())).optional()?.is_some();
-        if !there {
+        let is_visible = self.connection.query_row(&sql, [batch.first.get()], |_| Ok(())).optional()?.is_some();
+        if !is_visible {
             return Ok(None);
         }
-        // It was visible to the transaction that has just been synced after it. The file is synced as well,
-        // because a sync that once failed says nothing about the pages it failed for.
-        let (busy, pages, moved) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
+        // The rows were visible to the voiding transaction, which is now synced. Checkpoint as well, because a later
+        // successful sync says nothing about the pages of the sync that failed.
+        let (busy, pages, checkpointed) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
             Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
         })?;
-        tracing::warn!(busy, pages, moved, "a commit that reported an error is in the log");
+        tracing::warn!(busy, pages, checkpointed, "a commit that reported an error is in the log");
         Ok(Some(CommitProof::after_commit()))
     }
 
-    /// Waits for the next of `queue`. A failed commit, which a crash would bring back, is made void meanwhile when the disk allows.
-    pub(super) fn idle_until<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
-        while self.unsure && self.make_void().is_err() {
-            match queue.recv_timeout(VOID_AGAIN) {
+    /// Blocks for the next message on `queue`. Meanwhile retries voiding an in-doubt commit, which a crash could
+    /// otherwise resurrect.
+    pub(super) fn wait_idle<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
+        while self.in_doubt && self.void_failed_commit().is_err() {
+            match queue.recv_timeout(VOID_RETRY_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 next => return next.ok(),
             }
@@ -300,28 +343,26 @@ impl Store {
         queue.recv().ok()
     }
 
-    /// Commits a transaction that overwrites whatever a failed COMMIT left in the write-ahead log, on a new
-    /// connection if the present one does not recover.
-    fn make_void(&mut self) -> rusqlite::Result<()> {
-        if self.connection.execute(VOID, []).is_err() {
+    /// Overwrites the WAL frames of a failed `COMMIT` with a new commit, reopening the connection if necessary.
+    fn void_failed_commit(&mut self) -> rusqlite::Result<()> {
+        if self.connection.execute(VOID_COMMIT_SQL, []).is_err() {
             self.roll_back();
             self.connection = sql::reopen_writer(&self.path, &self.settings)?;
-            self.watch()?;
-            self.connection.execute(VOID, [])?;
+            self.configure_connection()?;
+            self.connection.execute(VOID_COMMIT_SQL, [])?;
         }
-        self.unsure = false;
-        self.made_good = true;
+        self.in_doubt = false;
+        self.recovered = true;
         Ok(())
     }
 
-    /// Moves the write-ahead log into the file as far as no reader is in the way. Returns the pages in the
-    /// log and how many of them are moved.
+    /// Runs a passive checkpoint. Returns the number of pages in the WAL and how many of them are checkpointed.
     pub(super) fn checkpoint(&self) -> rusqlite::Result<(u64, u64)> {
-        checkpoint::passive(&self.connection)
+        checkpoint::checkpoint_passive(&self.connection)
     }
 
-    /// Moves all of the write-ahead log into the file and empties it, for however long a reader is in the way.
-    pub(super) fn save_log(&self) {
+    /// Checkpoints and truncates the whole WAL, retrying for as long as a reader blocks it.
+    pub(super) fn checkpoint_fully(&self) {
         loop {
             match self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)) {
                 Ok(false) => return,
@@ -334,14 +375,14 @@ impl Store {
         }
     }
 
-    /// Leaves the write-ahead log for the next start when the connection is closed.
-    pub(super) fn keep_log(&self) {
-        if let Err(error) = keep_log_at_close(&self.connection, true) {
+    /// Disables the checkpoint on close, so that the next start recovers from the WAL.
+    pub(super) fn keep_wal(&self) {
+        if let Err(error) = keep_wal_on_close(&self.connection, true) {
             tracing::error!(%error, "the write-ahead log cannot be kept");
         }
     }
 
-    fn watch(&mut self) -> rusqlite::Result<()> {
+    fn configure_connection(&mut self) -> rusqlite::Result<()> {
         self.connection.set_prepared_statement_cache_capacity(MAX_STATEMENTS);
         let wal_pages = Arc::clone(&self.wal_pages);
         self.connection.wal_hook(Some(move |_: &mut rusqlite::hooks::Wal, pages: std::ffi::c_int| {
@@ -351,35 +392,35 @@ impl Store {
     }
 }
 
-/// A part of a batch that goes into one SQL row.
-struct Part<'a> {
+/// The part of a batch that is stored in one SQL row.
+struct BatchChunk<'a> {
     first_offset: i64,
     rows: u32,
     body: &'a [u8],
-    runs: Vec<stamps::Run>,
+    runs: Vec<stamps::TimestampRun>,
 }
 
-/// Splits a batch at row ends into parts of at most `max_bytes` (more if a single row is larger).
-struct Parts<'a> {
-    batch: &'a Batch,
+/// Iterator that splits a batch at row boundaries into chunks of at most `max_bytes`. A larger row forms its own chunk.
+struct BatchChunks<'a> {
+    batch: &'a PlannedBatch,
     max_bytes: usize,
     next_row: usize,
     run: usize,
-    /// Rows of the current run that are in parts already.
+    /// Rows of the current timestamp run that earlier chunks have consumed.
     run_rows_used: u32,
 }
 
-impl<'a> Parts<'a> {
-    fn new(batch: &'a Batch, max_bytes: usize) -> Self {
+impl<'a> BatchChunks<'a> {
+    fn new(batch: &'a PlannedBatch, max_bytes: usize) -> Self {
         Self { batch, max_bytes, next_row: 0, run: 0, run_rows_used: 0 }
     }
 
-    fn runs(&mut self, mut rows: u32) -> Vec<stamps::Run> {
+    fn runs(&mut self, mut rows: u32) -> Vec<stamps::TimestampRun> {
         let mut runs = Vec::new();
         while rows > 0 {
             let Some(run) = self.batch.runs.get(self.run) else { break };
             let take = rows.min(run.rows - self.run_rows_used);
-            runs.push(stamps::Run { rows: take, ts_us: run.ts_us });
+            runs.push(stamps::TimestampRun { rows: take, ts_us: run.ts_us });
             rows -= take;
             self.run_rows_used += take;
             if self.run_rows_used == run.rows {
@@ -391,10 +432,10 @@ impl<'a> Parts<'a> {
     }
 }
 
-impl<'a> Iterator for Parts<'a> {
-    type Item = Part<'a>;
+impl<'a> Iterator for BatchChunks<'a> {
+    type Item = BatchChunk<'a>;
 
-    fn next(&mut self) -> Option<Part<'a>> {
+    fn next(&mut self) -> Option<BatchChunk<'a>> {
         let ends = &self.batch.rows.ends;
         let first = self.next_row;
         if first >= ends.len() {
@@ -405,7 +446,7 @@ impl<'a> Iterator for Parts<'a> {
         let rows = fitting.max(1);
         self.next_row = first + rows;
         let end = ends[self.next_row - 1] as usize;
-        Some(Part {
+        Some(BatchChunk {
             first_offset: self.batch.first.get() + first as i64,
             rows: rows as u32,
             body: &self.batch.rows.body[start..end],

@@ -1,46 +1,47 @@
-//! One log after the other: what a migration, a retirement and a revival change in the journal.
+//! Log rollover: the journal changes made by migrating, retiring or reviving a stream.
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 use streamcast_proto::stream::record::StreamRecord;
 
-use super::change::forget_some_marks;
+use super::change::delete_some_marks;
 use super::error::JournalError;
-use super::evict::{self, End};
-use super::office::Office;
+use super::evict::{self, StreamEnd};
+use super::office::WriterContext;
 use super::records;
 
-/// Writes down that a stream goes on as `changed` says, if none of its rows are left; gives the first offset of those that
-/// are.
+/// Stores the new log, schema and sort order of `changed`. If the stream still has rows in the journal, changes nothing
+/// and returns their first offset.
 pub(super) fn begin_log(connection: &Connection, changed: &StreamRecord) -> rusqlite::Result<Option<i64>> {
-    let left = evict::first_kept(connection, changed.id)?;
-    if left.is_none() {
+    let first_remaining = evict::first_stored_offset(connection, changed.id)?;
+    if first_remaining.is_none() {
         let sort_by = records::sort_by_text(&changed.sort_by);
         connection.execute(
             "UPDATE streams SET log = ?2, schema = ?3, sort_by = ?4, floor = ?5 WHERE id = ?1",
             params![changed.id, changed.log, changed.schema_canonical, sort_by, changed.floor],
         )?;
     }
-    Ok(left)
+    Ok(first_remaining)
 }
 
-impl Office<'_> {
-    /// As [`super::Journal::evict`], for a stream that is detached, and a part of it at a time: whether there is more.
+impl WriterContext<'_> {
+    /// Runs one step of [`Journal::evict`](crate::Journal::evict) for a detached stream. Returns true while more
+    /// batches remain.
     ///
     /// # Errors
-    /// When the stream is unknown or SQLite refuses.
+    /// Fails if the stream is unknown or SQLite fails.
     pub fn evict(&mut self, name: &str, below: i64) -> Result<bool, JournalError> {
-        let (record, last_ts_us) = self.known(name)?;
-        let end = End { offset: record.end_offset, last_ts_us };
-        let step = self.change("delete rows that were moved", |connection| {
-            evict::step(connection, record.id, below, end, evict::STEP)
+        let (record, last_ts_us) = self.require_record(name)?;
+        let end = StreamEnd { offset: record.end_offset, last_ts_us };
+        let step = self.transact("delete rows that were moved", |connection| {
+            evict::step(connection, record.id, below, end, evict::ONLINE_STEP)
         })?;
-        Ok(step.more)
+        Ok(step.has_more)
     }
 
-    /// As [`super::Journal::begin_log`], for a stream that is detached.
+    /// Starts a new log for a detached stream, like [`Journal::begin_log`](crate::Journal::begin_log).
     ///
     /// # Errors
-    /// When the stream is unknown, rows are left, or SQLite refuses.
+    /// Fails if the stream is unknown, rows remain in the journal, or SQLite fails.
     pub fn begin_log(
         &mut self,
         name: &str,
@@ -49,7 +50,7 @@ impl Office<'_> {
         sort_by: &[String],
         floor: Option<i64>,
     ) -> Result<(), JournalError> {
-        let (record, _) = self.known(name)?;
+        let (record, _) = self.require_record(name)?;
         let changed = StreamRecord {
             log: log.to_owned(),
             schema_canonical: schema_canonical.to_owned(),
@@ -57,32 +58,32 @@ impl Office<'_> {
             floor,
             ..record
         };
-        match self.change("begin a log", |connection| begin_log(connection, &changed))? {
+        match self.transact("begin a log", |connection| begin_log(connection, &changed))? {
             None => Ok(()),
-            Some(first) => Err(JournalError::RowsLeft { name: name.to_owned(), first }),
+            Some(first) => Err(JournalError::UnsealedRows { name: name.to_owned(), first }),
         }
     }
 
-    /// A step of [`super::Journal::forget_marks`], for a stream that is detached; true while there may be more.
+    /// Deletes a bounded number of a detached stream's publisher marks. Returns true while more may remain.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn forget_marks(&mut self, stream: u32) -> Result<bool, JournalError> {
-        self.change("forget publishers", |connection| forget_some_marks(connection, stream))
+    /// Fails if SQLite fails.
+    pub fn clear_marks(&mut self, stream: u32) -> Result<bool, JournalError> {
+        self.transact("forget publishers", |connection| delete_some_marks(connection, stream))
     }
 
-    /// The name of a stream by its number.
+    /// Looks up a stream's name by its id.
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// Fails if SQLite fails.
     pub fn name_of(&self, stream: u32) -> Result<Option<String>, JournalError> {
         let fail = |source| JournalError::Sql { action: "read a stream", path: self.path.to_owned(), source };
         let sql = "SELECT name FROM streams WHERE id = ?1";
         self.connection.query_row(sql, [stream], |row| row.get(0)).optional().map_err(fail)
     }
 
-    fn known(&self, name: &str) -> Result<records::Recorded, JournalError> {
+    fn require_record(&self, name: &str) -> Result<records::RecordWithTimestamp, JournalError> {
         let found = records::find(self.connection, self.path, name)?;
-        found.ok_or(JournalError::Unknown { stream: 0 })
+        found.ok_or(JournalError::UnknownStream { stream: 0 })
     }
 }

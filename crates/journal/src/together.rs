@@ -1,13 +1,13 @@
-//! The write-ahead log as the writer's connection writes it: the pages of a transaction together.
+//! VFS shim for the writer's connection: WAL write coalescing.
 //!
-//! SQLite writes each page to the log with two calls, the page and then the 24 bytes of header before it, none of which begins
-//! at a block of the file: every call finds, locks and dirties one or two blocks. What follows on what was written before
-//! is kept here and handed over in pieces of [`PIECE_BYTES`] at most: a group of small rows is one write instead of four,
-//! a batch of 100 kB one or two instead of fifty.
+//! SQLite writes each WAL frame with two unaligned calls, one for the page and one for its 24-byte header, and each
+//! call locks and dirties one or two file system blocks. This shim buffers contiguous writes and issues them in chunks
+//! of up to [`MAX_WRITE_BYTES`]. A small transaction takes one write instead of four, and a 100 kB batch one or two
+//! instead of fifty.
 //!
-//! Nothing else about the file changes, and the order of the pages stays. What is kept goes to the file before
-//! anything else is done to it: a sync, a look at its length, a read. With `synchronous=FULL` each transaction ends with
-//! a sync, and only then does SQLite tell other connections, which read the file by themselves, that it is longer.
+//! The file's contents and the order of frames are unchanged. The buffer is flushed before any sync, read, truncation
+//! or size query. With `synchronous=FULL` every transaction ends in a sync, and SQLite publishes the new frames to
+//! other connections only after that sync.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::sync::OnceLock;
@@ -16,179 +16,185 @@ use std::time::{Duration, Instant};
 use rusqlite::ffi;
 
 use super::pass::FRAME_HEADER_BYTES;
-use crate::vfs::layer::{Calls, Kind};
+use crate::vfs::layer::{BaseFileMethods, FileShim};
 use crate::vfs::{emptied, index, layer};
 
-/// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
-const NAME: &CStr = c"streamcast-journal";
+/// Name under which the WAL coalescing VFS is registered with SQLite.
+const VFS_NAME: &CStr = c"streamcast-journal";
 
-/// Most bytes that one write takes. SQLite's own layer takes less than 128 KiB at once.
-const PIECE_BYTES: usize = 120 << 10;
+/// Largest coalesced write. SQLite's unix VFS handles less than 128 KiB per call.
+const MAX_WRITE_BYTES: usize = 120 << 10;
 
-/// What stands before each page.
+/// Size of a WAL frame header.
 const HEADER_BYTES: usize = FRAME_HEADER_BYTES as usize;
 
-/// The smallest page there is. Nothing else that is written to a log is as long.
-const LEAST_PAGE_BYTES: usize = 512;
+/// SQLite's smallest page size. Every WAL write at least this long is a page.
+const MIN_PAGE_BYTES: usize = 512;
 
-/// How long commits go without a look whether the log was [`emptied`]. One for each would cost waiting publishers 2 %.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Interval between checks for a truncated WAL during commits. Checking on every commit costs closed-loop publishers 2
+/// %.
+const TRUNCATION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
+static WAL_SHIM: FileShim<WalWriteBuffer> = FileShim::new(|base| ffi::sqlite3_io_methods {
     xRead: Some(read),
     xWrite: Some(write),
     xTruncate: Some(truncate),
     xSync: Some(sync),
     xFileSize: Some(file_size),
-    ..theirs
+    ..base
 });
 
-/// Bytes of a log that are not yet in the file. What is still kept when that is closed belongs to a transaction that was given
-/// up: it is dropped, not written over what others may have written since.
-struct Kept {
-    at: i64,
+/// Buffered WAL bytes that are not yet written to the file. Bytes still buffered on close belong to an aborted
+/// transaction and are discarded, since another connection may have written there.
+struct WalWriteBuffer {
+    offset: i64,
     bytes: Vec<u8>,
-    /// Where in `bytes` room is left for the header of the last page. None comes if the page replaces one of the same transaction:
-    /// the file has that header, and must keep it.
-    gap: Option<usize>,
-    /// When the next look is due.
-    look_at: Instant,
+    /// Position in `bytes` reserved for the last page's frame header. No header arrives if the page overwrites a frame
+    /// of the same transaction; the header in the file must then be preserved.
+    header_gap: Option<usize>,
+    /// Time at which the next truncation check is due.
+    next_check: Instant,
 }
 
-impl Default for Kept {
+impl Default for WalWriteBuffer {
     fn default() -> Self {
-        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES), gap: None, look_at: Instant::now() }
+        Self { offset: 0, bytes: Vec::with_capacity(MAX_WRITE_BYTES), header_gap: None, next_check: Instant::now() }
     }
 }
 
-/// The name to open the writer's connection with; `None` where SQLite has no file system to build on.
+/// Registers the WAL coalescing VFS on first use and returns its name; `None` if SQLite has no default VFS.
 pub(super) fn vfs() -> Option<&'static CStr> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
-    *REGISTERED.get_or_init(|| layer::register(NAME, opened))
+    *REGISTERED.get_or_init(|| layer::register(VFS_NAME, on_open))
 }
 
-/// Has a log go through this module, and a main file through [`index`].
+/// Installs the coalescing shim on a WAL, and the WAL index shim on a main file.
 ///
 /// # Safety
-/// As [`Kind::take`].
-unsafe fn opened(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
-    // SAFETY: the caller says so.
-    unsafe { if flags & ffi::SQLITE_OPEN_WAL != 0 { LOG.take(file) } else { index::opened(file, name, flags) } }
+/// Same contract as [`FileShim::install`].
+unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
+    // SAFETY: the caller upholds the contract of `install`.
+    unsafe {
+        if flags & ffi::SQLITE_OPEN_WAL != 0 { WAL_SHIM.install(file) } else { index::on_open(file, name, flags) }
+    }
 }
 
-/// An open log: how its file is reached, and what is kept of it.
-struct Log<'a> {
-    calls: &'static Calls,
+/// An open WAL file together with its write buffer.
+struct BufferedWalFile<'a> {
+    calls: &'static BaseFileMethods,
     file: *mut ffi::sqlite3_file,
-    kept: &'a mut Kept,
+    buffer: &'a mut WalWriteBuffer,
 }
 
-impl<'a> Log<'a> {
+impl<'a> BufferedWalFile<'a> {
     /// # Safety
-    /// As [`Kind::parts`].
+    /// Same contract as [`FileShim::state`].
     unsafe fn of(file: *mut ffi::sqlite3_file) -> Option<Self> {
-        // SAFETY: the caller says so.
-        let (calls, kept) = unsafe { LOG.parts(file) }?;
-        Some(Self { calls, file, kept })
+        // SAFETY: the caller upholds the contract of `state`.
+        let (calls, buffer) = unsafe { WAL_SHIM.state(file) }?;
+        Some(Self { calls, file, buffer })
     }
 
-    /// Writes what is kept. If that fails, it is gone: whoever is told writes it again or gives the transaction up.
-    fn hand_over(&mut self) -> c_int {
-        let (until, from) = self.kept.gap.take().map_or((0, 0), |gap| (gap, gap + HEADER_BYTES));
-        let code = match self.put(&self.kept.bytes[..until], self.kept.at) {
-            ffi::SQLITE_OK => self.put(&self.kept.bytes[from..], self.kept.at + from as i64),
+    /// Writes the buffer, and empties it even on failure: SQLite then rewrites the frames or aborts the transaction.
+    fn flush(&mut self) -> c_int {
+        let (until, from) =
+            self.buffer.header_gap.take().map_or((0, 0), |header_gap| (header_gap, header_gap + HEADER_BYTES));
+        let code = match self.write_through(&self.buffer.bytes[..until], self.buffer.offset) {
+            ffi::SQLITE_OK => self.write_through(&self.buffer.bytes[from..], self.buffer.offset + from as i64),
             code => code,
         };
-        self.kept.bytes.clear();
+        self.buffer.bytes.clear();
         code
     }
 
-    fn put(&self, bytes: &[u8], at: i64) -> c_int {
+    fn write_through(&self, bytes: &[u8], offset: i64) -> c_int {
         if bytes.is_empty() {
             return ffi::SQLITE_OK;
         }
-        // SAFETY: the file is open, and the bytes are there for the call.
-        unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, at) }
+        // SAFETY: the file is open, and `bytes` outlives the call.
+        unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) }
     }
 
-    fn write(&mut self, bytes: &[u8], at: i64) -> c_int {
-        if let Some(gap) = self.kept.gap
-            && (at, bytes.len()) == (self.kept.at + gap as i64, HEADER_BYTES)
+    fn write(&mut self, bytes: &[u8], offset: i64) -> c_int {
+        if let Some(header_gap) = self.buffer.header_gap
+            && (offset, bytes.len()) == (self.buffer.offset + header_gap as i64, HEADER_BYTES)
         {
-            self.kept.bytes[gap..gap + HEADER_BYTES].copy_from_slice(bytes);
-            self.kept.gap = None;
+            self.buffer.bytes[header_gap..header_gap + HEADER_BYTES].copy_from_slice(bytes);
+            self.buffer.header_gap = None;
             return ffi::SQLITE_OK;
         }
-        let room = if bytes.len() >= LEAST_PAGE_BYTES { HEADER_BYTES } else { 0 };
-        let (start, length) = (at - room as i64, room + bytes.len());
-        let follows = self.kept.gap.is_none() && start == self.kept.at + self.kept.bytes.len() as i64;
-        if !follows || self.kept.bytes.len() + length > PIECE_BYTES {
-            let code = self.hand_over();
+        let header_bytes = if bytes.len() >= MIN_PAGE_BYTES { HEADER_BYTES } else { 0 };
+        let (start, length) = (offset - header_bytes as i64, header_bytes + bytes.len());
+        let is_contiguous =
+            self.buffer.header_gap.is_none() && start == self.buffer.offset + self.buffer.bytes.len() as i64;
+        if !is_contiguous || self.buffer.bytes.len() + length > MAX_WRITE_BYTES {
+            let code = self.flush();
             if code != ffi::SQLITE_OK {
                 return code;
             }
-            self.kept.at = start;
+            self.buffer.offset = start;
         }
-        if length > PIECE_BYTES {
-            return self.put(bytes, at);
+        if length > MAX_WRITE_BYTES {
+            return self.write_through(bytes, offset);
         }
-        if room > 0 {
-            self.kept.gap = Some(self.kept.bytes.len());
-            self.kept.bytes.extend_from_slice(&[0; HEADER_BYTES]);
+        if header_bytes > 0 {
+            self.buffer.header_gap = Some(self.buffer.bytes.len());
+            self.buffer.bytes.extend_from_slice(&[0; HEADER_BYTES]);
         }
-        self.kept.bytes.extend_from_slice(bytes);
+        self.buffer.bytes.extend_from_slice(bytes);
         ffi::SQLITE_OK
     }
 
-    /// Does something to the file that must find all of it there.
-    fn after(&mut self, act: impl FnOnce(&Calls, *mut ffi::sqlite3_file) -> c_int) -> c_int {
-        match self.hand_over() {
-            ffi::SQLITE_OK => act(self.calls, self.file),
+    /// Flushes the buffer and, if that succeeds, runs `action` on the underlying file.
+    fn flush_then(&mut self, action: impl FnOnce(&BaseFileMethods, *mut ffi::sqlite3_file) -> c_int) -> c_int {
+        match self.flush() {
+            ffi::SQLITE_OK => action(self.calls, self.file),
             code => code,
         }
     }
 }
 
-unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, count: c_int, at: i64) -> c_int {
-    // SAFETY: SQLite calls this for logs that came to `opened`.
-    let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_WRITE };
-    // SAFETY: SQLite gives `count` bytes.
-    log.write(unsafe { std::slice::from_raw_parts(data.cast(), count.max(0) as usize) }, at)
+unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, count: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_WRITE };
+    // SAFETY: SQLite passes `count` readable bytes.
+    wal.write(unsafe { std::slice::from_raw_parts(data.cast(), count.max(0) as usize) }, offset)
 }
 
-unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
-    // SAFETY: as in `write`.
-    let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_READ };
-    // SAFETY: the arguments are passed on as they came.
-    log.after(|calls, file| unsafe { (calls.read)(file, data, count, at) })
+unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_READ };
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    wal.flush_then(|calls, file| unsafe { (calls.read)(file, data, count, offset) })
 }
 
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_int {
-    // SAFETY: as in `write`.
-    let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_TRUNCATE };
-    // SAFETY: as in `read`.
-    log.after(|calls, file| unsafe { (calls.truncate)(file, length) })
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_TRUNCATE };
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    wal.flush_then(|calls, file| unsafe { (calls.truncate)(file, length) })
 }
 
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
-    // SAFETY: as in `write`.
-    let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
     let now = Instant::now();
-    // A checkpoint begins with a sync and looks then: nothing is kept, but for what a transaction that was just given up has left.
-    if !log.kept.bytes.is_empty() && now < log.kept.look_at {
-        // SAFETY: as in `read`.
-        return log.after(|_, file| unsafe { emptied::sync_unwatched(file, flags) });
+    // The sync that starts a checkpoint gets the truncation check, because the buffer is empty then, except right after
+    // an aborted transaction.
+    if !wal.buffer.bytes.is_empty() && now < wal.buffer.next_check {
+        // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
+        return wal.flush_then(|_, file| unsafe { emptied::sync_unchecked(file, flags) });
     }
-    log.kept.look_at = now + LOOK_EVERY;
-    // SAFETY: as in `read`.
-    log.after(|calls, file| unsafe { (calls.sync)(file, flags) })
+    wal.buffer.next_check = now + TRUNCATION_CHECK_INTERVAL;
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    wal.flush_then(|calls, file| unsafe { (calls.sync)(file, flags) })
 }
 
 unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, length: *mut i64) -> c_int {
-    // SAFETY: as in `write`.
-    let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSTAT };
-    // SAFETY: as in `read`.
-    log.after(|calls, file| unsafe { (calls.file_size)(file, length) })
+    // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
+    let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_FSTAT };
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    wal.flush_then(|calls, file| unsafe { (calls.file_size)(file, length) })
 }
 
 #[cfg(test)]
@@ -196,7 +202,7 @@ mod tests {
     use std::path::Path;
 
     use rusqlite::{Connection, OpenFlags};
-    use streamcast_faults::Call;
+    use streamcast_faults::FaultyCall;
 
     use super::*;
     use crate::settings::JournalSettings;
@@ -221,7 +227,7 @@ mod tests {
         connection.execute("INSERT INTO t (body) VALUES (?1)", ["x".repeat(bytes)]).unwrap();
     }
 
-    /// What a process would find that opened copies of the files now.
+    /// Simulates a crash by opening a copy of the files. Returns the recovered row count and total length.
     fn found_after_crash(path: &Path) -> (i64, i64) {
         let directory = tempfile::tempdir().unwrap();
         let copy = directory.path().join("copy.db");
@@ -235,29 +241,34 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_in_the_file_and_for_other_connections_when_it_returns() {
+    fn commit_is_written_and_visible_on_return() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let connection = writer(&path, 16 << 20);
         let other = Connection::open_with_flags(&path, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
         let mut sum = 0;
-        // Around the size of a piece as well, and far beyond.
+        // The sizes include values around the coalescing limit and far above it.
         for (count, bytes) in [1, 100, 4_096, 60_000, 122_000, 122_880, 131_072, 1 << 20].into_iter().enumerate() {
             insert(&connection, bytes);
             sum += bytes as i64;
             assert_eq!(rows(&other), (count as i64 + 1, sum));
             assert_eq!(found_after_crash(&path), (count as i64 + 1, sum));
         }
-        assert!(LOG.has_taken_any(), "the log was not opened through this module");
+        assert!(WAL_SHIM.was_installed(), "the log was not opened through this module");
     }
 
     #[test]
-    fn the_pages_of_a_commit_take_one_write() {
+    fn commit_issues_one_wal_write() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let connection = writer(&path, 16 << 20);
-        let _second =
-            streamcast_faults::arm_after(1, Call::Write, &directory.path().join("journal.db-wal"), libc::EIO, 1);
+        let _second = streamcast_faults::inject_fault_after(
+            1,
+            FaultyCall::Write,
+            &directory.path().join("journal.db-wal"),
+            libc::EIO,
+            1,
+        );
         insert(&connection, 60_000);
     }
 
@@ -272,7 +283,7 @@ mod tests {
             for _ in 0..100 {
                 insert(&connection, 3_000);
             }
-            // Pages that were put into the log to make room are read back, and changed once more.
+            // Pages that spilled from the cache into the WAL are read back and modified again.
             assert_eq!(rows(&connection).0, before + 100);
             connection.execute("UPDATE t SET body = body || 'y' WHERE id % 3 = 0", []).unwrap();
             let all = rows(&connection);
@@ -280,7 +291,7 @@ mod tests {
             let expected = if round % 2 == 0 { all } else { rows(&connection) };
             assert_eq!(rows(&connection), expected);
             assert_eq!(found_after_crash(&path), expected);
-            // Whatever the rollback has left is not in the way of the next ones.
+            // Frames left by the rollback must not affect later transactions.
             insert(&connection, 10);
             assert_eq!(found_after_crash(&path).0, expected.0 + 1);
         }
@@ -288,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_anew_is_written_from_its_beginning() {
+    fn reset_wal_is_rewritten_from_the_start() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let connection = writer(&path, 16 << 20);

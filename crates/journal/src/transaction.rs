@@ -1,72 +1,72 @@
-//! Transactions besides those of rows: each is committed or undone for good before anybody is told.
+//! Transactions other than row commits. Each is durably committed or voided before its result is reported.
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
-use super::checkpoint::UNSYNCED;
+use super::checkpoint::SYNC_FAILED_MESSAGE;
 use super::error::JournalError;
-use super::office::Office;
-use super::store::VOID;
+use super::office::WriterContext;
+use super::store::VOID_COMMIT_SQL;
 
-/// Why a transaction failed.
-pub(super) struct Failed {
+/// A failed transaction's SQLite error, and whether its commit is in doubt.
+pub(super) struct TransactionFailure {
     pub source: rusqlite::Error,
-    /// Whether it may come back after a crash: its COMMIT has failed, and the disk refuses to make void what that has left
-    /// in the write-ahead log.
-    unsure: bool,
+    /// Whether crash recovery could still apply the transaction: its `COMMIT` failed, and so did voiding its WAL
+    /// frames.
+    in_doubt: bool,
 }
 
-impl From<rusqlite::Error> for Failed {
+impl From<rusqlite::Error> for TransactionFailure {
     fn from(source: rusqlite::Error) -> Self {
-        Self { source, unsure: false }
+        Self { source, in_doubt: false }
     }
 }
 
-/// Does `work` and commits it, or undoes it.
+/// Runs `work` in an immediate transaction and commits it. A failed commit is voided.
 ///
-/// Statements that write are not left to commit by themselves: of one that returns rows, the COMMIT comes when it is given
-/// back, and nobody hears of an error then.
+/// Writes must not rely on autocommit: a statement that returns rows commits when it is reset, and an error at that
+/// point is lost.
 pub(super) fn in_transaction<T>(
     connection: &mut Connection,
     work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
-) -> Result<T, Failed> {
+) -> Result<T, TransactionFailure> {
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let done = work(&transaction)?;
     match transaction.commit() {
         Ok(()) => Ok(done),
-        Err(source) => Err(Failed { source, unsure: connection.execute(VOID, []).is_err() }),
+        Err(source) => Err(TransactionFailure { source, in_doubt: connection.execute(VOID_COMMIT_SQL, []).is_err() }),
     }
 }
 
-impl Office<'_> {
-    /// Does `work` in a transaction. After an error nothing of it is there, now or after a crash; while the disk refuses to
-    /// see to that, nothing else is committed.
-    pub(super) fn change<T>(
+impl WriterContext<'_> {
+    /// Runs `work` in a transaction. A failed commit is voided so that a crash cannot resurrect it; until that
+    /// succeeds, nothing else is committed.
+    pub(super) fn transact<T>(
         &mut self,
         action: &'static str,
         work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
     ) -> Result<T, JournalError> {
-        self.may_commit(action)?;
-        in_transaction(self.connection, work).map_err(|failed| self.undone(action, failed))
+        self.ensure_can_commit(action)?;
+        in_transaction(self.connection, work).map_err(|failed| self.record_failure(action, failed))
     }
 
-    /// An error once a sync of the journal's file has failed: nothing is committed then until the next start.
-    pub(super) fn may_commit(&self, action: &'static str) -> Result<(), JournalError> {
-        if !self.checkpointer.is_broken() {
+    /// Fails if a sync of the main file has failed, after which nothing is committed until a restart.
+    pub(super) fn ensure_can_commit(&self, action: &'static str) -> Result<(), JournalError> {
+        if !self.checkpointer.has_sync_failed() {
             return Ok(());
         }
         let code = ffi::Error::new(ffi::SQLITE_IOERR_FSYNC);
-        Err(self.refused(action)(rusqlite::Error::SqliteFailure(code, Some(UNSYNCED.to_owned()))))
+        Err(self.sql_error(action)(rusqlite::Error::SqliteFailure(code, Some(SYNC_FAILED_MESSAGE.to_owned()))))
     }
 
-    /// Makes an error of a transaction's.
-    pub(super) fn undone(&mut self, action: &'static str, failed: Failed) -> JournalError {
-        *self.commit_failed |= failed.unsure;
-        self.checkpointer.made_good();
-        self.refused(action)(failed.source)
+    /// Reports a failed transaction to the writer and the checkpointer, and converts it to a [`JournalError`].
+    pub(super) fn record_failure(&mut self, action: &'static str, failed: TransactionFailure) -> JournalError {
+        *self.commit_failed |= failed.in_doubt;
+        self.checkpointer.request_reopen();
+        self.sql_error(action)(failed.source)
     }
 
-    /// Makes an error of one of SQLite's.
-    pub(super) fn refused(&self, action: &'static str) -> impl FnOnce(rusqlite::Error) -> JournalError + use<> {
+    /// Returns a function that wraps a SQLite error with `action` and the journal's path.
+    pub(super) fn sql_error(&self, action: &'static str) -> impl FnOnce(rusqlite::Error) -> JournalError + use<> {
         let path = self.path.to_owned();
         move |source| JournalError::Sql { action, path, source }
     }

@@ -1,74 +1,75 @@
-//! How the writer waits for its queue.
+//! The writer's wait strategy: yield briefly, then sleep.
 //!
-//! The next job often comes within microseconds, from a shard that needs the same core. Yielding a few times saves the sleep and
-//! the waking then, 3 to 7 % of what waiting publishers get through. But a stranger that is busy on the core keeps it until the
-//! clock ticks, and the kernel counts every yield as time that the writer has had, so that the end of a sync no longer gets the core
-//! either: such publishers lose up to a half. So the writer yields only while it gets the core back. The channel's own
-//! `recv` always yields.
+//! The next job often arrives within microseconds from a shard on the same core. A few `sched_yield` calls then avoid a
+//! sleep and a wake-up, which gains closed-loop publishers 3 to 7 %. But a busy foreign process keeps the core until
+//! the next tick, and the kernel charges each yield to the writer, which costs those publishers up to half their
+//! throughput. So the writer stops yielding when another process competes for its core. The channel's own `recv` cannot
+//! be used, because it always yields.
 //!
-//! Beside such a stranger the writer is also refused the core when it wakes, in one round of eighteen and until the next tick. So it
-//! steps [`Ahead`] for the same time, unless a shard has that core, too: there it would cost 4 %.
+//! Under such contention about one wake-up in eighteen is also delayed until the next tick. So a writer with a
+//! dedicated core raises its priority during the backoff. On a core shared with a shard, that would cost 4 %.
 
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
-use streamcast_sys::SharedCore;
+use streamcast_sys::SharedCoreSignals;
 
-use super::thread::Ahead;
+use super::thread::PriorityBoost;
 
-/// Before the writer sleeps; 5 to 20 µs on a core that nobody else wants.
-const YIELDS: usize = 16;
+/// Yields before the writer sleeps; 5 to 20 µs in total on an idle core.
+const MAX_YIELDS: usize = 16;
 
-/// A yield that takes so long has lost the core.
-const LOST: Duration = Duration::from_millis(1);
+/// A yield that takes at least this long lost the core to another process.
+const SLOW_YIELD: Duration = Duration::from_millis(1);
 
-/// One loss is forgiven in so much time. Seals and pauses of the host cause up to five a second, a busy stranger over forty.
-const FORGIVEN_AFTER: Duration = Duration::from_millis(50);
+/// Time in which one slow yield decays. Seals and hypervisor pauses cause up to five per second, a busy process over
+/// forty.
+const SLOW_YIELD_DECAY: Duration = Duration::from_millis(50);
 
-/// More losses than this, not forgiven yet, are a stranger's doing.
-const MOST_LOSSES: u32 = 5;
+/// More undecayed slow yields than this indicate a competing process.
+const MAX_SLOW_YIELDS: u32 = 5;
 
-/// How long the writer does without yields then. Finding out again takes 0.2 s.
-const ABSTAIN: Duration = Duration::from_secs(5);
+/// How long the writer stops yielding after detecting contention. Detecting it again takes 0.2 s.
+const YIELD_BACKOFF: Duration = Duration::from_secs(5);
 
-/// What has come of yields lately.
+/// Waits on the writer's queue, yielding before it sleeps unless another process competes for the core.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
-    /// When the last loss will be forgiven.
-    forgiven_at: Option<Instant>,
-    abstains_until: Option<Instant>,
+pub(super) struct QueueWaiter {
+    /// Time at which all recorded slow yields will have decayed.
+    decayed_at: Option<Instant>,
+    backoff_until: Option<Instant>,
     has_own_core: bool,
-    ahead: Option<Ahead>,
+    priority_boost: Option<PriorityBoost>,
 }
 
-impl Waiting {
+impl QueueWaiter {
     pub(super) fn new(has_own_core: bool) -> Self {
         Self { has_own_core, ..Self::default() }
     }
 
-    /// As [`Receiver::recv_deadline`]. `core` tells of a shard that sends on the same core, which is no stranger.
+    /// Like [`Receiver::recv_deadline`]. Yields during which a shard on the same `core` ran do not count as contention.
     pub(super) fn receive<T>(
         &mut self,
         queue: &Receiver<T>,
         deadline: Instant,
-        core: &SharedCore,
+        core: &SharedCoreSignals,
     ) -> Result<T, RecvTimeoutError> {
         let mut now = Instant::now();
-        for _ in 0..YIELDS {
-            if !queue.is_empty() || now >= deadline || !self.yields(now) {
+        for _ in 0..MAX_YIELDS {
+            if !queue.is_empty() || now >= deadline || !self.may_yield(now) {
                 break;
             }
             let (began, batches) = (now, core.batches());
             std::thread::yield_now();
             now = Instant::now();
             if core.batches() == batches {
-                self.yielded(began, now);
+                self.record_yield(began, now);
             }
         }
-        if self.yields(now) {
-            self.ahead = None;
+        if self.may_yield(now) {
+            self.priority_boost = None;
         } else if self.has_own_core {
-            self.ahead.get_or_insert_with(Ahead::step);
+            self.priority_boost.get_or_insert_with(PriorityBoost::acquire);
         }
         if let Ok(next) = queue.try_recv() {
             return Ok(next);
@@ -79,18 +80,18 @@ impl Waiting {
         Ok(ready.recv(queue)?)
     }
 
-    fn yields(&self, now: Instant) -> bool {
-        self.abstains_until.is_none_or(|until| until <= now)
+    fn may_yield(&self, now: Instant) -> bool {
+        self.backoff_until.is_none_or(|until| until <= now)
     }
 
-    fn yielded(&mut self, began: Instant, ended: Instant) {
-        if ended < began + LOST {
+    fn record_yield(&mut self, began: Instant, ended: Instant) {
+        if ended < began + SLOW_YIELD {
             return;
         }
-        let forgiven_at = self.forgiven_at.map_or(ended, |at| at.max(ended)) + FORGIVEN_AFTER;
-        self.forgiven_at = Some(forgiven_at);
-        if forgiven_at > ended + MOST_LOSSES * FORGIVEN_AFTER {
-            self.abstains_until = Some(ended + ABSTAIN);
+        let decayed_at = self.decayed_at.map_or(ended, |at| at.max(ended)) + SLOW_YIELD_DECAY;
+        self.decayed_at = Some(decayed_at);
+        if decayed_at > ended + MAX_SLOW_YIELDS * SLOW_YIELD_DECAY {
+            self.backoff_until = Some(ended + YIELD_BACKOFF);
         }
     }
 }
@@ -99,14 +100,15 @@ impl Waiting {
 mod tests {
     use super::*;
 
-    /// For how many milliseconds of a minute the writer may yield, once in each, if the yields that `is_lost` take long.
-    fn yielding_ms(is_lost: impl Fn(u64) -> bool) -> usize {
-        let (mut waiting, epoch) = (Waiting::default(), Instant::now());
+    /// Simulates one yield per millisecond for a minute, slow where `is_slow` holds. Returns the number of milliseconds
+    /// in which yielding was allowed.
+    fn yielding_ms(is_slow: impl Fn(u64) -> bool) -> usize {
+        let (mut waiter, epoch) = (QueueWaiter::default(), Instant::now());
         let yields = |ms: &u64| {
             let now = epoch + Duration::from_millis(*ms);
-            let yields = waiting.yields(now);
+            let yields = waiter.may_yield(now);
             if yields {
-                waiting.yielded(now, now + if is_lost(*ms) { LOST } else { LOST / 2 });
+                waiter.record_yield(now, now + if is_slow(*ms) { SLOW_YIELD } else { SLOW_YIELD / 2 });
             }
             yields
         };
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_ends_the_yields_while_it_is_there_and_pauses_of_the_host_do_not() {
+    fn sustained_contention_disables_yielding_but_host_pauses_do_not() {
         assert_eq!(yielding_ms(|ms| ms % 100 == 0), 60_000);
         assert_eq!(yielding_ms(|ms| ms % 500 < 4), 60_000);
         assert!(yielding_ms(|ms| ms % 25 == 0) < 3_000);
@@ -122,33 +124,34 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_with_a_core_of_its_own_is_ahead_while_it_abstains() {
+    fn dedicated_writer_is_boosted_during_backoff() {
         let (_sender, queue) = crossbeam_channel::unbounded::<()>();
         for has_own_core in [false, true] {
-            let mut waiting = Waiting::new(has_own_core);
-            for (abstains_for, is_ahead) in [(100 * ABSTAIN, has_own_core), (Duration::ZERO, false)] {
-                waiting.abstains_until = Some(Instant::now() + abstains_for);
-                assert!(waiting.receive(&queue, Instant::now(), &SharedCore::default()).is_err());
-                assert_eq!(waiting.ahead.is_some(), is_ahead);
+            let mut waiter = QueueWaiter::new(has_own_core);
+            for (backoff, is_boosted) in [(100 * YIELD_BACKOFF, has_own_core), (Duration::ZERO, false)] {
+                waiter.backoff_until = Some(Instant::now() + backoff);
+                assert!(waiter.receive(&queue, Instant::now(), &SharedCoreSignals::default()).is_err());
+                assert_eq!(waiter.priority_boost.is_some(), is_boosted);
             }
         }
     }
 
     #[test]
-    fn a_job_the_deadline_and_the_last_sender_end_the_wait() {
-        for abstains_until in [None, Some(Instant::now() + 100 * ABSTAIN)] {
-            let (mut waiting, core) = (Waiting { abstains_until, ..Waiting::default() }, SharedCore::default());
+    fn wait_ends_on_job_deadline_or_disconnect() {
+        for backoff_until in [None, Some(Instant::now() + 100 * YIELD_BACKOFF)] {
+            let (mut waiter, core) =
+                (QueueWaiter { backoff_until, ..QueueWaiter::default() }, SharedCoreSignals::default());
             let (sender, queue) = crossbeam_channel::unbounded();
-            let mut receive = |patience| waiting.receive(&queue, Instant::now() + patience, &core);
-            assert_eq!(receive(LOST), Err(RecvTimeoutError::Timeout));
+            let mut receive = |timeout| waiter.receive(&queue, Instant::now() + timeout, &core);
+            assert_eq!(receive(SLOW_YIELD), Err(RecvTimeoutError::Timeout));
             sender.send(1).expect("taken");
             assert_eq!(receive(Duration::ZERO), Ok(1));
             std::thread::spawn(move || {
-                std::thread::sleep(FORGIVEN_AFTER);
+                std::thread::sleep(SLOW_YIELD_DECAY);
                 sender.send(2)
             });
-            assert_eq!(receive(12 * ABSTAIN), Ok(2));
-            assert_eq!(receive(12 * ABSTAIN), Err(RecvTimeoutError::Disconnected));
+            assert_eq!(receive(12 * YIELD_BACKOFF), Ok(2));
+            assert_eq!(receive(12 * YIELD_BACKOFF), Err(RecvTimeoutError::Disconnected));
         }
     }
 }

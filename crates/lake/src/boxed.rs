@@ -1,18 +1,17 @@
-//! Work of the lake behind a pointer, for handing it to a runtime, a timeout or a `select!`.
+//! Boxes futures before they are passed to a runtime, a timeout or a `select!`, to reduce compile time.
 //!
-//! rustc compiles an `async fn`, with all that it awaits, once in every codegen unit that polls it, and each of tokio's generic
-//! wrappers lies in a unit of its own. What passes through here is compiled in this module's unit alone. Leaving it out
-//! costs time to build and nothing else (docs/performance-notes.md, "What a run of all tests takes").
+//! rustc instantiates an `async fn`, with everything it awaits, in every codegen unit that polls it, and each generic
+//! tokio wrapper has its own unit. A future boxed here is compiled once. Boxing is not needed for correctness.
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 
 #[inline(never)]
-pub(super) fn boxed<'a, F: Future + Send + 'a>(work: F) -> BoxFuture<'a, F::Output> {
-    Box::pin(work)
+pub(super) fn boxed<'a, F: Future + Send + 'a>(future: F) -> BoxFuture<'a, F::Output> {
+    Box::pin(future)
 }
 
-/// For work that stays on its thread.
+/// Variant of [`boxed`] for futures that are not `SendMutation`.
 #[inline(never)]
-pub(super) fn boxed_local<'a, F: Future + 'a>(work: F) -> LocalBoxFuture<'a, F::Output> {
-    Box::pin(work)
+pub(super) fn boxed_local<'a, F: Future + 'a>(future: F) -> LocalBoxFuture<'a, F::Output> {
+    Box::pin(future)
 }

@@ -1,7 +1,4 @@
-//! What a durable stream shows of itself on disk for other programs: its metadata documents.
-//!
-//! Readers such as the Python client's snapshots start from these documents and find the published tables
-//! through them. A stream has its documents before it takes a row.
+//! Stream metadata, table maintenance and stream lifecycle operations.
 
 mod boxed;
 pub mod catalog;
@@ -11,4 +8,4 @@ pub mod life;
 pub mod mover;
 mod remote;
 
-pub use error::LakeError;
+pub use error::MetadataError;

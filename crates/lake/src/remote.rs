@@ -1,28 +1,34 @@
-//! A data file in a bucket, for a thread that may wait.
+//! Blocking range reads of a Parquet file in an object store.
 
 use std::io;
 
 use bytes::Bytes;
-use streamcast_table::columns::{ReadRange, Source};
-use streamcast_table::store::Store;
+use streamcast_table::columns::{ParquetSource, RangeReader};
+use streamcast_table::store::ObjectStoreClient;
 use tokio::runtime::Handle;
 
-/// The object at `uri`, whose ranges are fetched by the runtime of `handle`.
-pub(super) fn source(store: &Store, handle: Handle, uri: &str, size_bytes: u64) -> Source {
-    Source::ranges(uri, size_bytes, Box::new(Remote { store: store.clone(), handle, uri: uri.to_owned() }))
+/// Returns a Parquet source for the object at `uri`. Reads block the calling thread while the runtime of `handle`
+/// fetches the range.
+pub(super) fn object_source(store: &ObjectStoreClient, handle: Handle, uri: &str, size_bytes: u64) -> ParquetSource {
+    ParquetSource::from_range_reader(
+        uri,
+        size_bytes,
+        Box::new(ObjectRangeReader { store: store.clone(), handle, uri: uri.to_owned() }),
+    )
 }
 
-struct Remote {
-    store: Store,
+struct ObjectRangeReader {
+    store: ObjectStoreClient,
     handle: Handle,
     uri: String,
 }
 
-impl ReadRange for Remote {
+impl RangeReader for ObjectRangeReader {
     fn read_range(&self, start: u64, length: usize) -> io::Result<Bytes> {
         let range = start..start.saturating_add(length as u64);
         let (store, uri) = (self.store.clone(), self.uri.clone());
-        // As a task it is dropped when the runtime ends; polled from here, its timers would panic then.
+        // Spawn the request, so runtime shutdown cancels it. If it were polled on this thread, its timers would panic
+        // at shutdown.
         let read = self.handle.spawn(async move { store.get_range(&uri, range).await });
         self.handle.block_on(read)?.map_err(io::Error::other)
     }

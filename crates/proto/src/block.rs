@@ -1,30 +1,30 @@
-//! A block: the encoded WebSocket frames of rows that were committed together.
+//! Pre-encoded WebSocket frames of rows that were committed together.
 
-/// Contiguous, complete WebSocket frames of one stream, in offset order.
+/// A buffer of complete WebSocket row frames of one stream, in offset order.
 ///
-/// A block is built once, by the core that gave the rows their order, and shared by every shard. Row `i`
-/// occupies `frames[ends[i - 1]..ends[i]]` (from 0 for the first), header and payload.
+/// The thread that orders the rows encodes the buffer once, and all shards share it. Frame `i`, header included, is
+/// `frames[ends[i - 1]..ends[i]]`; the first frame starts at 0.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Block {
-    /// The frames' bytes, exactly as they go to the socket.
+pub struct FrameBlock {
+    /// Concatenated WebSocket frames, ready to be written to a socket.
     pub frames: Vec<u8>,
-    /// The end of each frame in `frames`, in bytes, ascending.
+    /// Exclusive end position of each frame in `frames`, in bytes, ascending.
     pub ends: Vec<u32>,
-    /// The offset after the last row; `None` where nothing assigns offsets.
+    /// Offset after the last row; `None` for a live-only stream, which has no offsets.
     pub end_offset: Option<i64>,
-    /// The offsets of rows that were taken back since the block before, ascending. Whoever has not been sent them goes on from the
-    /// log.
-    pub taken_back: Vec<i64>,
+    /// Offsets of rows erased since the previous block, ascending. A subscriber that has not been sent those rows yet
+    /// must continue from the log.
+    pub erased_offsets: Vec<i64>,
 }
 
-impl Block {
-    /// How many frames the block holds.
+impl FrameBlock {
+    /// Returns the number of frames in the block.
     #[must_use]
     pub fn count(&self) -> usize {
         self.ends.len()
     }
 
-    /// The bytes of frame `index`, header and payload.
+    /// Returns the frame at `index`, header included.
     #[must_use]
     pub fn frame(&self, index: usize) -> &[u8] {
         let start = if index == 0 { 0 } else { self.ends[index - 1] as usize };

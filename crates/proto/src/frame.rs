@@ -1,24 +1,24 @@
-//! Outgoing WebSocket frames (RFC 6455 section 5.2): pure functions from payloads to bytes.
+//! Encoding of server-to-client WebSocket frames (RFC 6455 section 5.2).
 //!
-//! The server never masks and never fragments, so a header is two, four or ten bytes.
+//! The broker neither masks nor fragments frames, so a header is 2, 4 or 10 bytes long.
 
-/// Opcodes of RFC 6455 section 5.2.
+/// WebSocket frame opcodes (RFC 6455 section 5.2).
 pub mod opcode {
-    /// A UTF-8 data frame.
-    pub const TEXT: u8 = 1;
-    /// A binary data frame.
-    pub const BINARY: u8 = 2;
-    /// A close frame.
-    pub const CLOSE: u8 = 8;
-    /// A ping.
-    pub const PING: u8 = 9;
-    /// A pong.
-    pub const PONG: u8 = 10;
+    /// WebSocket opcode of a UTF-8 text frame.
+    pub const OPCODE_TEXT: u8 = 1;
+    /// WebSocket opcode of a binary frame.
+    pub const OPCODE_BINARY: u8 = 2;
+    /// WebSocket opcode of a close frame.
+    pub const OPCODE_CLOSE: u8 = 8;
+    /// WebSocket opcode of a ping frame.
+    pub const OPCODE_PING: u8 = 9;
+    /// WebSocket opcode of a pong frame.
+    pub const OPCODE_PONG: u8 = 10;
 }
 
-/// Appends the header of an unfragmented, unmasked frame whose payload has `length_bytes`.
+/// Appends the header of an unfragmented, unmasked WebSocket frame with a payload of `length_bytes`.
 #[inline]
-pub fn push_header(out: &mut Vec<u8>, opcode: u8, length_bytes: usize) {
+pub fn push_frame_header(out: &mut Vec<u8>, opcode: u8, length_bytes: usize) {
     let first = 0x80 | opcode;
     if length_bytes < 126 {
         out.extend_from_slice(&[first, length_bytes as u8]);
@@ -31,9 +31,9 @@ pub fn push_header(out: &mut Vec<u8>, opcode: u8, length_bytes: usize) {
     }
 }
 
-/// The bytes of the header that [`push_header`] appends.
+/// Returns the size of the WebSocket frame header for a payload of `length_bytes`.
 #[must_use]
-pub const fn header_bytes(length_bytes: usize) -> usize {
+pub const fn frame_header_bytes(length_bytes: usize) -> usize {
     match length_bytes {
         0..126 => 2,
         126..=0xFFFF => 4,
@@ -41,23 +41,24 @@ pub const fn header_bytes(length_bytes: usize) -> usize {
     }
 }
 
-/// Appends a whole frame.
-pub fn push_frame(out: &mut Vec<u8>, opcode: u8, payload: &[u8]) {
-    push_header(out, opcode, payload.len());
-    out.extend_from_slice(payload);
+/// Appends an unfragmented, unmasked WebSocket frame: header and payload.
+pub fn push_frame(out: &mut Vec<u8>, opcode: u8, frame_payload: &[u8]) {
+    push_frame_header(out, opcode, frame_payload.len());
+    out.extend_from_slice(frame_payload);
 }
 
-/// Appends a close frame; `reason` must be at most 123 bytes (RFC 6455 section 5.5).
-pub fn push_close(out: &mut Vec<u8>, code: u16, reason: &str) {
+/// Appends a WebSocket close frame. `reason` must not exceed 123 bytes (RFC 6455 section 5.5).
+pub fn push_close_frame(out: &mut Vec<u8>, code: u16, reason: &str) {
     debug_assert!(reason.len() <= 123, "a close reason is at most 123 bytes");
-    push_header(out, opcode::CLOSE, 2 + reason.len());
+    push_frame_header(out, opcode::OPCODE_CLOSE, 2 + reason.len());
     out.extend_from_slice(&code.to_be_bytes());
     out.extend_from_slice(reason.as_bytes());
 }
 
-/// The first of some frames built by this module, and those behind it; `None` where no whole one is left.
+/// Splits a buffer of unmasked WebSocket frames into the first frame and the remainder. Returns `None` if the buffer
+/// holds no complete frame.
 #[must_use]
-pub fn split_first(frames: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn split_first_frame(frames: &[u8]) -> Option<(&[u8], &[u8])> {
     let (header, length) = match *frames.get(1)? {
         126 => (4, usize::from(u16::from_be_bytes(frames.get(2..4)?.try_into().ok()?))),
         127 => (10, usize::try_from(u64::from_be_bytes(frames.get(2..10)?.try_into().ok()?)).ok()?),
@@ -66,19 +67,19 @@ pub fn split_first(frames: &[u8]) -> Option<(&[u8], &[u8])> {
     frames.split_at_checked(header + length)
 }
 
-/// Each of some frames built by this module.
-pub fn each(frames: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Iterates over the complete frames in a buffer of unmasked WebSocket frames.
+pub fn iter_frames(frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = frames;
     std::iter::from_fn(move || {
-        let (first, others) = split_first(rest)?;
-        rest = others;
+        let (first, remainder) = split_first_frame(rest)?;
+        rest = remainder;
         Some(first)
     })
 }
 
-/// The payload of a frame built by this module: what follows the header.
+/// Returns the payload of one complete, unmasked WebSocket frame.
 #[must_use]
-pub fn payload(frame: &[u8]) -> &[u8] {
+pub fn frame_payload(frame: &[u8]) -> &[u8] {
     match frame[1] {
         126 => &frame[4..],
         127 => &frame[10..],
@@ -91,16 +92,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_next_to_each_other_are_told_apart() {
+    fn concatenated_frames_are_split() {
         let lengths = [0, 1, 125, 126, 65_535, 65_536];
         let mut frames = Vec::new();
-        lengths.iter().for_each(|length| push_frame(&mut frames, opcode::TEXT, &vec![b'x'; *length]));
+        lengths.iter().for_each(|length| push_frame(&mut frames, opcode::OPCODE_TEXT, &vec![b'x'; *length]));
         let mut rest = frames.as_slice();
         for length in lengths {
-            let (first, others) = split_first(rest).unwrap();
-            assert_eq!(payload(first).len(), length);
-            rest = others;
+            let (first, remainder) = split_first_frame(rest).unwrap();
+            assert_eq!(frame_payload(first).len(), length);
+            rest = remainder;
         }
-        assert!(rest.is_empty() && split_first(rest).is_none() && split_first(&frames[..1]).is_none());
+        assert!(rest.is_empty() && split_first_frame(rest).is_none() && split_first_frame(&frames[..1]).is_none());
     }
 }

@@ -5,4 +5,4 @@ pub mod schema;
 pub mod stream;
 pub mod wire;
 
-pub use block::Block;
+pub use block::FrameBlock;

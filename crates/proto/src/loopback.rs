@@ -1,11 +1,10 @@
-//! Where encryption can be done without: on this machine.
+//! Detection of loopback hosts, for which plaintext connections are acceptable.
 
 use std::net::IpAddr;
 
-/// Whether `host` or `host:port`, as a URL has them, can only be this machine: `localhost`, or an address of the loopback
-/// interface. No name is looked up.
+/// Returns whether a URL authority (`host` or `host:port`) is `localhost` or a loopback IP address. Does no DNS lookup.
 #[must_use]
-pub fn names_this_machine(authority: &str) -> bool {
+pub fn is_loopback_authority(authority: &str) -> bool {
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
         _ => authority,

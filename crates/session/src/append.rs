@@ -1,45 +1,46 @@
-//! Putting a block into a stream's feeds, within what all feeds of the shard may keep (docs/wire.md section 8).
+//! Appends blocks to a stream's feeds within the shard's backlog limit (docs/reference/protocol.md, "Backpressure").
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_proto::Block;
-use streamcast_shards::{Engine, Lagging, Shedding};
+use streamcast_proto::FrameBlock;
+use streamcast_shards::{LaggingSubscriber, LoadSheddingState, ShardEngine};
 
-use super::app::{Session, SessionApp};
+use super::app::{ConnectionSession, SessionApp};
 
 impl SessionApp {
-    /// Makes room, appends, and moves the frontier.
-    pub(super) fn append(&mut self, engine: &mut Engine<Session>, stream: u32, block: &Block) {
-        self.make_room(engine);
+    /// Sheds backlog if necessary, appends the block to the stream's feeds, and advances the frontier.
+    pub(super) fn append(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32, block: &FrameBlock) {
+        self.shed_backlog(engine);
         let hub = &mut self.hubs[stream as usize];
         let is_durable = hub.stream.durable();
-        let behind = hub.append(engine, block, &mut self.index);
-        self.time(stream);
-        self.count_shed(&behind.overrun);
-        // Before the frontier moves: that is where they go on.
+        let outcome = hub.append(engine, block, &mut self.index);
+        self.track_timed_work(stream);
+        self.count_shed(&outcome.overrun);
+        // Handle overruns before the frontier advances, because those subscribers resume from it.
         if is_durable {
-            behind.overrun.iter().for_each(|overrun| self.demote(engine, overrun.conn, None));
+            outcome.overrun.iter().for_each(|overrun| self.demote(engine, overrun.conn, None));
         } else {
-            self.lagging(engine, behind.overrun);
+            self.handle_lagging(engine, outcome.overrun);
         }
         self.hubs[stream as usize].frontier = block.end_offset;
-        self.lagging(engine, behind.lagging);
+        self.handle_lagging(engine, outcome.lagging);
     }
 
-    fn make_room(&mut self, engine: &mut Engine<Session>) {
-        let mut shedding = Shedding::default();
+    fn shed_backlog(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let mut shedding = LoadSheddingState::default();
         while let Some(mut lagging) = engine.shed(&mut shedding) {
-            // Without a log, publishers wait for what the shard owes, so that is little; and nobody is dropped for it.
+            // Never shed a writable subscriber of a live-only stream. Publisher backpressure already keeps its backlog
+            // small.
             lagging.retain(|lagging| {
-                let is_owed = engine.owed_bytes(lagging.conn).is_some();
-                matches!(engine.session(lagging.conn), Some(Session::Subscriber(it)) if !is_owed || it.stream().durable())
+                let is_writable = engine.sendable_bytes(lagging.conn).is_some();
+                matches!(engine.session(lagging.conn), Some(ConnectionSession::Subscriber(it)) if !is_writable || it.stream().durable())
             });
             self.count_shed(&lagging);
-            self.lagging(engine, lagging);
+            self.handle_lagging(engine, lagging);
         }
     }
 
-    fn count_shed(&self, shed: &[Lagging]) {
+    fn count_shed(&self, shed: &[LaggingSubscriber]) {
         if !shed.is_empty() {
             self.counters().shed_total.fetch_add(shed.len() as u64, Relaxed);
         }

@@ -1,72 +1,77 @@
-//! Publishers of a live-only stream wait while a shard is in arrears with it (docs/wire.md section 8).
+//! Fan-out backpressure on publishers of live-only streams (docs/reference/protocol.md, "Backpressure").
 //!
-//! A row is read once and sent many times, so publishers can fill feeds faster than shards empty them, however fast subscribers
-//! read. With a log, those go on from there. Without one, reading less is the only way to lose nothing. Only what sockets would
-//! take counts: nobody waits for a subscriber. Rows on their way from shard to shard count too, or all publishers of one could
-//! go on before another has seen the first row.
+//! A row is read once and sent many times, so publishers can fill feeds faster than shards drain them. Subscribers of a
+//! durable stream then fall back to replay; for a live-only stream, the only lossless option is to stop reading from
+//! publishers. Only bytes that sockets would accept count, so a slow subscriber never blocks a publisher. Rows in
+//! transit between shards count too; otherwise one shard could accept unbounded input before another has seen any.
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use streamcast_shards::Engine;
+use streamcast_shards::ShardEngine;
 
-use super::app::{Session, SessionApp};
-use super::hub::Hub;
-use super::remote::Remote;
+use super::app::{ConnectionSession, SessionApp};
+use super::hub::StreamHub;
+use super::remote::SessionMessage;
 use super::served::ServedStream;
 
-/// What a shard may owe one subscriber: some full sends, and less than a backlog of small rows.
-const ARREARS_BYTES: usize = 256 << 10;
+/// Sendable backlog per subscriber at which publishers are paused: a few full sends, and less than the backlog limit
+/// for small rows.
+const BACKPRESSURE_BYTES: usize = 256 << 10;
 
-/// How often all subscribers are looked at while that much is appended.
-const LOOKS: usize = 4;
+/// Number of subscriber scans per `BACKPRESSURE_BYTES` appended.
+const CHECKS_PER_THRESHOLD: usize = 4;
 
 impl ServedStream {
-    /// Whether publishers of a live-only stream have to wait.
-    pub(super) fn is_in_arrears(&self) -> bool {
-        self.arrears_bytes.load(SeqCst) >= ARREARS_BYTES
+    /// Whether publishers of this live-only stream must wait.
+    pub(super) fn is_backpressured(&self) -> bool {
+        self.fanout_bytes.load(SeqCst) >= BACKPRESSURE_BYTES
     }
 
-    /// Counts bytes until they are [paid](SessionApp::pay).
-    pub(super) fn owe(&self, bytes: usize) {
-        self.arrears_bytes.fetch_add(bytes, SeqCst);
+    /// Counts bytes towards backpressure until they are [released](SessionApp::release_fanout_bytes).
+    pub(super) fn add_fanout_bytes(&self, bytes: usize) {
+        self.fanout_bytes.fetch_add(bytes, SeqCst);
     }
 }
 
-impl Hub {
-    fn is_in_arrears(&self, engine: &Engine<Session>) -> bool {
-        self.feeds().any(|feed| engine.owes_more_than(feed, ARREARS_BYTES as u64))
+impl StreamHub {
+    fn has_send_backlog(&self, engine: &ShardEngine<ConnectionSession>) -> bool {
+        self.feeds().any(|feed| engine.has_sendable_over(feed, BACKPRESSURE_BYTES as u64))
     }
 }
 
 impl SessionApp {
-    /// Frames of so many `bytes` were appended to the feeds of a live-only stream.
-    pub(super) fn note_arrears(&mut self, engine: &Engine<Session>, stream: u32, bytes: usize) {
+    /// Records that `bytes` were appended to a live-only stream's feeds, and applies backpressure if the shard is
+    /// behind.
+    pub(super) fn check_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>, stream: u32, bytes: usize) {
         let hub = &mut self.hubs[stream as usize];
         hub.unchecked_bytes += bytes;
-        if hub.unchecked_bytes < ARREARS_BYTES / LOOKS {
+        if hub.unchecked_bytes < BACKPRESSURE_BYTES / CHECKS_PER_THRESHOLD {
             return;
         }
         hub.unchecked_bytes = 0;
-        if !self.in_arrears.contains(&stream) && hub.is_in_arrears(engine) {
-            hub.stream.owe(ARREARS_BYTES);
-            self.in_arrears.push(stream);
+        if !self.backpressured_streams.contains(&stream) && hub.has_send_backlog(engine) {
+            hub.stream.add_fanout_bytes(BACKPRESSURE_BYTES);
+            self.backpressured_streams.push(stream);
         }
     }
 
-    /// The shard has sent for a while. It may have caught up.
-    pub(super) fn clear_arrears(&mut self, engine: &Engine<Session>) {
-        let mut in_arrears = std::mem::take(&mut self.in_arrears);
-        for stream in in_arrears.extract_if(.., |stream| !self.hubs[*stream as usize].is_in_arrears(engine)) {
-            self.pay(stream, ARREARS_BYTES);
+    /// Lifts this shard's backpressure from the streams that it has caught up with.
+    pub(super) fn relieve_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>) {
+        let mut backpressured = std::mem::take(&mut self.backpressured_streams);
+        for stream in backpressured.extract_if(.., |stream| !self.hubs[*stream as usize].has_send_backlog(engine)) {
+            self.release_fanout_bytes(stream, BACKPRESSURE_BYTES);
         }
-        self.in_arrears = in_arrears;
+        self.backpressured_streams = backpressured;
     }
 
-    /// Takes bytes off what is owed of a stream, and lets its publishers go on if that was enough.
-    pub(super) fn pay(&self, stream: u32, bytes: usize) {
+    /// Subtracts `bytes` from a stream's fan-out backlog, and wakes waiting publishers if it is below the threshold.
+    pub(super) fn release_fanout_bytes(&self, stream: u32, bytes: usize) {
         let served = &self.hubs[stream as usize].stream;
-        if served.arrears_bytes.fetch_sub(bytes, SeqCst) - bytes < ARREARS_BYTES {
-            served.waiting_shards.take().for_each(|shard| self.tell(shard, Remote::Room { stream }, 0));
+        if served.fanout_bytes.fetch_sub(bytes, SeqCst) - bytes < BACKPRESSURE_BYTES {
+            served
+                .waiting_shards
+                .take()
+                .for_each(|shard| self.send_to_shard(shard, SessionMessage::CapacityAvailable { stream }, 0));
         }
     }
 }

@@ -1,62 +1,63 @@
-//! What a shard does for its streams by the clock.
+//! Timer-driven work of a shard: conflation deadlines, cleanup of unused feeds and filters, and lag sampling.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::Job;
-use streamcast_shards::Engine;
+use streamcast_journal::WriterJob;
+use streamcast_shards::ShardEngine;
 
-use super::app::{Session, SessionApp};
-use super::hub::Interest;
-use super::remote::Remote;
+use super::app::{ConnectionSession, SessionApp};
+use super::hub::BlockSubscriptionState;
+use super::remote::SessionMessage;
 
-/// How long one turn forgets filters that nobody has any more.
-const FORGETTING: Duration = Duration::from_micros(200);
+/// Time budget for removing unused filters in one loop iteration.
+const FILTER_CLEANUP_BUDGET: Duration = Duration::from_micros(200);
 
 impl SessionApp {
-    /// Has alarms look at a stream if they may find something. They come every millisecond, and there may be thousands of streams.
-    pub(super) fn time(&mut self, stream: u32) {
-        if self.hubs[stream as usize].is_timed() {
-            self.timed.insert(stream);
+    /// Adds a stream to the set that alarms visit, if it has timed work. Alarms can fire every millisecond, so they
+    /// must not scan thousands of streams.
+    pub(super) fn track_timed_work(&mut self, stream: u32) {
+        if self.hubs[stream as usize].has_timed_work() {
+            self.timed_streams.insert(stream);
         }
     }
 
-    /// Sends the conflated rows whose time has come.
-    pub(super) fn send_due(&mut self, engine: &mut Engine<Session>) {
+    /// Sends the conflated rows that are due.
+    pub(super) fn send_due(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
         let (now, mut lagging) = (Instant::now(), Vec::new());
-        self.timed.retain(|&stream| {
+        self.timed_streams.retain(|&stream| {
             let hub = &mut self.hubs[stream as usize];
             lagging.append(&mut hub.send_due(engine, now));
-            hub.is_timed()
+            hub.has_timed_work()
         });
-        self.lagging(engine, lagging);
+        self.handle_lagging(engine, lagging);
     }
 
-    /// Once a second.
-    pub(super) fn tidy(&mut self, engine: &mut Engine<Session>) {
-        let shard = self.links.shard;
-        for place in 0..self.hubs.len() {
-            let lagging = self.hubs[place].send_conflated(engine, false);
-            self.lagging(engine, lagging);
-            let is_idle = self.hubs[place].tidy(engine);
-            self.time(place as u32);
+    /// Removes unused feeds and cancels block delivery for idle streams. Runs once per second.
+    pub(super) fn clean_up_streams(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let shard = self.context.shard;
+        for index in 0..self.hubs.len() {
+            let lagging = self.hubs[index].send_conflated(engine, false);
+            self.handle_lagging(engine, lagging);
+            let is_idle = self.hubs[index].remove_unused_feeds(engine);
+            self.track_timed_work(index as u32);
             if !is_idle {
                 continue;
             }
-            let hub = &mut self.hubs[place];
-            hub.interest = Interest::Off;
-            let stream = place as u32;
+            let hub = &mut self.hubs[index];
+            hub.interest = BlockSubscriptionState::Off;
+            let stream = index as u32;
             if hub.stream.durable() {
-                self.job(engine, Job::Note(u64::from(stream), shard as u64, 0));
+                self.submit_job(engine, WriterJob::SetInterest(u64::from(stream), shard as u64, 0));
             } else if hub.stream.home_shard != shard {
                 let home = hub.stream.home_shard;
-                self.tell(home, Remote::Interest { stream, shard, on: false }, 0);
+                self.send_to_shard(home, SessionMessage::Interest { stream, shard, on: false }, 0);
             }
         }
     }
 
-    /// Once a second: a subscriber stays behind without any new row.
-    pub(super) fn measure_lag(&mut self, engine: &mut Engine<Session>) {
+    /// Samples subscriber lag once per second, so that it is reported even when no rows arrive.
+    pub(super) fn measure_lag(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
         let mut worst = 0;
         for hub in &mut self.hubs {
             let lag = hub.measure_lag(engine);
@@ -68,11 +69,11 @@ impl SessionApp {
         self.counters().max_lag_frames.store(worst, Relaxed);
     }
 
-    /// Does a part of it, and has the next turn go on.
-    pub(super) fn forget_filters(&mut self, engine: &mut Engine<Session>) {
-        let until = Instant::now() + FORGETTING;
-        for &stream in &self.timed {
-            while self.hubs[stream as usize].forget_filter() {
+    /// Removes unused filters for a bounded time, and sets an alarm to continue if any remain.
+    pub(super) fn remove_unused_filters(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let until = Instant::now() + FILTER_CLEANUP_BUDGET;
+        for &stream in &self.timed_streams {
+            while self.hubs[stream as usize].remove_unused_filter() {
                 if Instant::now() >= until {
                     return engine.wake_at(until);
                 }

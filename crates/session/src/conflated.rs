@@ -1,157 +1,157 @@
-//! Conflated rows (wire.md section 6.4): of rows about the same thing only the latest goes out, and not too often.
+//! Conflation: sends only the latest row per key, at most once per interval (docs/reference/protocol.md, "Conflation").
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::reader::RowTest;
+use streamcast_journal::reader::RowMatcher;
 use streamcast_proto::frame;
-use streamcast_proto::schema::{KeyColumns, Predicate, RowIndex, Schema};
+use streamcast_proto::schema::{CompiledFilter, ConflationKey, RowIndex, Schema};
 use streamcast_proto::wire::row::row_of_frame;
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-/// Bytes of rows that may wait in one feed. With more different ones it sends before its time.
-const MAX_WAITING_BYTES: usize = 2 << 20;
+/// Pending bytes per feed above which conflated rows are flushed early.
+const MAX_PENDING_BYTES: usize = 2 << 20;
 
-/// Bytes of rows that others have taken the place of, besides as many as there are others, before they are forgotten.
-const SPARE_BYTES: usize = 16 * 1024;
+/// The buffer is compacted when superseded rows exceed the live rows by this many bytes.
+const COMPACTION_SLACK_BYTES: usize = 16 * 1024;
 
-/// About what a key takes besides its text: an allocation, and a place in a table that is half full.
+/// Estimated overhead per key: one allocation and a slot in a half-full hash table.
 const ENTRY_BYTES: usize = 80;
 
-/// Bytes that are kept from row to row to put a key together in. A longer key does not leave its room behind.
-const KEPT_KEY_BYTES: usize = 1024;
+/// Capacity of the key scratch buffer that is retained between rows.
+const MAX_KEY_BUFFER_BYTES: usize = 1024;
 
-/// Rows between two offers of the core to those that need it for rows on their way.
-const PIECE_ROWS: usize = 64;
+/// Rows processed between two calls of the background throttle.
+const THROTTLE_INTERVAL_ROWS: usize = 64;
 
-/// What a subscriber asked for.
+/// A subscriber's conflation parameters: key columns and minimum interval between sends.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Conflation {
-    pub(super) key: KeyColumns,
-    pub(super) every: Duration,
+pub(super) struct ConflationSpec {
+    pub(super) key: ConflationKey,
+    pub(super) interval: Duration,
 }
 
-/// The filter of a conflated replay.
-pub(super) struct Conflating(pub(super) Arc<Predicate>, pub(super) Arc<Conflation>);
+/// Row filter for a conflated replay, which also passes the key columns to the reader.
+pub(super) struct ConflatingRowFilter(pub(super) Arc<CompiledFilter>, pub(super) Arc<ConflationSpec>);
 
-impl RowTest for Conflating {
-    fn passes(&self, row: &[u8]) -> bool {
+impl RowMatcher for ConflatingRowFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
         self.0.matches(row)
     }
 
-    fn predicate(&self) -> Option<&Predicate> {
+    fn predicate(&self) -> Option<&CompiledFilter> {
         Some(&self.0)
     }
 
-    fn latest_by(&self) -> Option<&KeyColumns> {
+    fn latest_by(&self) -> Option<&ConflationKey> {
         Some(&self.1.key)
     }
 }
 
-/// The latest row of each key among those that have come and not gone out.
-pub(super) struct Latest {
-    conflation: Arc<Conflation>,
+/// The latest unsent row of each key, in arrival order.
+pub(super) struct ConflationBuffer {
+    conflation: Arc<ConflationSpec>,
     frames: Vec<u8>,
-    /// Where the frames are, in their order; empty where a later one has taken the place.
+    /// Range of each frame in `frames`, in arrival order; empty if the row was superseded.
     spans: Vec<Range<usize>>,
-    /// The place of each key's frame.
-    places: HashMap<Vec<u8>, usize>,
-    /// What their entries take.
+    /// Index in `spans` of each key's latest frame.
+    span_by_key: HashMap<Vec<u8>, usize>,
+    /// Estimated memory of the entries in `span_by_key`.
     key_bytes: usize,
     live_bytes: usize,
     key: Vec<u8>,
-    sent: Option<Instant>,
+    last_flush: Option<Instant>,
 }
 
-impl Latest {
-    pub(super) fn new(conflation: Arc<Conflation>) -> Self {
+impl ConflationBuffer {
+    pub(super) fn new(conflation: Arc<ConflationSpec>) -> Self {
         Self {
             conflation,
             frames: Vec::new(),
             spans: Vec::new(),
-            places: HashMap::new(),
+            span_by_key: HashMap::new(),
             key_bytes: 0,
             live_bytes: 0,
             key: Vec::new(),
-            sent: None,
+            last_flush: None,
         }
     }
 
-    /// Bytes that it holds.
-    pub(super) fn held_bytes(&self) -> usize {
+    /// Estimated memory use in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
         self.frames.len() + self.spans.len() * size_of::<Range<usize>>() + self.key_bytes
     }
 
-    /// Takes in a frame and its row, which `index` was scanned from.
-    pub(super) fn take(&mut self, frame: &[u8], row: &[u8], index: &RowIndex) {
+    /// Adds a frame, superseding the previous row with the same key. `index` must be the scan of `row`.
+    pub(super) fn insert(&mut self, frame: &[u8], row: &[u8], index: &RowIndex) {
         self.conflation.key.push(row, index, &mut self.key);
-        let place = self.spans.len();
-        if let Some(before) = self.places.get_mut(&self.key) {
-            let before = std::mem::replace(before, place);
+        let span_index = self.spans.len();
+        if let Some(before) = self.span_by_key.get_mut(&self.key) {
+            let before = std::mem::replace(before, span_index);
             self.live_bytes -= std::mem::take(&mut self.spans[before]).len();
         } else {
-            self.places.insert(self.key.clone(), place);
+            self.span_by_key.insert(self.key.clone(), span_index);
             self.key_bytes += self.key.len() + ENTRY_BYTES;
         }
         self.key.clear();
-        self.key.shrink_to(KEPT_KEY_BYTES);
+        self.key.shrink_to(MAX_KEY_BUFFER_BYTES);
         self.spans.push(self.frames.len()..self.frames.len() + frame.len());
         self.frames.extend_from_slice(frame);
         self.live_bytes += frame.len();
-        if self.frames.len() > 2 * self.live_bytes + SPARE_BYTES {
+        if self.frames.len() > 2 * self.live_bytes + COMPACTION_SLACK_BYTES {
             self.compact();
         }
     }
 
-    /// Forgets what later rows have taken the place of.
+    /// Removes superseded rows from the buffer.
     fn compact(&mut self) {
         let (mut frames, mut spans) = (Vec::with_capacity(self.live_bytes), Vec::new());
         let mut moved = vec![0; self.spans.len()];
-        for (place, span) in self.spans.iter().enumerate().filter(|(_, span)| !span.is_empty()) {
-            moved[place] = spans.len();
+        for (span_index, span) in self.spans.iter().enumerate().filter(|(_, span)| !span.is_empty()) {
+            moved[span_index] = spans.len();
             spans.push(frames.len()..frames.len() + span.len());
             frames.extend_from_slice(&self.frames[span.clone()]);
         }
-        self.places.values_mut().for_each(|place| *place = moved[*place]);
+        self.span_by_key.values_mut().for_each(|span_index| *span_index = moved[*span_index]);
         (self.frames, self.spans) = (frames, spans);
     }
 
-    /// When what waits is to go out; `None` if nothing does.
+    /// Returns when the pending rows are due, or `None` if there are none.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         if self.spans.is_empty() {
             return None;
         }
-        let is_full = self.live_bytes > MAX_WAITING_BYTES;
-        Some(self.sent.filter(|_| !is_full).map_or(now, |sent| sent + self.conflation.every))
+        let is_full = self.live_bytes > MAX_PENDING_BYTES;
+        Some(self.last_flush.filter(|_| !is_full).map_or(now, |sent| sent + self.conflation.interval))
     }
 
-    /// What goes out now, in the order it came, with the ends of the frames.
-    pub(super) fn send(&mut self, now: Instant) -> (Vec<u8>, Vec<u32>) {
+    /// Removes and returns the pending frames in arrival order, with their end positions.
+    pub(super) fn flush(&mut self, now: Instant) -> (Vec<u8>, Vec<u32>) {
         self.compact();
         let ends = std::mem::take(&mut self.spans).into_iter().map(|span| span.end as u32).collect();
-        self.places.clear();
-        // What came once should not hold its memory for ever.
-        self.places.shrink_to(1024);
+        self.span_by_key.clear();
+        // Release the memory of a burst of distinct keys.
+        self.span_by_key.shrink_to(1024);
         (self.key_bytes, self.live_bytes) = (0, 0);
-        self.sent = Some(now);
+        self.last_flush = Some(now);
         (std::mem::take(&mut self.frames), ends)
     }
 }
 
-/// The latest row of each key in a page of a replay.
-pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<Conflation>) -> Vec<u8> {
-    let (mut latest, mut index) = (Latest::new(Arc::clone(conflation)), RowIndex::new());
-    for (number, frame) in frame::each(frames).enumerate() {
+/// Reduces a replay page to the latest row of each key.
+pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<ConflationSpec>) -> Vec<u8> {
+    let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowIndex::new());
+    for (number, frame) in frame::iter_frames(frames).enumerate() {
         let row = row_of_frame(frame);
         index.scan(schema, row);
-        latest.take(frame, row, &index);
-        if number.is_multiple_of(PIECE_ROWS) {
-            give_way();
+        latest.insert(frame, row, &index);
+        if number.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
+            throttle();
         }
     }
-    latest.send(Instant::now()).0
+    latest.flush(Instant::now()).0
 }
 
 #[cfg(test)]
@@ -160,9 +160,9 @@ mod tests {
 
     use super::*;
 
-    fn by_symbol(every: Duration) -> Arc<Conflation> {
-        let key = KeyColumns::new(&["s".to_owned()], None).expect("columns");
-        Arc::new(Conflation { key, every })
+    fn by_symbol(interval: Duration) -> Arc<ConflationSpec> {
+        let key = ConflationKey::new(&["s".to_owned()], None).expect("columns");
+        Arc::new(ConflationSpec { key, interval })
     }
 
     fn frame_of(offset: i64, symbol: usize) -> Vec<u8> {
@@ -178,63 +178,63 @@ mod tests {
 
     fn offsets(frames: &[u8]) -> Vec<i64> {
         let offset = |frame| {
-            let text = std::str::from_utf8(frame::payload(frame)).expect("text");
+            let text = std::str::from_utf8(frame::frame_payload(frame)).expect("text");
             text[1..text.find(',').expect("a row")].parse().expect("an offset")
         };
-        frame::each(frames).map(offset).collect()
+        frame::iter_frames(frames).map(offset).collect()
     }
 
-    fn take(latest: &mut Latest, frame: &[u8]) {
+    fn take(latest: &mut ConflationBuffer, frame: &[u8]) {
         let mut index = RowIndex::new();
         index.scan(None, row_of_frame(frame));
-        latest.take(frame, row_of_frame(frame), &index);
+        latest.insert(frame, row_of_frame(frame), &index);
     }
 
     #[test]
-    fn the_latest_row_of_each_key_goes_out_in_order_and_not_too_often() {
-        let (begun, every) = (Instant::now(), Duration::from_millis(250));
-        let mut latest = Latest::new(by_symbol(every));
+    fn latest_row_per_key_is_flushed_in_order_at_interval() {
+        let (begun, interval) = (Instant::now(), Duration::from_millis(250));
+        let mut latest = ConflationBuffer::new(by_symbol(interval));
         assert_eq!(latest.due(begun), None);
         for (offset, symbol) in [(1, 1), (2, 2), (3, 1), (4, 3), (5, 1)] {
             take(&mut latest, &frame_of(offset, symbol));
         }
         assert_eq!(latest.due(begun), Some(begun), "the first need not wait");
-        let (frames, ends) = latest.send(begun);
+        let (frames, ends) = latest.flush(begun);
         assert_eq!((offsets(&frames), ends.len()), (vec![2, 4, 5], 3));
         assert_eq!(latest.due(begun), None);
         take(&mut latest, &frame_of(6, 2));
-        assert_eq!(latest.due(begun), Some(begun + every));
-        assert_eq!(offsets(&latest.send(begun + every).0), [6]);
+        assert_eq!(latest.due(begun), Some(begun + interval));
+        assert_eq!(offsets(&latest.flush(begun + interval).0), [6]);
     }
 
     #[test]
-    fn many_updates_take_little_memory_and_many_keys_go_out_early() {
+    fn updates_use_bounded_memory_and_many_keys_flush_early() {
         let begun = Instant::now();
-        let mut latest = Latest::new(by_symbol(Duration::from_secs(60)));
-        latest.send(begun);
+        let mut latest = ConflationBuffer::new(by_symbol(Duration::from_secs(60)));
+        latest.flush(begun);
         for offset in 0..300_000 {
             take(&mut latest, &frame_of(offset, offset as usize % 100));
-            assert!(latest.held_bytes() <= 64 * 1024, "{}", latest.held_bytes());
+            assert!(latest.memory_bytes() <= 64 * 1024, "{}", latest.memory_bytes());
         }
         assert!(latest.due(begun) > Some(begun));
-        assert_eq!(offsets(&latest.send(begun).0), (299_900..300_000).collect::<Vec<_>>());
+        assert_eq!(offsets(&latest.flush(begun).0), (299_900..300_000).collect::<Vec<_>>());
         let mut offset = 0;
         while latest.due(begun) != Some(begun) {
             take(&mut latest, &frame_of(offset, offset as usize));
             offset += 1;
         }
-        assert!(latest.live_bytes <= MAX_WAITING_BYTES + 100);
-        assert_eq!(offsets(&latest.send(begun).0), (0..offset).collect::<Vec<_>>());
+        assert!(latest.live_bytes <= MAX_PENDING_BYTES + 100);
+        assert_eq!(offsets(&latest.flush(begun).0), (0..offset).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_long_key_leaves_no_room_behind() {
+    fn key_buffer_shrinks_after_long_key() {
         let mut frame = Vec::new();
         RowFramer::default().push(&mut frame, Some(1), 1, format!("{{\"s\":\"{}\"}}", "x".repeat(1 << 20)).as_bytes());
-        let mut latest = Latest::new(by_symbol(Duration::ZERO));
+        let mut latest = ConflationBuffer::new(by_symbol(Duration::ZERO));
         take(&mut latest, &frame);
-        assert_eq!(latest.send(Instant::now()).0, frame);
-        assert!(latest.key.capacity() <= KEPT_KEY_BYTES);
+        assert_eq!(latest.flush(Instant::now()).0, frame);
+        assert!(latest.key.capacity() <= MAX_KEY_BUFFER_BYTES);
     }
 
     #[test]

@@ -1,46 +1,48 @@
-//! Memory for the filters of one shard's subscribers. A list of thousands of values takes some seventy times its text.
+//! Memory limit for the subscriber filters of one shard. A compiled list of thousands of values takes about 70 times
+//! the size of its text.
 
 use std::rc::Rc;
 
-use streamcast_proto::schema::{Filter, Predicate};
+use streamcast_proto::schema::{CompiledFilter, RowFilter};
 use streamcast_proto::wire::CloseReason;
-use streamcast_shards::{Charge, Meter};
+use streamcast_shards::{MemoryCharge, MemoryMeter};
 
-/// What the filters of a shard may take, and do.
-pub(super) struct FilterRoom {
-    most_bytes: u64,
-    taken: Meter,
+/// Tracks the memory of a shard's subscriber filters against its limit.
+pub(super) struct FilterMemoryBudget {
+    max_bytes: u64,
+    used: MemoryMeter,
 }
 
-impl FilterRoom {
-    pub(super) fn new(most_bytes: u64) -> Self {
-        Self { most_bytes, taken: Meter::default() }
+impl FilterMemoryBudget {
+    pub(super) fn new(max_bytes: u64) -> Self {
+        Self { max_bytes, used: MemoryMeter::default() }
     }
 
-    pub(super) fn taken_bytes(&self) -> u64 {
-        self.taken.bytes()
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.used.bytes()
     }
 
-    /// Room for a subscriber's filter until it is dropped, or what to tell the subscriber. One that comes back has what it `left`.
-    pub(super) fn take(
+    /// Reserves memory for a filter, or returns the close reason. A reconnecting subscriber can take over the
+    /// `reusable` reservation of its previous feed.
+    pub(super) fn reserve(
         &self,
-        filter: &Filter,
-        predicate: &Predicate,
-        left: Option<&Rc<Charge>>,
-    ) -> Result<Rc<Charge>, CloseReason> {
-        // The text may be long of a value that it repeats.
+        filter: &RowFilter,
+        predicate: &CompiledFilter,
+        reusable: Option<&Rc<MemoryCharge>>,
+    ) -> Result<Rc<MemoryCharge>, CloseReason> {
+        // Count the text too: a filter that repeats one value is long but compiles to little.
         let bytes = filter.text().len() + predicate.memory_bytes();
-        if let Some(left) = left.filter(|left| left.bytes() >= bytes) {
-            return Ok(Rc::clone(left));
+        if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
+            return Ok(Rc::clone(reusable));
         }
-        if bytes > Predicate::SMALL_BYTES && self.taken_bytes() + bytes as u64 > self.most_bytes {
-            // Clients take a 4400 for final, so it is for a filter that never fits.
-            return Err(if bytes as u64 > self.most_bytes {
+        if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && self.used_bytes() + bytes as u64 > self.max_bytes {
+            // Clients do not retry after close code 4400, so use it only for a filter that can never fit.
+            return Err(if bytes as u64 > self.max_bytes {
                 CloseReason::BadRequest { detail: "no room for so long a where; name fewer values".to_owned() }
             } else {
-                CloseReason::NoRoomForFilter
+                CloseReason::FilterMemoryExhausted
             });
         }
-        Ok(Rc::new(self.taken.charge(bytes)))
+        Ok(Rc::new(self.used.charge(bytes)))
     }
 }

@@ -20,7 +20,7 @@ mod served;
 mod subscriber;
 pub mod tls;
 
-pub use app::{Links, SessionApp};
-pub use passes::attach;
-pub use remote::{LIVE_ORIGIN_NONE, LiveRows, Remote, Token, send_commit};
-pub use served::{Catalog, CatalogBounds, CatalogCell, ServedStream, StreamSettings, end_offset};
+pub use app::{SessionApp, SessionContext};
+pub use passes::attach_grant;
+pub use remote::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
+pub use served::{ServedStream, SharedStreamTable, StreamSettings, StreamTable, StreamTableLimits, load_end_offset};

@@ -1,38 +1,44 @@
-//! Jobs for the writer that go together.
+//! Batches a shard's jobs for the journal writer.
 
-use streamcast_journal::{Append, Job};
+use streamcast_journal::{AppendRequest, WriterJob};
 
-/// Bytes of rows at which jobs go without those that are still to be read, so that the writer commits while the rest is read.
-const FULL_BYTES: usize = 32 << 10;
+/// Row bytes at which a batch is submitted early, so that the writer commits while the shard keeps reading.
+const FLUSH_BYTES: usize = 32 << 10;
 
-/// The same on the writer's own core. Only its waits for the disk overlap with reading there, and another transaction costs more
-/// than that saves.
-const FULL_SHARED_BYTES: usize = 256 << 10;
+/// Flush threshold when the writer shares the shard's core. Only its disk waits then overlap with reading, which saves
+/// less than an extra transaction costs.
+const SHARED_CORE_FLUSH_BYTES: usize = 256 << 10;
 
-/// Whoever was readable at the same time shares the writer's next transaction.
+/// Jobs collected in one loop iteration and submitted together, so that they share a transaction.
 #[derive(Debug)]
-pub(super) struct Outbox {
-    jobs: Vec<Job>,
-    /// What their rows take.
+pub(super) struct WriterJobBatch {
+    jobs: Vec<WriterJob>,
+    /// Total size of the rows in `jobs`.
     bytes: usize,
-    full_bytes: usize,
+    flush_bytes: usize,
 }
 
-impl Outbox {
-    /// An empty one, for a shard that has its core for itself or together with the writer.
+impl WriterJobBatch {
+    /// Creates an empty batch. `shares_core` is whether the writer runs on the shard's core.
     pub(super) fn new(shares_core: bool) -> Self {
-        Self { jobs: Vec::new(), bytes: 0, full_bytes: if shares_core { FULL_SHARED_BYTES } else { FULL_BYTES } }
+        Self {
+            jobs: Vec::new(),
+            bytes: 0,
+            flush_bytes: if shares_core { SHARED_CORE_FLUSH_BYTES } else { FLUSH_BYTES },
+        }
     }
 
-    /// Takes a frame of a plain publisher together with the one before it, if that is of the same connection and still here.
-    /// Otherwise gives it back. Returns whether the jobs should go now.
+    /// Merges `append` into the last job if both come from the same connection and have no publisher id; otherwise
+    /// returns it as the error. On success, returns whether the batch should be submitted now.
     #[expect(
         clippy::result_large_err,
         reason = "it is given back as it came; a box would be an allocation for each frame"
     )]
-    pub(super) fn merge(&mut self, append: Append) -> Result<bool, Append> {
+    pub(super) fn merge(&mut self, append: AppendRequest) -> Result<bool, AppendRequest> {
         let last = match self.jobs.last_mut() {
-            Some(Job::Append(last)) if last.token == append.token && last.claim.is_none() && append.claim.is_none() => {
+            Some(WriterJob::Append(last))
+                if last.token == append.token && last.claim.is_none() && append.claim.is_none() =>
+            {
                 last
             }
             _ => return Err(append),
@@ -40,22 +46,22 @@ impl Outbox {
         self.bytes += append.rows.body.len();
         last.rows.append(&append.rows, 0);
         last.frames += append.frames;
-        // None of the rows is older than its stamp says.
+        // Use the later timestamp, so that no row is stamped before it arrived.
         last.ts_us = append.ts_us;
-        Ok(self.bytes >= self.full_bytes)
+        Ok(self.bytes >= self.flush_bytes)
     }
 
-    /// Takes a job; returns whether the jobs should go now.
-    pub(super) fn push(&mut self, job: Job) -> bool {
-        if let Job::Append(append) = &job {
+    /// Adds a job. Returns whether the batch should be submitted now.
+    pub(super) fn push(&mut self, job: WriterJob) -> bool {
+        if let WriterJob::Append(append) = &job {
             self.bytes += append.rows.body.len();
         }
         self.jobs.push(job);
-        self.bytes >= self.full_bytes
+        self.bytes >= self.flush_bytes
     }
 
-    /// The jobs, in order.
-    pub(super) fn take(&mut self) -> Vec<Job> {
+    /// Removes and returns the jobs in order.
+    pub(super) fn take(&mut self) -> Vec<WriterJob> {
         self.bytes = 0;
         std::mem::take(&mut self.jobs)
     }
@@ -67,11 +73,11 @@ mod tests {
 
     use super::*;
 
-    fn append(token: u64, bytes: usize) -> Job {
+    fn append(token: u64, bytes: usize) -> WriterJob {
         let rows = RowBatch { body: vec![b'x'; bytes], ends: vec![bytes as u32] };
-        Job::Append(Append {
+        WriterJob::Append(AppendRequest {
             stream: 1,
-            service: 1,
+            generation: 1,
             token,
             claim: None,
             first_seq: None,
@@ -83,53 +89,53 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_a_plain_connection_that_follow_each_other_are_one_job() {
-        let merge = |outbox: &mut Outbox, job| match job {
-            Job::Append(append) => outbox.merge(append).ok(),
+    fn consecutive_frames_of_plain_publisher_are_merged() {
+        let merge = |batch: &mut WriterJobBatch, job| match job {
+            WriterJob::Append(append) => batch.merge(append).ok(),
             _ => None,
         };
-        let mut outbox = Outbox::new(false);
-        assert_eq!(merge(&mut outbox, append(1, 5)), None, "nothing is there");
-        outbox.push(append(1, 5));
-        assert_eq!(merge(&mut outbox, append(1, 7)), Some(false));
-        assert_eq!(merge(&mut outbox, append(2, 5)), None, "another connection");
-        outbox.push(append(2, 5));
-        assert_eq!(merge(&mut outbox, append(1, 5)), None, "the order stays");
-        assert_eq!(merge(&mut outbox, append(2, FULL_BYTES)), Some(true));
-        let jobs = outbox.take();
-        let Job::Append(first) = &jobs[0] else { panic!("rows") };
+        let mut batch = WriterJobBatch::new(false);
+        assert_eq!(merge(&mut batch, append(1, 5)), None, "nothing is there");
+        batch.push(append(1, 5));
+        assert_eq!(merge(&mut batch, append(1, 7)), Some(false));
+        assert_eq!(merge(&mut batch, append(2, 5)), None, "another connection");
+        batch.push(append(2, 5));
+        assert_eq!(merge(&mut batch, append(1, 5)), None, "the order stays");
+        assert_eq!(merge(&mut batch, append(2, FLUSH_BYTES)), Some(true));
+        let jobs = batch.take();
+        let WriterJob::Append(first) = &jobs[0] else { panic!("rows") };
         assert_eq!((jobs.len(), first.frames, first.rows.ends.as_slice()), (2, 2, [5, 12].as_slice()));
         let mut claimed = append(3, 5);
-        if let Job::Append(append) = &mut claimed {
+        if let WriterJob::Append(append) = &mut claimed {
             append.claim = Some("p".into());
         }
-        outbox.push(claimed);
-        assert_eq!(merge(&mut outbox, append(3, 5)), None, "numbered rows are judged frame by frame");
+        batch.push(claimed);
+        assert_eq!(merge(&mut batch, append(3, 5)), None, "numbered rows are judged frame by frame");
     }
 
     #[test]
-    fn small_frames_go_together_and_many_bytes_at_once() {
-        let mut outbox = Outbox::new(false);
+    fn batch_is_flushed_at_byte_threshold() {
+        let mut batch = WriterJobBatch::new(false);
         for token in 0..200 {
-            assert!(!outbox.push(append(token, 100)));
+            assert!(!batch.push(append(token, 100)));
         }
-        assert!(!outbox.push(Job::Note(0, 0, 0)));
-        assert_eq!(outbox.take().len(), 201);
-        assert!(outbox.take().is_empty());
-        assert!(!outbox.push(append(1, FULL_BYTES / 2)), "what went counts no more");
-        assert!(outbox.push(append(2, FULL_BYTES / 2)));
-        let tokens = outbox.take().into_iter().map(|job| match job {
-            Job::Append(append) => append.token,
+        assert!(!batch.push(WriterJob::SetInterest(0, 0, 0)));
+        assert_eq!(batch.take().len(), 201);
+        assert!(batch.take().is_empty());
+        assert!(!batch.push(append(1, FLUSH_BYTES / 2)), "what went counts no more");
+        assert!(batch.push(append(2, FLUSH_BYTES / 2)));
+        let tokens = batch.take().into_iter().map(|job| match job {
+            WriterJob::Append(append) => append.token,
             _ => 0,
         });
         assert_eq!(tokens.collect::<Vec<_>>(), [1, 2]);
-        assert!(outbox.push(append(3, FULL_BYTES)));
+        assert!(batch.push(append(3, FLUSH_BYTES)));
     }
 
     #[test]
-    fn on_the_writers_core_more_goes_together() {
-        let mut outbox = Outbox::new(true);
-        assert!(!outbox.push(append(1, FULL_SHARED_BYTES - 1)));
-        assert!(outbox.push(append(2, 1)));
+    fn shared_core_uses_larger_threshold() {
+        let mut batch = WriterJobBatch::new(true);
+        assert!(!batch.push(append(1, SHARED_CORE_FLUSH_BYTES - 1)));
+        assert!(batch.push(append(2, 1)));
     }
 }

@@ -1,141 +1,161 @@
-//! Who is let in on a shard, and for how long.
+//! Authorizes WebSocket upgrades on a shard, and closes connections whose credentials expire or are revoked.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use streamcast_auth::{Action, Gate, Glance, Pass, RequestHead, Resource, without_ticket};
+use streamcast_auth::{
+    AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult, SessionGrant, without_ticket,
+};
 use streamcast_proto::wire::{CloseReason, target};
-use streamcast_shards::{Admission, Command, ConnId, Engine, Pass as Attached, UpgradeHead};
+use streamcast_shards::{
+    ConnId, ShardCommand, ShardEngine, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest,
+};
 
-use super::app::{Session, SessionApp};
-use super::remote::Remote;
+use super::app::{ConnectionSession, SessionApp};
+use super::remote::SessionMessage;
 
-/// The passes of a shard's open connections; none where no policy is.
+/// Access grants of a shard's open connections. Empty if no policy is configured.
 #[derive(Default)]
-pub(super) struct Passes {
-    held: HashMap<ConnId, Held>,
-    /// Those that came since the last look. The policy may have changed between the moment they were given and that of
-    /// their connection.
-    new: Vec<ConnId>,
-    /// Connections whose credentials have just been checked, and that are judged again.
+pub(super) struct ConnectionGrants {
+    by_conn: HashMap<ConnId, TrackedGrant>,
+    /// Connections added since the last check. The policy may have changed between authorization and the upgrade.
+    unchecked: Vec<ConnId>,
+    /// Connections whose asynchronous credential check has finished and whose admission is being retried.
     pub(super) checked: HashSet<ConnId>,
-    /// Those that end by themselves, in the order they do.
+    /// Grants with an expiry time, ordered by that time.
     expiring: BTreeMap<(SystemTime, u64), ConnId>,
-    /// The policy under which all of them were looked at last.
+    /// Policy generation against which all grants were last validated.
     generation: u64,
 }
 
-struct Held {
-    pass: Arc<Pass>,
-    /// As it is in `expiring`.
-    ends: Option<SystemTime>,
+struct TrackedGrant {
+    grant: Arc<SessionGrant>,
+    /// Expiry time under which the grant is stored in `expiring`.
+    expires_at: Option<SystemTime>,
 }
 
-impl Passes {
-    /// Remembers the pass that came with an upgrade.
-    pub(super) fn keep(&mut self, id: ConnId, head: &UpgradeHead) {
-        let attached = head.pass.as_ref().and_then(|pass| Arc::clone(&pass.0).downcast::<Pass>().ok());
-        let Some(pass) = attached else { return };
-        self.held.insert(id, Held { pass, ends: None });
-        self.new.push(id);
+impl ConnectionGrants {
+    /// Stores the grant attached to an upgrade request.
+    pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
+        let attached = head.auth.as_ref().and_then(|grant| Arc::clone(&grant.0).downcast::<SessionGrant>().ok());
+        let Some(grant) = attached else { return };
+        self.by_conn.insert(id, TrackedGrant { grant, expires_at: None });
+        self.unchecked.push(id);
     }
 
-    /// Whether a connection could have been let in for this stream as well, and so may hear of it.
-    pub(super) fn covers(&self, id: ConnId, stream: &str) -> bool {
-        self.held.get(&id).is_none_or(|Held { pass, .. }| pass.principal.allows(pass.action, Resource::Stream(stream)))
+    /// Whether the connection's principal may also access `stream`, and so may be shown its name.
+    pub(super) fn allows_stream(&self, id: ConnId, stream: &str) -> bool {
+        self.by_conn
+            .get(&id)
+            .is_none_or(|TrackedGrant { grant, .. }| grant.principal.allows(grant.action, AuthResource::Stream(stream)))
     }
 
-    /// Forgets the pass of a connection that is gone.
-    pub(super) fn forget(&mut self, id: ConnId) {
-        if let Some(ends) = self.held.remove(&id).and_then(|held| held.ends) {
-            self.expiring.remove(&(ends, id.to_word()));
+    /// Removes the grant of a closed connection.
+    pub(super) fn remove(&mut self, id: ConnId) {
+        if let Some(expires_at) = self.by_conn.remove(&id).and_then(|tracked| tracked.expires_at) {
+            self.expiring.remove(&(expires_at, id.to_word()));
         }
     }
 
-    /// The connections whose passes have ended: in time, or with the policy they were given under.
-    pub(super) fn ended(&mut self, gate: &Gate, now: SystemTime) -> Vec<ConnId> {
-        let generation = gate.generation();
-        let mut unsure = std::mem::take(&mut self.new);
+    /// Returns the connections whose grants have expired or were revoked by a policy reload.
+    pub(super) fn take_expired(&mut self, authenticator: &Authenticator, now: SystemTime) -> Vec<ConnId> {
+        let generation = authenticator.generation();
+        let mut to_check = std::mem::take(&mut self.unchecked);
         if generation != self.generation {
             self.generation = generation;
-            unsure = self.held.keys().copied().collect();
+            to_check = self.by_conn.keys().copied().collect();
         }
-        for id in unsure {
-            self.look_at(gate, id);
+        for id in to_check {
+            self.revalidate(authenticator, id);
         }
-        let mut ended = Vec::new();
+        let mut expired = Vec::new();
         while let Some(entry) = self.expiring.first_entry() {
             if entry.key().0 > now {
                 break;
             }
-            ended.push(entry.remove());
+            expired.push(entry.remove());
         }
-        ended
+        expired
     }
 
-    /// Notes when a pass ends under the present policy, which may be now.
-    fn look_at(&mut self, gate: &Gate, id: ConnId) {
-        let Some(held) = self.held.get_mut(&id) else { return };
-        let ends = gate.renewed(&held.pass).map_or(Some(SystemTime::UNIX_EPOCH), |principal| principal.expires());
-        if ends == held.ends {
+    /// Recomputes a grant's expiry under the current policy. A revoked grant expires immediately.
+    fn revalidate(&mut self, authenticator: &Authenticator, id: ConnId) {
+        let Some(tracked) = self.by_conn.get_mut(&id) else { return };
+        let expires_at = authenticator
+            .revalidate(&tracked.grant)
+            .map_or(Some(SystemTime::UNIX_EPOCH), |principal| principal.expires());
+        if expires_at == tracked.expires_at {
             return;
         }
-        if let Some(before) = std::mem::replace(&mut held.ends, ends) {
+        if let Some(before) = std::mem::replace(&mut tracked.expires_at, expires_at) {
             self.expiring.remove(&(before, id.to_word()));
         }
-        if let Some(ends) = ends {
-            self.expiring.insert((ends, id.to_word()), id);
+        if let Some(expires_at) = expires_at {
+            self.expiring.insert((expires_at, id.to_word()), id);
         }
     }
 }
 
-/// A pass as it is attached to an upgrade.
+/// Wraps a grant so that it can be attached to an upgrade request.
 #[must_use]
-pub fn attach(pass: Pass) -> Attached {
-    let pass: Arc<dyn Any + Send + Sync> = Arc::new(pass);
-    Attached(pass)
+pub fn attach_grant(grant: SessionGrant) -> Attached {
+    let grant: Arc<dyn Any + Send + Sync> = Arc::new(grant);
+    Attached(grant)
 }
 
 impl SessionApp {
-    /// Decides about an upgrade without waiting: what takes longer is done elsewhere and asked for again.
-    pub(super) fn judge(&mut self, engine: &Engine<Session>, id: ConnId, head: &mut UpgradeHead) -> Admission {
-        let gate = &self.links.gate;
-        if !gate.has_policy() {
-            return Admission::Open;
+    /// Decides on an upgrade without blocking. Expensive credential checks run on another thread, and admission is then
+    /// retried.
+    pub(super) fn authorize_upgrade(
+        &mut self,
+        engine: &ShardEngine<ConnectionSession>,
+        id: ConnId,
+        head: &mut UpgradeRequest,
+    ) -> UpgradeDecision {
+        let authenticator = &self.context.authenticator;
+        if !authenticator.has_policy() {
+            return UpgradeDecision::Accept;
         }
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
-        // One that has been reset has none, and its guess would be counted for nobody.
-        let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else { return Admission::HandOver };
-        let has_waited = self.passes.checked.remove(&id);
-        match gate.glance(&RequestHead { has_waited, ..RequestHead::new("GET", &head.target, fields, peer) }) {
-            Glance::Known(principal) => {
-                let (stream, publish) = target::wanted(&head.target);
-                let action = if publish { Action::DataPublish } else { Action::DataRead };
-                if !principal.allows(action, Resource::Stream(&stream)) {
-                    return Admission::HandOver;
+        // A reset connection has no peer address, so a failed attempt could not be rate-limited.
+        let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else {
+            return UpgradeDecision::HandOff;
+        };
+        let has_waited = self.grants.checked.remove(&id);
+        match authenticator.try_authenticate(&AuthRequestHead {
+            is_reattempt: has_waited,
+            ..AuthRequestHead::new("GET", &head.target, fields, peer)
+        }) {
+            FastAuthResult::Authenticated(principal) => {
+                let (stream, publish) = target::target_access(&head.target);
+                let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
+                if !principal.allows(action, AuthResource::Stream(&stream)) {
+                    return UpgradeDecision::HandOff;
                 }
                 head.target = without_ticket(&head.target);
-                head.pass = Some(attach(Pass { principal, action, stream }));
-                Admission::Open
+                head.auth = Some(attach_grant(SessionGrant { principal, action, stream }));
+                UpgradeDecision::Accept
             }
-            Glance::Check(check) => {
-                let inbox = self.links.inboxes[self.links.shard].clone();
-                let told = move || inbox.send(Command::App(Remote::Checked { conn: id }), 0);
-                if gate.check(check, told) { Admission::Wait } else { Admission::HandOver }
+            FastAuthResult::NeedsVerification(check) => {
+                let inbox = self.context.inboxes[self.context.shard].clone();
+                let on_done = move || inbox.send(ShardCommand::App(SessionMessage::CredentialChecked { conn: id }), 0);
+                if authenticator.verify(check, on_done) { UpgradeDecision::Wait } else { UpgradeDecision::HandOff }
             }
-            Glance::Elsewhere => Admission::HandOver,
+            FastAuthResult::NeedsSlowPath => UpgradeDecision::HandOff,
         }
     }
 
-    /// Sends home those whose passes have ended.
-    pub(super) fn end_passes(&mut self, engine: &mut Engine<Session>) {
-        // What is left has gone meanwhile, or is checked once more.
-        self.passes.checked.clear();
-        for id in self.passes.ended(&self.links.gate, SystemTime::now()) {
+    /// Closes the connections whose grants have expired.
+    pub(super) fn close_expired_sessions(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        // Remaining entries belong to closed connections; at worst a credential is checked again.
+        self.grants.checked.clear();
+        for id in self.grants.take_expired(&self.context.authenticator, SystemTime::now()) {
             match engine.session(id) {
-                Some(Session::Publisher(_)) => self.end_publisher(engine, id, CloseReason::CredentialsExpired),
+                Some(ConnectionSession::Publisher(_)) => {
+                    self.end_publisher(engine, id, CloseReason::CredentialsExpired)
+                }
                 _ => self.close(engine, id, &CloseReason::CredentialsExpired),
             }
         }
@@ -146,62 +166,66 @@ impl SessionApp {
 mod tests {
     use std::time::Duration;
 
-    use streamcast_auth::{Grants, PolicySources, Principal};
+    use streamcast_auth::{GrantSet, PolicySources, Principal};
 
     use super::*;
 
-    fn head(expires: Option<SystemTime>) -> UpgradeHead {
-        let principal = Principal::new("p", Grants::all(), expires);
-        let pass = attach(Pass { principal, action: Action::DataRead, stream: "r".to_owned() });
-        UpgradeHead { target: b"/r".to_vec(), headers: Vec::new(), pass: Some(pass), extension: None }
+    fn head(expires: Option<SystemTime>) -> UpgradeRequest {
+        let principal = Principal::new("p", GrantSet::all(), expires);
+        let grant = attach_grant(SessionGrant { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
+        UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None }
     }
 
     #[test]
-    fn passes_end_at_their_time_unless_their_connection_is_gone() {
-        let (mut passes, gate, now) = (Passes::default(), Gate::public(), SystemTime::now());
+    fn grants_expire_on_time_unless_removed() {
+        let (mut grants, authenticator, now) =
+            (ConnectionGrants::default(), Authenticator::public(), SystemTime::now());
         let id = |index| ConnId { index, generation: 1 };
         let later = now + Duration::from_secs(5);
-        passes.keep(id(0), &head(None));
-        passes.keep(id(1), &head(Some(later)));
-        passes.keep(id(2), &head(Some(later)));
-        passes.keep(id(3), &UpgradeHead { pass: None, ..head(None) });
-        passes.forget(id(2));
-        assert_eq!(passes.held.len(), 2);
-        assert!(passes.ended(&gate, later - Duration::from_secs(1)).is_empty());
-        assert_eq!(passes.ended(&gate, later), [id(1)]);
-        assert!(passes.ended(&gate, later).is_empty());
-        passes.forget(id(1));
-        passes.forget(id(0));
-        assert!(passes.held.is_empty() && passes.expiring.is_empty());
+        grants.insert(id(0), &head(None));
+        grants.insert(id(1), &head(Some(later)));
+        grants.insert(id(2), &head(Some(later)));
+        grants.insert(id(3), &UpgradeRequest { auth: None, ..head(None) });
+        grants.remove(id(2));
+        assert_eq!(grants.by_conn.len(), 2);
+        assert!(grants.take_expired(&authenticator, later - Duration::from_secs(1)).is_empty());
+        assert_eq!(grants.take_expired(&authenticator, later), [id(1)]);
+        assert!(grants.take_expired(&authenticator, later).is_empty());
+        grants.remove(id(1));
+        grants.remove(id(0));
+        assert!(grants.by_conn.is_empty() && grants.expiring.is_empty());
     }
 
     #[test]
-    fn a_pass_that_is_given_before_a_policy_and_comes_after_it_ends() {
+    fn grant_issued_before_policy_reload_is_revalidated() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "[anonymous.grants]\n\"data.read\" = \"r\"\n").expect("written");
-        let gate = Gate::open(
+        let authenticator = Authenticator::open(
             &PolicySources { policy: Some(path.clone()), keys: None },
             || (),
-            &streamcast_sys::telemetry::Vitals::default(),
+            &streamcast_sys::telemetry::PanicMonitor::default(),
         )
         .expect("a policy");
-        let Glance::Known(principal) = gate.glance(&RequestHead::new("GET", b"/r", [].into_iter(), None)) else {
+        let FastAuthResult::Authenticated(principal) =
+            authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", [].into_iter(), None))
+        else {
             panic!("nobody is let in")
         };
         let given = || {
-            let pass = Pass { principal: principal.clone(), action: Action::DataRead, stream: "r".to_owned() };
-            UpgradeHead { pass: Some(attach(pass)), ..head(None) }
+            let grant =
+                SessionGrant { principal: principal.clone(), action: AuthAction::DataRead, stream: "r".to_owned() };
+            UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
         };
-        let (mut passes, now) = (Passes::default(), SystemTime::now());
+        let (mut grants, now) = (ConnectionGrants::default(), SystemTime::now());
         let id = |index| ConnId { index, generation: 1 };
-        passes.keep(id(0), &given());
-        assert!(passes.ended(&gate, now).is_empty());
+        grants.insert(id(0), &given());
+        assert!(grants.take_expired(&authenticator, now).is_empty());
         std::fs::write(&path, "").expect("written");
-        gate.reload().expect("another policy");
-        assert_eq!(passes.ended(&gate, now), [id(0)]);
-        passes.keep(id(1), &given());
-        assert_eq!(passes.ended(&gate, now), [id(1)]);
-        assert!(passes.ended(&gate, now).is_empty());
+        authenticator.reload().expect("another policy");
+        assert_eq!(grants.take_expired(&authenticator, now), [id(0)]);
+        grants.insert(id(1), &given());
+        assert_eq!(grants.take_expired(&authenticator, now), [id(1)]);
+        assert!(grants.take_expired(&authenticator, now).is_empty());
     }
 }

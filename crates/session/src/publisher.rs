@@ -1,186 +1,202 @@
-//! Publisher sessions (wire.md sections 4 and 5): frames in, jobs to the writer, replies in order.
+//! Publisher sessions: parse publish frames, submit them to the writer and reply in order (docs/reference/protocol.md,
+//! "Publishing").
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{Append, Job, Outcome};
+use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
 use streamcast_proto::frame;
 use streamcast_proto::frame::opcode;
 use streamcast_proto::wire::row::build_block;
-use streamcast_proto::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark, Refusal, Run, reply};
-use streamcast_shards::{ConnId, Engine};
+use streamcast_proto::wire::{
+    CloseReason, GreetingRef, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef, PublisherRun, reply,
+};
+use streamcast_shards::{ConnId, ShardEngine};
 use streamcast_sys::telemetry::now_us;
 
-use super::app::{Session, SessionApp, text_frame};
-use super::greeting::Prepared;
-use super::hub::Interest;
-use super::remote::{LIVE_ORIGIN_NONE, LiveRows, Remote, Token};
-use super::served::{ServedStream, end_offset};
+use super::app::{ConnectionSession, SessionApp, text_frame};
+use super::greeting::EncodedGreeting;
+use super::hub::BlockSubscriptionState;
+use super::remote::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
+use super::served::{ServedStream, load_end_offset};
 
-/// A publisher of short frames whose rows come to more than this with all their columns has had its turn.
-const GROWN_BYTES: usize = 256 * 1024;
+/// A publisher yields to other connections after its short frames have expanded to this many bytes of canonical rows.
+const MAX_EXPANDED_BYTES: usize = 256 * 1024;
 
-/// When so many waiting frames have found no room, those behind them are not tried: there may be thousands, at every commit.
-const MOST_REFUSED: usize = 16;
+/// Retrying waiting publishers stops after this many failures, because there may be thousands at every commit.
+const MAX_FAILED_RETRIES: usize = 16;
 
-/// What ends a publisher once its replies are queued.
-enum Ending {
-    /// Close with a reason.
+/// How to close a publisher connection once all its replies are queued.
+enum PublisherCloseAction {
+    /// Close with the given reason.
     Close(CloseReason),
-    /// Answer the peer's close.
+    /// Echo the peer's close frame.
     Echo,
 }
 
-/// What a publisher is still to be told, frame by frame.
-enum Owed {
-    /// This reply, once those before it are there.
-    Reply(Vec<u8>),
-    /// What the writer says of a frame with so many rows.
-    Frame {
+/// The reply that a publisher is due for one frame.
+enum PendingReply {
+    /// An encoded reply, waiting for earlier replies.
+    Ready(Vec<u8>),
+    /// A frame with `rows` rows that awaits the writer's outcome.
+    AwaitingCommit {
         rows: u32,
-        /// Whether the next frame went to the writer with it: one answer is for both.
-        joined: bool,
+        /// Whether the next frame was merged into the same job, so that one outcome covers both.
+        merged_with_next: bool,
     },
 }
 
-/// A frame that is accepted and not passed on yet.
-struct Stashed {
-    size: Size,
-    kept: Kept,
+/// A valid publish frame that is waiting for queue capacity or for the publisher's window.
+struct BackpressuredFrame {
+    size: PublishFrameSize,
+    buffered: BufferedPublishFrame,
 }
 
-/// What the rows of a frame take in the writer's queue.
+/// Rows and bytes that a publish frame occupies in the writer's queue.
 #[derive(Clone, Copy)]
-struct Size {
+struct PublishFrameSize {
     rows: usize,
     bytes: usize,
 }
 
-enum Kept {
+enum BufferedPublishFrame {
     Parsed(PublishFrame),
-    /// As it came, where that is much less than with all columns written out.
+    /// The original text, kept when it is much smaller than the canonical rows.
     Text(Box<[u8]>),
 }
 
-/// A connection that publishes.
-pub struct Publisher {
+/// State of a connection that publishes rows.
+pub struct PublisherSession {
     pub(super) stream: Arc<ServedStream>,
-    /// The exactly-once id, as asked for and from the claim on.
+    /// Publisher id, if the connection uses exactly-once publishing.
     publisher: Option<Arc<str>>,
-    /// Whether it has its greeting, which comes before every reply.
+    /// Whether the greeting has been queued. It precedes all replies.
     greeted: bool,
-    /// In frame order. The first is always the writer's to answer.
-    owed: VecDeque<Owed>,
-    /// Replies that are next in line, as frames.
+    /// Outstanding replies in frame order. The first always awaits the writer.
+    pending_replies: VecDeque<PendingReply>,
+    /// Encoded reply frames that are ready to be queued on the connection.
     replies: Vec<u8>,
-    /// A frame that waits for a reply to go out, or for room.
-    stashed: Option<Stashed>,
-    /// Whether it is among its hub's `waiting_publishers`.
-    waits_for_room: bool,
-    /// When its stashed frame first found no room.
+    /// The frame on which reading is paused.
+    backpressured: Option<BackpressuredFrame>,
+    /// Whether the connection is in its hub's `waiting_publishers`.
+    waits_for_capacity: bool,
+    /// Time at which the backpressured frame first failed to get capacity.
     waits_since: Option<Instant>,
-    /// Bytes that its short frames have come to since it last gave way for them.
-    grown_bytes: usize,
-    ending: Option<Ending>,
+    /// Canonical bytes produced from short frames since the connection last yielded.
+    expanded_bytes: usize,
+    ending: Option<PublisherCloseAction>,
     counted: bool,
 }
 
-impl Publisher {
-    /// It will be told nothing more. However long its peer takes to close: a stream that stops need not wait for that.
-    pub(super) fn leaves_stream(&mut self) {
+impl PublisherSession {
+    /// Removes the publisher from the stream's count, so that stopping the stream need not wait for the peer to close.
+    pub(super) fn detach_from_stream(&mut self) {
         if std::mem::take(&mut self.counted) {
             self.stream.counters.publishers.fetch_sub(1, Relaxed);
         }
     }
 
-    /// The frame that waits, if one does, is never passed on.
-    fn drop_stashed(&mut self) {
-        self.stashed = None;
+    /// Discards the backpressured frame, if any.
+    fn drop_backpressured(&mut self) {
+        self.backpressured = None;
         if let Some(since) = self.waits_since.take() {
-            self.stream.note_gone(since);
+            self.stream.clear_waiter(since);
         }
     }
 
-    /// The reply to a frame that is not (or not alone) the writer's to answer.
+    /// Adds a reply that does not depend on the writer, after all outstanding replies.
     fn reply(&mut self, payload: &[u8]) {
-        if self.owed.is_empty() {
-            frame::push_frame(&mut self.replies, opcode::TEXT, payload);
+        if self.pending_replies.is_empty() {
+            frame::push_frame(&mut self.replies, opcode::OPCODE_TEXT, payload);
         } else {
-            self.owed.push_back(Owed::Reply(text_frame(payload)));
+            self.pending_replies.push_back(PendingReply::Ready(text_frame(payload)));
         }
     }
 
-    /// The writer has answered the oldest of its frames, with those that went to it together. `reply` writes what is said of
-    /// one with so many rows, if anything.
-    fn settle(&mut self, scratch: &mut Vec<u8>, mut reply: impl FnMut(&mut Vec<u8>, u32)) {
-        while let Some(Owed::Frame { rows, joined }) = self.owed.pop_front() {
+    /// Completes the oldest outstanding frame and any frames merged with it. `reply` encodes the reply for a frame with
+    /// the given row count, or writes nothing.
+    fn complete_oldest(&mut self, scratch: &mut Vec<u8>, mut reply: impl FnMut(&mut Vec<u8>, u32)) {
+        while let Some(PendingReply::AwaitingCommit { rows, merged_with_next }) = self.pending_replies.pop_front() {
             scratch.clear();
             reply(scratch, rows);
             if !scratch.is_empty() {
-                frame::push_frame(&mut self.replies, opcode::TEXT, scratch);
+                frame::push_frame(&mut self.replies, opcode::OPCODE_TEXT, scratch);
             }
-            if !joined {
+            if !merged_with_next {
                 break;
             }
         }
-        while let Some(Owed::Reply(reply)) = self.owed.front() {
+        while let Some(PendingReply::Ready(reply)) = self.pending_replies.front() {
             self.replies.extend_from_slice(reply);
-            self.owed.pop_front();
+            self.pending_replies.pop_front();
         }
     }
 
-    fn numbering(&self) -> Numbering {
-        if self.publisher.is_some() { Numbering::ExactlyOnce } else { Numbering::Plain }
+    fn numbering(&self) -> PublishMode {
+        if self.publisher.is_some() { PublishMode::ExactlyOnce } else { PublishMode::Plain }
     }
 
-    /// One that has just filled its window is still read: its pings are answered however long the disk takes.
+    /// Whether to keep reading. A publisher whose window is exactly full is still read, so that its pings are answered
+    /// during slow commits.
     fn may_read(&self) -> bool {
         self.greeted
-            && !self.waits_for_room
+            && !self.waits_for_capacity
             && self.ending.is_none()
-            && self.owed.len() <= self.stream.settings.max_in_flight_frames as usize
+            && self.pending_replies.len() <= self.stream.settings.max_in_flight_frames as usize
     }
 }
 
 impl SessionApp {
     pub(super) fn begin_publisher(
         &mut self,
-        engine: &mut Engine<Session>,
+        engine: &mut ShardEngine<ConnectionSession>,
         id: ConnId,
         stream: Arc<ServedStream>,
         publisher: Option<String>,
-        run: Run,
+        run: PublisherRun,
     ) -> Result<(), CloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(CloseReason::ExactlyOnceUnavailable);
         }
         stream.counters.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
-        let session = Publisher {
+        let session = PublisherSession {
             stream: Arc::clone(&stream),
             publisher: publisher.clone(),
             greeted: publisher.is_none(),
-            owed: VecDeque::new(),
+            pending_replies: VecDeque::new(),
             replies: Vec::new(),
-            stashed: None,
-            waits_for_room: false,
+            backpressured: None,
+            waits_for_capacity: false,
             waits_since: None,
-            grown_bytes: 0,
+            expanded_bytes: 0,
             ending: None,
             counted: true,
         };
         if let Some(slot) = engine.session(id) {
-            *slot = Session::Publisher(Box::new(session));
+            *slot = ConnectionSession::Publisher(Box::new(session));
         }
         match (publisher, stream.journal_id) {
             (Some(publisher), Some(journal_id)) => {
-                // Nothing is read before the claim is settled and the greeting with its mark is queued.
+                // Pause until the claim is resolved and the greeting with the publisher's mark is queued.
                 engine.pause_reading(id);
                 let read_at = Instant::now();
-                let (service, token, has_left) = (stream.counters.service, self.token(id), engine.has_peer_left(id));
-                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left, read_at, run });
+                let (generation, token, has_left) =
+                    (stream.counters.generation, self.token(id), engine.has_peer_hung_up(id));
+                self.submit_job(
+                    engine,
+                    WriterJob::Claim {
+                        stream: journal_id,
+                        generation,
+                        publisher,
+                        token,
+                        is_disconnected: has_left,
+                        read_at,
+                        run,
+                    },
+                );
             }
             _ => self.greet_publisher(engine, id, &stream, None),
         }
@@ -189,140 +205,148 @@ impl SessionApp {
 
     fn greet_publisher(
         &self,
-        engine: &mut Engine<Session>,
+        engine: &mut ShardEngine<ConnectionSession>,
         id: ConnId,
         stream: &ServedStream,
-        mark: Option<PublisherMark<'_>>,
+        mark: Option<PublisherMarkRef<'_>>,
     ) {
-        let greeting =
-            Greeting { end_offset: end_offset(&stream.counters.end_offset), publisher: mark, ..stream.greeting() };
-        Prepared::of(&greeting).queue(engine, id);
+        let greeting = GreetingRef {
+            end_offset: load_end_offset(&stream.counters.end_offset),
+            publisher: mark,
+            ..stream.greeting()
+        };
+        EncodedGreeting::new(&greeting).queue(engine, id);
     }
 
-    pub(super) fn claimed(
+    pub(super) fn on_claimed(
         &mut self,
-        engine: &mut Engine<Session>,
+        engine: &mut ShardEngine<ConnectionSession>,
         id: ConnId,
         last_seq: u64,
         last_offset: Option<i64>,
     ) {
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let (stream, Some(publisher)) = (Arc::clone(&session.stream), session.publisher.clone()) else { return };
         session.greeted = true;
-        let mark = PublisherMark { id: &publisher, last_seq, last_offset };
+        let mark = PublisherMarkRef { id: &publisher, last_seq, last_offset };
         self.greet_publisher(engine, id, &stream, Some(mark));
         engine.resume_reading(id);
     }
 
-    /// A publish frame (wire.md section 4.2).
-    pub(super) fn publish(&mut self, engine: &mut Engine<Session>, id: ConnId, payload: &[u8]) {
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
+    /// Handles a publish frame (docs/reference/protocol.md, "Publishing").
+    pub(super) fn publish(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, payload: &[u8]) {
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         if session.ending.is_some() {
             return;
         }
-        // Judged when it is whole: until the last fragment its size is not known. The ceiling bounds what is kept so long.
+        // The stream's limit applies to the reassembled message. Until then, the transport limit bounds buffering.
         if payload.len() > session.stream.settings.max_message_bytes as usize {
             let reason = self.too_big(&session.stream, payload.len() as u64);
             return self.end_publisher(engine, id, reason);
         }
-        // A shard that is far behind reads its sockets long before the message that says so.
-        if session.stream.counters.is_leaving.load(Relaxed) {
+        // Check the flag directly: a lagging shard reads sockets long before it reaches the stop message in its inbox.
+        if session.stream.counters.is_stopping.load(Relaxed) {
             return self.end_publisher(engine, id, CloseReason::StreamStopping);
         }
         match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
             Ok(frame) => {
-                let size = Size { rows: frame.rows.count(), bytes: frame.rows.body.len() };
-                let has_grown = size.bytes > 4 * payload.len();
-                if self.take_room(session, id, size) {
-                    session.grown_bytes += if has_grown { size.bytes } else { 0 };
-                    if session.grown_bytes > GROWN_BYTES {
-                        session.grown_bytes = 0;
+                let size = PublishFrameSize { rows: frame.rows.count(), bytes: frame.rows.body.len() };
+                let is_expanded = size.bytes > 4 * payload.len();
+                if self.reserve_capacity(session, id, size) {
+                    session.expanded_bytes += if is_expanded { size.bytes } else { 0 };
+                    if session.expanded_bytes > MAX_EXPANDED_BYTES {
+                        session.expanded_bytes = 0;
                         engine.yield_reading(id);
                     }
                     return self.submit(engine, id, frame);
                 }
-                let kept = if has_grown { Kept::Text(payload.into()) } else { Kept::Parsed(frame) };
-                session.stashed = Some(Stashed { size, kept });
+                let buffered = if is_expanded {
+                    BufferedPublishFrame::Text(payload.into())
+                } else {
+                    BufferedPublishFrame::Parsed(frame)
+                };
+                session.backpressured = Some(BackpressuredFrame { size, buffered });
                 engine.pause_reading(id);
             }
             Err(refusal) => {
                 session.stream.counters.refused_frames_total.fetch_add(1, Relaxed);
                 self.scratch.clear();
                 match refusal {
-                    Refusal::BadFrame(detail) => reply::push_bad_frame(&mut self.scratch, &detail),
-                    Refusal::Rejected(detail) => reply::push_rejected(&mut self.scratch, &detail),
+                    PublishFrameError::BadFrame(detail) => reply::push_bad_frame_reply(&mut self.scratch, &detail),
+                    PublishFrameError::Rejected(detail) => reply::push_rejected_reply(&mut self.scratch, &detail),
                 }
                 session.reply(&self.scratch);
-                // It may owe answers to others before.
+                // The reply may be queued behind others and overflow the window.
                 if !session.may_read() {
                     engine.pause_reading(id);
                 }
-                // Megabytes may have been written out for it, and no queue holds its publisher back for them.
+                // Parsing may have produced megabytes, and no queue limit slows a publisher of rejected frames.
                 engine.yield_reading(id);
                 self.after_replies(engine, id);
             }
         }
     }
 
-    /// What a publisher is told of a message that is over the limit of its stream, or over the ceiling.
+    /// Close reason for a message above the stream's size limit or the transport limit.
     pub(super) fn too_big(&self, stream: &ServedStream, size_bytes: u64) -> CloseReason {
-        let limit_bytes = stream.settings.max_message_bytes.min(self.catalog.bounds.transport_max_bytes);
+        let limit_bytes = stream.settings.max_message_bytes.min(self.streams.limits.transport_max_bytes);
         CloseReason::TooBig { size: size_bytes, limit: u64::from(limit_bytes), stream: stream.name.clone() }
     }
 
-    /// Takes the room for a frame, if the publisher's window has a place and the queue has room. For that it is lined up otherwise.
-    fn take_room(&mut self, session: &mut Publisher, id: ConnId, size: Size) -> bool {
+    /// Reserves capacity for a frame. Returns `false` if the publisher's window is full, or if the queue is full, in
+    /// which case the publisher is added to the wait list.
+    fn reserve_capacity(&mut self, session: &mut PublisherSession, id: ConnId, size: PublishFrameSize) -> bool {
         let stream = &session.stream;
-        if session.owed.len() >= stream.settings.max_in_flight_frames as usize {
+        if session.pending_replies.len() >= stream.settings.max_in_flight_frames as usize {
             return false;
         }
         let waited = session.waits_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let takes_room = || match stream.durable() {
-            true => self.catalog.reserve_in_turn(stream, size.rows as i64, size.bytes, waited),
-            false => !stream.is_in_arrears(),
+        let try_reserve = || match stream.durable() {
+            true => self.streams.reserve_fairly(stream, size.rows as i64, size.bytes, waited),
+            false => !stream.is_backpressured(),
         };
-        if !takes_room() {
-            // Asked for before the second look, so that room made in between is not missed.
-            self.catalog.wait_for_room(stream, self.links.shard);
-            if !takes_room() {
-                session.waits_for_room = true;
+        if !try_reserve() {
+            // Register before checking again, so that capacity freed in between is not missed.
+            self.streams.request_capacity(stream, self.context.shard);
+            if !try_reserve() {
+                session.waits_for_capacity = true;
                 self.hubs[stream.index as usize].waiting_publishers.push_back(id);
             }
         }
-        if session.waits_for_room {
-            stream.note_refused(*session.waits_since.get_or_insert_with(Instant::now));
+        if session.waits_for_capacity {
+            stream.record_waiter(*session.waits_since.get_or_insert_with(Instant::now));
         } else if let Some(since) = session.waits_since.take() {
-            stream.note_gone(since);
+            stream.clear_waiter(since);
             if stream.durable() {
-                self.catalog.had_its_turn(stream);
+                self.streams.record_served(stream);
             }
         }
-        !session.waits_for_room
+        !session.waits_for_capacity
     }
 
-    /// Queues a frame for commit that has its room.
-    fn submit(&mut self, engine: &mut Engine<Session>, id: ConnId, frame: PublishFrame) {
+    /// Submits a frame for which capacity has been reserved.
+    fn submit(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, frame: PublishFrame) {
         let token = self.token(id);
-        let shard = self.links.shard;
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
+        let shard = self.context.shard;
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let bytes = frame.rows.body.len();
         let ts_us = now_us();
-        let owed = Owed::Frame { rows: frame.rows.count() as u32, joined: false };
+        let pending = PendingReply::AwaitingCommit { rows: frame.rows.count() as u32, merged_with_next: false };
         let Some(journal_id) = stream.journal_id else {
-            session.owed.push_back(owed);
-            let rows = LiveRows { stream: stream.index, origin: token, rows: frame.rows, ts_us };
+            session.pending_replies.push_back(pending);
+            let rows = LiveOnlyRows { stream: stream.index, origin: token, rows: frame.rows, ts_us };
             return if stream.home_shard == shard {
-                self.order_live(engine, rows);
+                self.sequence_live_rows(engine, rows);
             } else {
-                stream.owe(bytes);
-                self.tell(stream.home_shard, Remote::Live(rows), bytes);
+                stream.add_fanout_bytes(bytes);
+                self.send_to_shard(stream.home_shard, SessionMessage::Live(rows), bytes);
             };
         };
-        self.links.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
-        let append = Append {
+        self.context.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
+        let append = AppendRequest {
             stream: journal_id,
-            service: stream.counters.service,
+            generation: stream.counters.generation,
             token,
             claim: session.publisher.clone(),
             first_seq: frame.first_seq,
@@ -331,121 +355,134 @@ impl SessionApp {
             ts_us,
             insert: None,
         };
-        let alone = match session.owed.back_mut() {
-            Some(Owed::Frame { joined, .. }) if stream.settings.group_commit => {
-                self.merge(append).map(|()| *joined = true).err()
+        let unmerged = match session.pending_replies.back_mut() {
+            Some(PendingReply::AwaitingCommit { merged_with_next, .. }) if stream.settings.group_commit => {
+                self.merge(append).map(|()| *merged_with_next = true).err()
             }
             _ => Some(append),
         };
-        session.owed.push_back(owed);
-        if let Some(append) = alone {
-            self.job(engine, Job::Append(append));
+        session.pending_replies.push_back(pending);
+        if let Some(append) = unmerged {
+            self.submit_job(engine, WriterJob::Append(append));
         }
     }
 
-    /// A job that the writer did not take any more: its rows are not queued.
-    pub(super) fn forget(&self, job: Job) {
-        let Job::Append(append) = job else { return };
-        if let Some(stream) = self.catalog.of_journal(append.stream) {
+    /// Releases the queue capacity of a job that the stopped writer did not accept.
+    pub(super) fn release_unsent_job(&self, job: WriterJob) {
+        let WriterJob::Append(append) = job else { return };
+        if let Some(stream) = self.streams.find_by_journal_id(append.stream) {
             stream.counters.queued_rows.fetch_sub(append.rows.count() as i64, Relaxed);
         }
-        self.links.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
+        self.context.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
     }
 
-    /// There may be room: frames that waited try again, the oldest first. One that is refused asks anew, for those behind it too.
-    pub(super) fn room(&mut self, engine: &mut Engine<Session>, stream: u32) {
+    /// Retries a stream's waiting publishers, oldest first. A failed retry registers for the next wakeup, on behalf of
+    /// the untried ones too.
+    pub(super) fn retry_waiting_publishers(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32) {
         let stream = stream as usize;
         let mut untried = std::mem::take(&mut self.hubs[stream].waiting_publishers);
-        while self.hubs[stream].waiting_publishers.len() < MOST_REFUSED
+        while self.hubs[stream].waiting_publishers.len() < MAX_FAILED_RETRIES
             && let Some(id) = untried.pop_front()
         {
-            let Some(Session::Publisher(session)) = engine.session(id) else { continue };
-            session.waits_for_room = false;
-            self.unstash(engine, id);
-            self.resume_if_room(engine, id);
+            let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { continue };
+            session.waits_for_capacity = false;
+            self.retry_backpressured(engine, id);
+            self.resume_if_allowed(engine, id);
         }
         let waiting = &mut self.hubs[stream].waiting_publishers;
         let refused = std::mem::replace(waiting, untried);
         refused.into_iter().rev().for_each(|id| waiting.push_front(id));
     }
 
-    /// Counts what waits for room.
-    pub(super) fn count_held(&self, engine: &mut Engine<Session>) {
+    /// Updates the gauge of bytes waiting for queue capacity.
+    pub(super) fn measure_backpressured(&self, engine: &mut ShardEngine<ConnectionSession>) {
         let waiting = self.hubs.iter().flat_map(|hub| &hub.waiting_publishers);
-        let held = waiting.map(|id| match engine.session(*id) {
-            Some(Session::Publisher(session)) => session.stashed.as_ref().map_or(0, |stashed| match &stashed.kept {
-                Kept::Parsed(_) => stashed.size.bytes,
-                Kept::Text(text) => text.len(),
-            }),
+        let sizes = waiting.map(|id| match engine.session(*id) {
+            Some(ConnectionSession::Publisher(session)) => {
+                session.backpressured.as_ref().map_or(0, |waiting_frame| match &waiting_frame.buffered {
+                    BufferedPublishFrame::Parsed(_) => waiting_frame.size.bytes,
+                    BufferedPublishFrame::Text(text) => text.len(),
+                })
+            }
             _ => 0,
         });
-        self.counters().held_bytes.store(held.sum::<usize>() as i64, Relaxed);
+        self.counters().backpressured_bytes.store(sizes.sum::<usize>() as i64, Relaxed);
     }
 
-    /// Passes on the frame that waits, or stops reading behind it.
-    pub(super) fn unstash(&mut self, engine: &mut Engine<Session>, id: ConnId) {
+    /// Submits the backpressured frame if there is capacity; otherwise pauses reading again.
+    pub(super) fn retry_backpressured(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
         let is_open = !engine.is_closing(id);
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
-        let Some(stashed) = session.stashed.take().filter(|_| is_open) else { return session.drop_stashed() };
-        if !self.take_room(session, id, stashed.size) {
-            session.stashed = Some(stashed);
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
+        let Some(waiting_frame) = session.backpressured.take().filter(|_| is_open) else {
+            return session.drop_backpressured();
+        };
+        if !self.reserve_capacity(session, id, waiting_frame.size) {
+            session.backpressured = Some(waiting_frame);
             return engine.pause_reading(id);
         }
-        let frame = match stashed.kept {
-            Kept::Parsed(frame) => Ok(frame),
-            Kept::Text(text) => self.parser.parse(session.stream.schema.as_ref(), session.numbering(), &text),
+        let frame = match waiting_frame.buffered {
+            BufferedPublishFrame::Parsed(frame) => Ok(frame),
+            BufferedPublishFrame::Text(text) => {
+                self.parser.parse(session.stream.schema.as_ref(), session.numbering(), &text)
+            }
         };
         match frame {
             Ok(frame) => self.submit(engine, id, frame),
-            // The same text was accepted before.
-            Err(_) => self.end_publisher(engine, id, CloseReason::Unexpected),
+            // Not expected: the same text parsed successfully before.
+            Err(_) => self.end_publisher(engine, id, CloseReason::InternalError),
         }
     }
 
-    /// A frame that waited for the window goes when reading goes on, and not here: it would have a transaction to itself.
-    fn resume_if_room(&self, engine: &mut Engine<Session>, id: ConnId) {
-        if let Some(Session::Publisher(session)) = engine.session(id)
+    /// Resumes reading if allowed. A frame that waited for the window is submitted when reading resumes, so that it
+    /// shares a transaction with the following frames.
+    fn resume_if_allowed(&self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+        if let Some(ConnectionSession::Publisher(session)) = engine.session(id)
             && session.may_read()
         {
             engine.resume_reading(id);
         }
     }
 
-    /// The writer's answers, in the order of the frames of each connection.
-    pub(super) fn settle(&mut self, engine: &mut Engine<Session>, outcomes: Vec<(ConnId, Outcome)>) {
+    /// Handles commit outcomes, which arrive in frame order for each connection.
+    pub(super) fn on_outcomes(
+        &mut self,
+        engine: &mut ShardEngine<ConnectionSession>,
+        outcomes: Vec<(ConnId, AppendOutcome)>,
+    ) {
         let mut last = None;
         for (id, outcome) in outcomes {
             if last.is_some_and(|last| last != id) {
                 self.after_replies(engine, last.unwrap_or(id));
             }
             last = Some(id);
-            let Some(Session::Publisher(session)) = engine.session(id) else { continue };
+            let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { continue };
             let scratch = &mut self.scratch;
             match outcome {
-                Outcome::Ok { prior, first, .. } => {
+                AppendOutcome::Ok { prior, first, .. } => {
                     let mut next = session.stream.durable().then_some(first);
-                    session.settle(scratch, |out, rows| {
+                    session.complete_oldest(scratch, |out, rows| {
                         let count = rows - prior.len() as u32;
-                        reply::push_ok(out, &prior, next, count);
+                        reply::push_ok_reply(out, &prior, next, count);
                         next = next.map(|first| first + i64::from(count));
                     });
                 }
-                Outcome::Gap { expected, got } => {
-                    session.settle(scratch, |out, _| reply::push_gap(out, expected, &got));
+                AppendOutcome::Gap { expected, got } => {
+                    session.complete_oldest(scratch, |out, _| reply::push_gap_reply(out, expected, &got));
                 }
-                Outcome::CommitFailed(detail) => {
-                    session.settle(scratch, |out, _| reply::push_commit_failed(out, &detail));
+                AppendOutcome::CommitFailed(detail) => {
+                    session.complete_oldest(scratch, |out, _| reply::push_commit_failed_reply(out, &detail));
                 }
-                // Its name is another's by now. Nobody could tell what a later answer is for, and any other end would say that all
-                // frames were answered.
-                Outcome::Lost => {
-                    session.owed.clear();
-                    session.ending = Some(Ending::Close(CloseReason::Superseded));
+                // Another connection now owns the publisher id. Later replies could not be matched to frames, and any
+                // other close code would imply that all frames were answered.
+                AppendOutcome::Fenced => {
+                    session.pending_replies.clear();
+                    session.ending = Some(PublisherCloseAction::Close(CloseReason::Superseded));
                 }
-                // Inserts come from elsewhere.
-                Outcome::Inserted { .. } | Outcome::KeyReused | Outcome::ReceiptsFull | Outcome::Stale => {
-                    session.settle(scratch, |_, _| {})
-                }
+                // These outcomes occur only for HTTP inserts.
+                AppendOutcome::Inserted { .. }
+                | AppendOutcome::KeyReused
+                | AppendOutcome::ReceiptsFull
+                | AppendOutcome::StaleValidator => session.complete_oldest(scratch, |_, _| {}),
             }
         }
         if let Some(id) = last {
@@ -453,60 +490,70 @@ impl SessionApp {
         }
     }
 
-    /// Queues the replies that are in line, then ends or reads on.
-    fn after_replies(&mut self, engine: &mut Engine<Session>, id: ConnId) {
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
+    /// Queues the ready replies, then closes the connection or resumes reading.
+    fn after_replies(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let replies = std::mem::take(&mut session.replies);
-        let ending = if session.owed.is_empty() { session.ending.take() } else { None };
+        let ending = if session.pending_replies.is_empty() { session.ending.take() } else { None };
         if ending.is_some() {
-            session.leaves_stream();
+            session.detach_from_stream();
         }
         if !replies.is_empty() {
             engine.queue(id, replies);
         }
         match ending {
-            Some(Ending::Close(reason)) => self.close(engine, id, &reason),
-            Some(Ending::Echo) => engine.echo_close(id),
-            None => self.resume_if_room(engine, id),
+            Some(PublisherCloseAction::Close(reason)) => self.close(engine, id, &reason),
+            Some(PublisherCloseAction::Echo) => engine.echo_close(id),
+            None => self.resume_if_allowed(engine, id),
         }
     }
 
-    /// Takes no more frames and closes with `reason` when everything accepted is answered.
-    pub(super) fn end_publisher(&mut self, engine: &mut Engine<Session>, id: ConnId, reason: CloseReason) {
-        self.end(engine, id, Ending::Close(reason));
+    /// Stops accepting frames, and closes with `reason` once all accepted frames are answered.
+    pub(super) fn end_publisher(
+        &mut self,
+        engine: &mut ShardEngine<ConnectionSession>,
+        id: ConnId,
+        reason: CloseReason,
+    ) {
+        self.end(engine, id, PublisherCloseAction::Close(reason));
     }
 
-    /// The peer closes: its accepted frames are answered first.
-    pub(super) fn publisher_leaves(&mut self, engine: &mut Engine<Session>, id: ConnId) {
-        self.end(engine, id, Ending::Echo);
+    /// Handles the peer's close frame. Accepted frames are answered before the close is echoed.
+    pub(super) fn on_publisher_close(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+        self.end(engine, id, PublisherCloseAction::Echo);
     }
 
-    fn end(&mut self, engine: &mut Engine<Session>, id: ConnId, ending: Ending) {
-        let Some(Session::Publisher(session)) = engine.session(id) else { return };
-        session.drop_stashed();
+    fn end(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, ending: PublisherCloseAction) {
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
+        session.drop_backpressured();
         session.ending.get_or_insert(ending);
         engine.pause_reading(id);
         self.after_replies(engine, id);
     }
 
-    pub(super) fn publisher_gone(&mut self, engine: &mut Engine<Session>, id: ConnId, mut publisher: Publisher) {
-        publisher.leaves_stream();
-        publisher.drop_stashed();
+    pub(super) fn on_publisher_removed(
+        &mut self,
+        engine: &mut ShardEngine<ConnectionSession>,
+        id: ConnId,
+        mut publisher: PublisherSession,
+    ) {
+        publisher.detach_from_stream();
+        publisher.drop_backpressured();
         if let (Some(claim), Some(stream)) = (publisher.publisher, publisher.stream.journal_id) {
             let token = self.token(id);
-            self.job(engine, Job::Release { stream, publisher: claim, token });
+            self.submit_job(engine, WriterJob::Release { stream, publisher: claim, token });
         }
-        if publisher.waits_for_room {
+        if publisher.waits_for_capacity {
             self.hubs[publisher.stream.index as usize].waiting_publishers.retain(|waiting| *waiting != id);
         }
     }
 
-    /// Puts rows of a live-only stream in order: its home shard is where they all come together.
-    pub(super) fn order_live(&mut self, engine: &mut Engine<Session>, live: LiveRows) {
+    /// Sequences rows of a live-only stream on its home shard, and distributes the block to the interested shards.
+    pub(super) fn sequence_live_rows(&mut self, engine: &mut ShardEngine<ConnectionSession>, live: LiveOnlyRows) {
         let hub = &self.hubs[live.stream as usize];
         let count = live.rows.count() as u32;
         let counters = &hub.stream.counters;
-        // Publishers on other shards may have a stamp that is a little older.
+        // Keep timestamps monotonic: rows from another shard may have been stamped slightly earlier.
         let ts_us = live.ts_us.max(counters.last_send_us.load(Relaxed));
         let block = build_block(None, &[(count, ts_us)], live.rows.iter(), live.rows.body.len());
         counters.rows_total.fetch_add(u64::from(count), Relaxed);
@@ -514,13 +561,13 @@ impl SessionApp {
         counters.last_send_us.store(ts_us, Relaxed);
         counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);
-        if hub.interest == Interest::On {
+        if hub.interest == BlockSubscriptionState::On {
             self.append(engine, live.stream, &block);
         }
-        let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| Token::from_word(live.origin));
+        let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| ConnectionToken::from_word(live.origin));
         let mut shards = self.hubs[live.stream as usize].interested_shards.clone();
         if let Some(origin) = origin
-            && origin.shard != self.links.shard
+            && origin.shard != self.context.shard
             && !shards.contains(&origin.shard)
         {
             shards.push(origin.shard);
@@ -529,24 +576,24 @@ impl SessionApp {
             let wants = self.hubs[live.stream as usize].interested_shards.contains(&shard);
             let blocks = if wants { vec![(live.stream, Arc::clone(&block))] } else { Vec::new() };
             let outcomes = match origin {
-                Some(origin) if origin.shard == shard => vec![(origin.conn, ordered(count))],
+                Some(origin) if origin.shard == shard => vec![(origin.conn, live_outcome(count))],
                 _ => Vec::new(),
             };
-            // However full the inbox is: these are bounded by the arrears, and no log has them.
+            // Send regardless of inbox size: backpressure bounds these blocks, and they cannot be replayed.
             let bytes = if wants { block.frames.len() } else { 0 };
-            self.hubs[live.stream as usize].stream.owe(bytes);
-            self.tell(shard, Remote::Commit { blocks, outcomes }, bytes);
+            self.hubs[live.stream as usize].stream.add_fanout_bytes(bytes);
+            self.send_to_shard(shard, SessionMessage::Commit { blocks, outcomes }, bytes);
         }
-        self.note_arrears(engine, live.stream, block.frames.len());
+        self.check_backpressure(engine, live.stream, block.frames.len());
         if let Some(origin) = origin
-            && origin.shard == self.links.shard
+            && origin.shard == self.context.shard
         {
-            self.settle(engine, vec![(origin.conn, ordered(count))]);
+            self.on_outcomes(engine, vec![(origin.conn, live_outcome(count))]);
         }
     }
 }
 
-/// The outcome of rows that have no offsets.
-fn ordered(count: u32) -> Outcome {
-    Outcome::Ok { prior: Vec::new(), first: 0, count }
+/// Success outcome for rows of a live-only stream, which have no offsets.
+fn live_outcome(count: u32) -> AppendOutcome {
+    AppendOutcome::Ok { prior: Vec::new(), first: 0, count }
 }

@@ -1,228 +1,234 @@
-//! What other cores tell a shard's sessions.
+//! Messages from other threads to a shard's sessions.
 
 use std::sync::{Arc, mpsc};
 
-use streamcast_journal::Outcome;
-use streamcast_journal::reader::Page;
-use streamcast_proto::Block;
-use streamcast_proto::stream::replay::Resolution;
+use streamcast_journal::AppendOutcome;
+use streamcast_journal::reader::ReplayPage;
+use streamcast_proto::FrameBlock;
+use streamcast_proto::stream::replay::ReplayDecision;
 use streamcast_proto::wire::RowBatch;
-use streamcast_shards::inbox::InboxSender;
-use streamcast_shards::{Command, ConnId};
+use streamcast_shards::inbox::ShardInboxSender;
+use streamcast_shards::{ConnId, ShardCommand};
 
-/// A connection anywhere in the process: its shard and its id there.
+/// Identifies a connection across all shards of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Token {
-    /// The shard.
+pub struct ConnectionToken {
+    /// Index of the shard that owns the connection.
     pub shard: usize,
-    /// The connection on it.
+    /// Id of the connection within that shard.
     pub conn: ConnId,
 }
 
-impl Token {
-    /// As one word: the shard in the high eight bits.
+impl ConnectionToken {
+    /// Packs the token into a `u64`, with the shard index in the high eight bits.
     #[must_use]
-    pub fn to_word(self) -> u64 {
+    pub(crate) fn to_word(self) -> u64 {
         (self.shard as u64) << 56 | self.conn.to_word()
     }
 
-    /// The inverse of [`Token::to_word`].
+    /// The inverse of [`ConnectionToken::to_word`].
     #[must_use]
     pub fn from_word(word: u64) -> Self {
         Self { shard: (word >> 56) as usize, conn: ConnId::from_word(word) }
     }
 }
 
-/// Rows for a live-only stream, on their way to the shard that orders them.
+/// Rows published to a live-only stream, in transit to the home shard that sequences them.
 #[derive(Debug)]
-pub struct LiveRows {
-    /// The stream's place in the catalog.
+pub struct LiveOnlyRows {
+    /// Index of the stream in the stream table.
     pub stream: u32,
-    /// Who published; [`LIVE_ORIGIN_NONE`] for rows of the broker's own.
+    /// Packed [`ConnectionToken`] of the publisher, or [`LIVE_ORIGIN_NONE`].
     pub origin: u64,
-    /// The rows.
+    /// Validated rows in canonical encoding.
     pub rows: RowBatch,
-    /// When they were checked, in microseconds.
+    /// Time at which the rows were validated, in microseconds since the Unix epoch.
     pub ts_us: i64,
 }
 
-/// The origin of rows that nobody waits for.
+/// Origin of live-only rows that the broker generates itself and that need no reply.
 pub const LIVE_ORIGIN_NONE: u64 = u64::MAX;
 
-/// One message to the sessions of a shard.
+/// A message to the sessions of a shard.
 #[derive(Debug)]
-pub enum Remote {
-    /// Rows are durable (or ordered, without a log): first the blocks, then the outcomes.
+pub enum SessionMessage {
+    /// Rows were committed, or sequenced for a live-only stream. Blocks are processed before outcomes.
     Commit {
-        /// Stream and frames.
-        blocks: Vec<(u32, Arc<Block>)>,
-        /// Connection of this shard and what became of its oldest unanswered frame.
-        outcomes: Vec<(ConnId, Outcome)>,
+        /// Stream index and encoded frames of each block.
+        blocks: Vec<(u32, Arc<FrameBlock>)>,
+        /// For each connection on this shard, the outcome of its oldest unanswered job.
+        outcomes: Vec<(ConnId, AppendOutcome)>,
     },
-    /// A block was left out because this shard is too far behind; the stream's end after it.
+    /// A block was omitted because this shard's inbox is full.
     Skipped {
-        /// The stream.
+        /// Index of the stream in the stream table.
         stream: u32,
-        /// The offset after the block's last row.
+        /// Offset after the last row of the omitted block.
         end_offset: Option<i64>,
     },
-    /// From here on this shard gets the stream's blocks; everything below the frontier is readable.
-    Interested {
-        /// The stream.
+    /// The shard receives the stream's blocks from now on. All rows below `end_offset` can be replayed.
+    InterestConfirmed {
+        /// Index of the stream in the stream table.
         stream: u32,
-        /// The frontier; `None` without a log.
+        /// The frontier; `None` for a live-only stream.
         end_offset: Option<i64>,
     },
-    /// A shard wants (or no longer wants) the blocks of a live-only stream whose home is here.
+    /// Another shard starts or stops receiving the blocks of a live-only stream whose home is this shard.
     Interest {
-        /// The stream.
+        /// Index of the stream in the stream table.
         stream: u32,
-        /// The shard.
+        /// Index of the requesting shard.
         shard: usize,
-        /// Whether it wants them.
+        /// `true` to start receiving blocks, `false` to stop.
         on: bool,
     },
-    /// Rows to put in order here.
-    Live(LiveRows),
-    /// The publisher id is this connection's; its mark.
+    /// Rows of a live-only stream for this shard to sequence.
+    Live(LiveOnlyRows),
+    /// The connection's claim on a publisher id succeeded. Carries the publisher's mark.
     Claimed {
-        /// The connection.
+        /// Connection that made the claim.
         conn: ConnId,
-        /// The number of the last row.
+        /// Sequence number of the publisher's last committed row.
         last_seq: u64,
-        /// Its offset.
+        /// Offset of the publisher's last committed row, if any.
         last_offset: Option<i64>,
     },
-    /// The mark could not be read.
+    /// A claim failed because the publisher's mark could not be read.
     ClaimFailed {
-        /// The connection.
+        /// Connection that made the claim.
         conn: ConnId,
-        /// Why, for the log.
+        /// Error message to log.
         detail: String,
     },
-    /// A newer connection took the publisher id.
+    /// A newer connection has claimed the publisher id.
     Superseded {
-        /// The connection that had it.
+        /// Connection that lost the id.
         conn: ConnId,
     },
-    /// The credential that a connection showed has been checked.
-    Checked {
-        /// The connection, whose upgrade waits.
+    /// An asynchronous credential check has finished.
+    CredentialChecked {
+        /// Connection whose upgrade is waiting for the check.
         conn: ConnId,
     },
-    /// Rows have left the writer's queue, or the feeds of a live-only stream.
-    Room {
-        /// The stream.
+    /// The writer's queue has drained, or fan-out backpressure has lifted; waiting publishers should retry.
+    CapacityAvailable {
+        /// Index of the stream in the stream table.
         stream: u32,
     },
-    /// Where a replay starts.
+    /// A reader has resolved the start offset of a replay.
     Resolved {
-        /// The connection.
+        /// Connection that requested the replay.
         conn: ConnId,
-        /// The answer.
-        resolution: Resolution,
+        /// The start offset, or the reason for refusal.
+        resolution: ReplayDecision,
     },
-    /// A page of a replay.
+    /// A reader has produced a replay page.
     Page {
-        /// The connection.
+        /// Connection that requested the page.
         conn: ConnId,
-        /// The page.
-        page: Page,
+        /// The page's frames, or the read error.
+        page: ReplayPage,
     },
-    /// Take no more rows: close publishers once they have their answers.
+    /// Stop accepting rows, and close publishers once their accepted frames are answered.
     StopPublishers {
-        /// The stream; all if absent.
+        /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
-        /// Is dropped when the rows that were taken are passed on.
+        /// Dropped once all accepted rows have been submitted to the writer.
         done: mpsc::Sender<()>,
     },
-    /// Close subscribers: their stream goes out of service, or the broker stops.
+    /// Close subscribers because their stream or the broker is stopping.
     StopSubscribers {
-        /// The stream; all if absent.
+        /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
     },
-    /// The broker ends: no further block of a durable stream is for anybody. Answers still are.
-    GiveUp,
+    /// The broker is shutting down: discard further blocks of durable streams, but still deliver replies.
+    DiscardBlocks,
 }
 
-/// Sends a shard blocks and outcomes. Where over `max_inbox_bytes` wait for it already it only hears that there were blocks:
-/// its subscribers then go on from the log, or are dropped if their sockets are full.
+/// Sends committed blocks and publish outcomes to a shard.
+///
+/// If more than `max_inbox_bytes` are queued, blocks are replaced by [`SessionMessage::Skipped`]. The shard's
+/// subscribers then fall back to replay, or are dropped if their sockets are full.
 pub fn send_commit(
-    inbox: &InboxSender<Command<Remote>>,
+    inbox: &ShardInboxSender<ShardCommand<SessionMessage>>,
     max_inbox_bytes: u64,
-    mut blocks: Vec<(u32, Arc<Block>)>,
-    outcomes: Vec<(ConnId, Outcome)>,
+    mut blocks: Vec<(u32, Arc<FrameBlock>)>,
+    outcomes: Vec<(ConnId, AppendOutcome)>,
 ) {
     if !blocks.is_empty() && inbox.queued_bytes() > max_inbox_bytes {
-        // Those without frames take nothing, and say what was erased.
+        // Keep blocks without frames: they use no memory and carry erasures.
         blocks.retain(|(stream, block)| {
             if !block.frames.is_empty() {
-                inbox.send(Command::App(Remote::Skipped { stream: *stream, end_offset: block.end_offset }), 0);
+                inbox.send(
+                    ShardCommand::App(SessionMessage::Skipped { stream: *stream, end_offset: block.end_offset }),
+                    0,
+                );
             }
             block.frames.is_empty()
         });
     }
     let bytes = blocks.iter().map(|(_, block)| block.frames.len()).sum();
-    inbox.send(Command::App(Remote::Commit { blocks, outcomes }), bytes);
+    inbox.send(ShardCommand::App(SessionMessage::Commit { blocks, outcomes }), bytes);
 }
 
 #[cfg(test)]
 mod tests {
-    use streamcast_shards::inbox::inbox;
+    use streamcast_shards::inbox::shard_inbox;
 
     use super::*;
 
     const MAX_INBOX_BYTES: u64 = 1 << 20;
 
     #[test]
-    fn a_token_survives_being_one_word() {
+    fn token_round_trips_through_u64() {
         for (shard, index, generation) in [(0, 0, 1), (255, (1 << 28) - 1, (1 << 28) - 1), (3, 70_000, 5)] {
-            let token = Token { shard, conn: ConnId { index, generation } };
-            assert_eq!(Token::from_word(token.to_word()), token);
+            let token = ConnectionToken { shard, conn: ConnId { index, generation } };
+            assert_eq!(ConnectionToken::from_word(token.to_word()), token);
         }
     }
 
     #[test]
-    fn a_shard_that_has_too_much_before_it_gets_no_more_blocks() {
-        let (sender, inbox) = inbox().unwrap();
-        let block = Arc::new(Block { frames: vec![0; 4], ends: vec![4], end_offset: Some(8), ..Block::default() });
+    fn blocks_are_skipped_when_inbox_is_full() {
+        let (sender, inbox) = shard_inbox().unwrap();
+        let block =
+            Arc::new(FrameBlock { frames: vec![0; 4], ends: vec![4], end_offset: Some(8), ..FrameBlock::default() });
         let conn = ConnId { index: 1, generation: 1 };
         let send = || {
-            let outcomes = vec![(conn, Outcome::Ok { prior: Vec::new(), first: 7, count: 1 })];
+            let outcomes = vec![(conn, AppendOutcome::Ok { prior: Vec::new(), first: 7, count: 1 })];
             send_commit(&sender, MAX_INBOX_BYTES, vec![(3, Arc::clone(&block))], outcomes);
         };
         let take = || match inbox.take() {
-            Some(Command::App(Remote::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
+            Some(ShardCommand::App(SessionMessage::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
             _ => panic!("neither blocks nor outcomes"),
         };
-        sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
+        sender.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4, "the last one there is room for");
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4);
-        assert!(matches!(inbox.take(), Some(Command::App(Remote::StopSubscribers { stream: None }))));
+        assert!(matches!(inbox.take(), Some(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }))));
         assert_eq!(take(), (1, 1));
         let skipped = inbox.take();
-        assert!(matches!(skipped, Some(Command::App(Remote::Skipped { stream: 3, end_offset: Some(8) }))));
+        assert!(matches!(skipped, Some(ShardCommand::App(SessionMessage::Skipped { stream: 3, end_offset: Some(8) }))));
         assert_eq!(take(), (0, 1), "publishers are answered nevertheless");
         send();
         assert_eq!(take(), (1, 1), "there is room again");
     }
 
     #[test]
-    fn it_still_hears_of_what_was_erased() {
-        let (sender, inbox) = inbox().unwrap();
-        sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize + 1);
+    fn erasures_are_delivered_when_inbox_is_full() {
+        let (sender, inbox) = shard_inbox().unwrap();
+        sender.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize + 1);
         send_commit(
             &sender,
             MAX_INBOX_BYTES,
-            vec![(3, Arc::new(Block { taken_back: vec![7], ..Block::default() }))],
+            vec![(3, Arc::new(FrameBlock { erased_offsets: vec![7], ..FrameBlock::default() }))],
             Vec::new(),
         );
         inbox.take();
-        let Some(Command::App(Remote::Commit { blocks, .. })) = inbox.take() else { panic!("no commit") };
+        let Some(ShardCommand::App(SessionMessage::Commit { blocks, .. })) = inbox.take() else { panic!("no commit") };
         assert_eq!(
-            blocks.iter().map(|(stream, block)| (*stream, &*block.taken_back)).collect::<Vec<_>>(),
+            blocks.iter().map(|(stream, block)| (*stream, &*block.erased_offsets)).collect::<Vec<_>>(),
             [(3, &[7][..])]
         );
     }

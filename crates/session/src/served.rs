@@ -1,4 +1,4 @@
-//! The streams a broker serves, as every shard sees them.
+//! The table of served streams, shared by all shards, and admission to the writer's queue.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
@@ -9,104 +9,106 @@ use crossbeam_channel::{Receiver, Sender};
 use streamcast_proto::schema::Schema;
 use streamcast_sys::telemetry::StreamCounters;
 
-use super::late::Erased;
+use super::late::ErasureWatermark;
 
-/// After this wait for room a frame need not fit: shorter ones may take whatever is freed, for ever.
-const OVERDUE: Duration = Duration::from_secs(1);
+/// A frame that has waited this long for capacity may overshoot the queue limit. Smaller frames could otherwise starve
+/// it indefinitely.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One part in so many of the bytes that may wait for the writer is kept for streams of which nothing waits.
-const KEPT_SHARE: u64 = 8;
+/// One part in this many of the writer's queue is reserved for streams with no queued rows.
+const IDLE_STREAM_RESERVE_DIVISOR: u64 = 8;
 
-/// What is chosen for a stream.
+/// Per-stream publishing, replay and backpressure settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamSettings {
-    /// Whether publishers may name themselves (wire.md section 5).
+    /// Whether publishers may use a publisher id (docs/reference/protocol.md, "Exactly once").
     pub exactly_once: bool,
-    /// Whether its frames may share a transaction (wire.md section 4.5).
+    /// Whether publish frames may share a transaction (docs/reference/protocol.md, "Ordering and durability").
     pub group_commit: bool,
-    /// The most rows a replay may reach back; `None` for any number (wire.md section 7.3).
+    /// Maximum number of rows that a replay may reach back; `None` for unlimited.
     pub max_replay: Option<u64>,
-    /// Whether a subscriber that lags is served from the log again instead of being dropped.
+    /// Whether a lagging subscriber is switched to replay instead of being dropped.
     pub replay_when_slow: bool,
-    /// Frames a subscriber may be behind.
+    /// Maximum subscriber backlog in frames.
     pub max_backlog_frames: u32,
-    /// Bytes a subscriber may be behind.
+    /// Maximum subscriber backlog in bytes.
     pub max_backlog_bytes: u64,
-    /// Rows of all publishers that may wait for the writer.
+    /// Maximum rows of this stream in the writer's queue, across all publishers.
     pub max_inbound_rows: u32,
-    /// Replies one publisher may be owed.
+    /// Maximum unanswered frames per publisher.
     pub max_in_flight_frames: u32,
-    /// The largest publish frame, in bytes.
+    /// Maximum size of a publish frame in bytes.
     pub max_message_bytes: u32,
-    /// Whether inserts over HTTP are answered only when their rows are in the published table.
+    /// Whether HTTP inserts are acknowledged only once their rows are in the Iceberg table.
     pub inserts_wait: bool,
 }
 
-/// One stream in service.
+/// Configuration and shared runtime state of a stream that the broker serves.
 pub struct ServedStream {
-    /// Its place in the catalog.
+    /// Index in the [`StreamTable`].
     pub index: u32,
-    /// The name it is served under.
+    /// Name under which the stream is served.
     pub name: String,
-    /// Its columns; `None` for a live-only stream of any objects.
+    /// Row schema; `None` for a stream that accepts any JSON object.
     pub schema: Option<Schema>,
-    /// Its number in the journal; `None` without a log.
+    /// Numeric id of the stream in the journal; `None` for a live-only stream.
     pub journal_id: Option<u32>,
-    /// The UUID of a stream with a log.
+    /// UUID of a durable stream.
     pub stream_id: Option<String>,
-    /// The offset of the first row it ever gave or will give.
+    /// Offset of the stream's first row, past or future.
     pub first_offset: i64,
-    /// When a stream with a log was created, in microseconds.
+    /// Creation time of a durable stream, in microseconds since the Unix epoch.
     pub created_us: i64,
-    /// The first offset of the log of a migrated stream.
+    /// First offset of the current log, if the stream has been migrated.
     pub floor: Option<i64>,
-    /// URIs of its metadata documents: the plain copy and the version hint.
+    /// URIs of the stream metadata: the plain copy and the version hint.
     pub metadata: Option<(String, String)>,
-    /// What was chosen for it.
+    /// Publishing, replay and backpressure settings.
     pub settings: StreamSettings,
-    /// When it was retired, in microseconds, and where its log ends: it takes no rows any more (wire.md section 7.6).
+    /// For a retired stream, which accepts no rows: the retirement time in microseconds and the end offset.
     pub retired: Option<(i64, i64)>,
-    /// The shard that gives the rows of a live-only stream their order.
+    /// Shard that sequences the rows of a live-only stream.
     pub home_shard: usize,
-    /// What is counted of it.
+    /// Metrics of the stream.
     pub counters: Arc<StreamCounters>,
-    /// Who is to be told when there is room.
-    pub waiting_shards: WaitingShards,
-    /// Of a live-only stream: bytes on their way between shards, and a lump sum for each shard that has much left to send.
-    pub arrears_bytes: AtomicUsize,
-    /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
-    pub sleepers: AtomicUsize,
-    /// What shards know of its erasures before they come to them; the same at all places that it has had.
-    pub erased: Arc<Erased>,
-    /// Whether it has gone out of service, and sleepers are to wake for that. One that is deleted says so only once that
-    /// is recorded, so that they learn it.
-    pub is_over: AtomicBool,
+    /// Shards to notify when queue capacity becomes available.
+    pub waiting_shards: CapacityWaiters,
+    /// Fan-out backlog of a live-only stream: bytes in transit between shards, plus a fixed amount for each shard that
+    /// is behind.
+    pub fanout_bytes: AtomicUsize,
+    /// Number of long-poll requests waiting for a new row. Commit notifications are skipped while it is zero.
+    pub long_polls: AtomicUsize,
+    /// Erasures announced ahead of the shards' inboxes. Shared by all table entries that the stream has had.
+    pub erased: Arc<ErasureWatermark>,
+    /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
+    /// is recorded, so that woken requests see it.
+    pub is_stopped: AtomicBool,
 }
 
 impl ServedStream {
-    /// Whether it has a log.
+    /// Returns whether the stream is durable, as opposed to live-only.
     #[must_use]
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
     }
 
-    /// A frame that waits `since` then has found no room.
-    pub(super) fn note_refused(&self, since: Instant) {
+    /// Records that a frame has been waiting for capacity since `since`.
+    pub(super) fn record_waiter(&self, since: Instant) {
         let since_us = self.clock_us(since);
-        let older = |eldest_us| (eldest_us == 0 || since_us < eldest_us).then_some(since_us);
-        _ = self.waiting_shards.eldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
+        let older = |oldest_us| (oldest_us == 0 || since_us < oldest_us).then_some(since_us);
+        _ = self.waiting_shards.oldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
     }
 
-    /// That frame waits no longer.
-    pub(super) fn note_gone(&self, since: Instant) {
-        let eldest_us = &self.waiting_shards.eldest_us;
-        _ = eldest_us.compare_exchange(self.clock_us(since), 0, Ordering::Relaxed, Ordering::Relaxed);
+    /// Records that the frame waiting since `since` no longer waits.
+    pub(super) fn clear_waiter(&self, since: Instant) {
+        let oldest_us = &self.waiting_shards.oldest_us;
+        _ = oldest_us.compare_exchange(self.clock_us(since), 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Whether another frame is [`OVERDUE`] beside one that has `waited` so long.
-    fn has_elder(&self, waited: Duration) -> bool {
-        let eldest_us = self.waiting_shards.eldest_us.load(Ordering::Relaxed);
-        eldest_us != 0 && self.clock_us(Instant::now()) > eldest_us + (waited + OVERDUE).as_micros() as u64
+    /// Whether another frame has waited at least [`STARVATION_TIMEOUT`] longer than `waited`.
+    fn has_starving_waiter(&self, waited: Duration) -> bool {
+        let oldest_us = self.waiting_shards.oldest_us.load(Ordering::Relaxed);
+        oldest_us != 0 && self.clock_us(Instant::now()) > oldest_us + (waited + STARVATION_TIMEOUT).as_micros() as u64
     }
 
     fn clock_us(&self, at: Instant) -> u64 {
@@ -114,26 +116,26 @@ impl ServedStream {
     }
 }
 
-/// Shards with publishers that wait for room.
+/// The set of shards with publishers waiting for queue capacity on one stream.
 #[derive(Default)]
-pub struct WaitingShards {
-    /// One bit each.
+pub struct CapacityWaiters {
+    /// Bitset of shard indexes.
     words: [AtomicU64; 4],
-    /// How often some were taken.
+    /// Counter that rotates the wakeup order.
     rounds: AtomicUsize,
-    /// When the frame that has waited longest first found no room, in microseconds of the stream's service from 1; 0 if none
-    /// is known. When it has gone, the next that is refused takes its place.
-    eldest_us: AtomicU64,
+    /// Start of the longest current wait, in microseconds since the stream started plus one; 0 if unknown. After that
+    /// frame leaves, the next refused frame sets it.
+    oldest_us: AtomicU64,
 }
 
-impl WaitingShards {
-    /// False if it was among them.
+impl CapacityWaiters {
+    /// Adds a shard. Returns `false` if it was already in the set.
     fn add(&self, shard: usize) -> bool {
         let bit = 1 << (shard % 64);
         self.words[shard / 64 % 4].fetch_or(bit, Ordering::SeqCst) & bit == 0
     }
 
-    /// Those that asked since the last call. Who is told first gets the room, so each time it is another.
+    /// Removes and returns the waiting shards. The order rotates, because the shard woken first gets the capacity.
     pub fn take(&self) -> impl Iterator<Item = usize> + use<> {
         let mut words = [0; 4];
         for (word, waiting) in words.iter_mut().zip(&self.words) {
@@ -147,26 +149,26 @@ impl WaitingShards {
     }
 }
 
-/// What every catalog of a broker shares.
-pub struct CatalogBounds {
-    /// The largest message of any connection, in bytes.
+/// Broker-wide limits and queue state, shared by all versions of the [`StreamTable`].
+pub struct StreamTableLimits {
+    /// Maximum size of any WebSocket message, in bytes.
     pub transport_max_bytes: u32,
-    /// Bytes of rows that may wait for the writer, over all streams.
+    /// Capacity of the writer's queue across all streams, in bytes of rows.
     pub max_inbound_bytes: u64,
-    /// Bytes of rows that wait for the writer; kept by the writer's counters.
+    /// Returns the bytes of rows currently in the writer's queue.
     pub queued_bytes: Box<dyn Fn() -> i64 + Send + Sync>,
-    /// Names that are served but not listed.
+    /// Returns whether a served stream's name is omitted from listings.
     pub hidden: fn(&str) -> bool,
-    /// Whether a 4404 lists the names that are served; not where a registry may have more of them.
-    pub tells_names: bool,
-    /// Places of the streams that have asked the writer for room since it was last given. A shard asks once until it is told.
-    asking: (Sender<u32>, Receiver<u32>),
-    /// The place behind that of the stream which last got room that it had waited for.
-    next_in_turn: AtomicU32,
+    /// Whether close code 4404 lists the served streams. `false` if a registry may know further streams.
+    pub lists_names: bool,
+    /// Indexes of the streams waiting for writer queue capacity. A shard sends one request until it is notified.
+    capacity_requests: (Sender<u32>, Receiver<u32>),
+    /// Index after that of the stream which most recently obtained capacity after waiting.
+    next_stream: AtomicU32,
 }
 
-impl CatalogBounds {
-    /// Bounds of a new broker.
+impl StreamTableLimits {
+    /// Creates the limits, with name listing enabled and no waiting streams.
     #[must_use]
     pub fn new(
         transport_max_bytes: u32,
@@ -179,260 +181,269 @@ impl CatalogBounds {
             max_inbound_bytes,
             queued_bytes,
             hidden,
-            tells_names: true,
-            asking: crossbeam_channel::unbounded(),
-            next_in_turn: AtomicU32::new(0),
+            lists_names: true,
+            capacity_requests: crossbeam_channel::unbounded(),
+            next_stream: AtomicU32::new(0),
         }
     }
 }
 
-/// The streams in service at one moment. Never changed: a stream that comes or goes makes a new catalog, which
-/// the cores find through [`CatalogCell`].
+/// Immutable snapshot of the served streams. Each change creates a new table, published through [`SharedStreamTable`].
 #[derive(Clone)]
-pub struct Catalog {
-    /// By place; a stream that has gone keeps its place, so that what is under way for it finds it.
+pub struct StreamTable {
+    /// Streams by index. A removed stream keeps its entry, so that in-flight messages can still resolve it.
     streams: Vec<Arc<ServedStream>>,
     by_name: HashMap<String, u32>,
     by_journal_id: HashMap<u32, u32>,
-    /// Names that are between two states: who asks for them is told to come back.
-    held: HashSet<String>,
-    /// The sorted names that a 4404 lists.
+    /// Names of streams that are starting or stopping. Clients that request one are asked to retry.
+    reserved_names: HashSet<String>,
+    /// Sorted stream names listed in a 4404 close reason.
     pub listed_names: Vec<String>,
-    /// What all catalogs of the broker share.
-    pub bounds: Arc<CatalogBounds>,
+    /// Broker-wide limits, shared by all versions of the table.
+    pub limits: Arc<StreamTableLimits>,
 }
 
-impl Catalog {
-    /// A catalog without streams.
+impl StreamTable {
+    /// Creates an empty table.
     #[must_use]
-    pub fn new(bounds: CatalogBounds) -> Self {
+    pub fn new(limits: StreamTableLimits) -> Self {
         Self {
             streams: Vec::new(),
             by_name: HashMap::new(),
             by_journal_id: HashMap::new(),
-            held: HashSet::new(),
+            reserved_names: HashSet::new(),
             listed_names: Vec::new(),
-            bounds: Arc::new(bounds),
+            limits: Arc::new(limits),
         }
     }
 
-    /// The place that the next stream gets.
+    /// Returns the index for the next stream to be added.
     #[must_use]
-    pub fn next_place(&self) -> u32 {
+    pub fn next_index(&self) -> u32 {
         self.streams.len() as u32
     }
 
-    /// This catalog and more streams, whose indexes must count on from [`Catalog::next_place`]. They take their names over.
+    /// Returns a copy with `streams` added, each replacing any stream of the same name. Their indexes must be
+    /// consecutive from [`StreamTable::next_index`].
     #[must_use]
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
         for stream in streams {
-            debug_assert_eq!(stream.index, next.next_place(), "a stream is at its index");
-            next.held.remove(&stream.name);
+            debug_assert_eq!(stream.index, next.next_index(), "a stream is at its index");
+            next.reserved_names.remove(&stream.name);
             next.by_name.insert(stream.name.clone(), stream.index);
             if let Some(journal_id) = stream.journal_id {
                 next.by_journal_id.insert(journal_id, stream.index);
             }
             next.streams.push(stream);
         }
-        next.list();
+        next.rebuild_listed_names();
         next
     }
 
-    /// This catalog without the stream that is served under `name`.
+    /// Returns a copy in which `name` no longer resolves to a stream.
     #[must_use]
     pub fn without(&self, name: &str) -> Self {
         let mut next = self.clone();
         next.by_name.remove(name);
-        next.list();
+        next.rebuild_listed_names();
         next
     }
 
-    /// This catalog with nothing but name, ids and counters at the place of a stream with a log that is over. Its columns may be
-    /// hundreds of kilobytes, and streams come and go for as long as the broker runs.
+    /// Returns a copy in which a stopped durable stream's entry has no schema or metadata. Entries are never removed,
+    /// and a schema can take hundreds of kilobytes.
     #[must_use]
-    pub fn emptied(&self, over: &ServedStream) -> Self {
+    pub fn with_tombstone(&self, stopped: &ServedStream) -> Self {
         let mut next = self.clone();
-        next.streams[over.index as usize] = Arc::new(ServedStream {
-            name: over.name.clone(),
+        next.streams[stopped.index as usize] = Arc::new(ServedStream {
+            name: stopped.name.clone(),
             schema: None,
-            stream_id: over.stream_id.clone(),
+            stream_id: stopped.stream_id.clone(),
             metadata: None,
-            settings: over.settings.clone(),
-            counters: Arc::clone(&over.counters),
+            settings: stopped.settings.clone(),
+            counters: Arc::clone(&stopped.counters),
             waiting_shards: Default::default(),
-            arrears_bytes: AtomicUsize::new(0),
-            sleepers: AtomicUsize::new(0),
-            // Its blocks may still wait for a late shard.
-            erased: Arc::clone(&over.erased),
-            is_over: AtomicBool::new(true),
-            ..*over
+            fanout_bytes: AtomicUsize::new(0),
+            long_polls: AtomicUsize::new(0),
+            // A lagging shard may still have blocks of this stream in its inbox.
+            erased: Arc::clone(&stopped.erased),
+            is_stopped: AtomicBool::new(true),
+            ..*stopped
         });
         next
     }
 
-    /// This catalog with `names` held: they are not unknown, they are about to be served or have just been.
+    /// Returns a copy with `names` reserved for streams that are starting or stopping.
     #[must_use]
-    pub fn holding(&self, names: &[String]) -> Self {
+    pub fn with_reserved(&self, names: &[String]) -> Self {
         let mut next = self.clone();
-        next.held.extend(names.iter().cloned());
+        next.reserved_names.extend(names.iter().cloned());
         next
     }
 
-    /// This catalog with `name` held no longer.
+    /// Returns a copy in which `name` is no longer reserved.
     #[must_use]
-    pub fn releasing(&self, name: &str) -> Self {
+    pub fn without_reserved(&self, name: &str) -> Self {
         let mut next = self.clone();
-        next.held.remove(name);
+        next.reserved_names.remove(name);
         next
     }
 
-    /// Whether a name is held.
+    /// Returns whether `name` is reserved for a stream that is starting or stopping.
     #[must_use]
-    pub fn holds(&self, name: &str) -> bool {
-        self.held.contains(name)
+    pub fn is_reserved(&self, name: &str) -> bool {
+        self.reserved_names.contains(name)
     }
 
-    fn list(&mut self) {
-        self.listed_names = self.by_name.keys().filter(|name| !(self.bounds.hidden)(name)).cloned().collect();
+    fn rebuild_listed_names(&mut self) {
+        self.listed_names = self.by_name.keys().filter(|name| !(self.limits.hidden)(name)).cloned().collect();
         self.listed_names.sort();
     }
 
-    /// The stream served under a name.
+    /// Returns the stream served under `name`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&Arc<ServedStream>> {
         self.by_name.get(name).map(|index| &self.streams[*index as usize])
     }
 
-    /// The stream at a place.
+    /// Returns the stream at `index`, even if it is no longer served.
     #[must_use]
-    pub fn get(&self, index: u32) -> Option<&Arc<ServedStream>> {
+    pub(crate) fn get(&self, index: u32) -> Option<&Arc<ServedStream>> {
         self.streams.get(index as usize)
     }
 
-    /// The stream of a number in the journal, the last one that had it.
+    /// Returns the most recently added stream with the given journal id.
     #[must_use]
-    pub fn of_journal(&self, journal_id: u32) -> Option<&Arc<ServedStream>> {
+    pub fn find_by_journal_id(&self, journal_id: u32) -> Option<&Arc<ServedStream>> {
         self.by_journal_id.get(&journal_id).and_then(|index| self.get(*index))
     }
 
-    /// All streams by place, those that have gone included.
+    /// Returns all entries by index, including streams that are no longer served.
     #[must_use]
-    pub fn places(&self) -> &[Arc<ServedStream>] {
+    pub fn entries(&self) -> &[Arc<ServedStream>] {
         &self.streams
     }
 
-    /// The streams in service by place.
+    /// Iterates over the currently served streams in index order.
     pub fn served(&self) -> impl Iterator<Item = &Arc<ServedStream>> {
         self.streams.iter().filter(|stream| self.by_name.get(&stream.name) == Some(&stream.index))
     }
 
-    /// Asks for [`super::Remote::Room`] on `shard` when rows leave the writer's queue, or no shard is in arrears any more.
-    pub fn wait_for_room(&self, stream: &ServedStream, shard: usize) {
+    /// Requests a [`CapacityAvailable`](crate::SessionMessage::CapacityAvailable) message on `shard` when the writer's
+    /// queue drains or fan-out backpressure lifts.
+    pub(crate) fn request_capacity(&self, stream: &ServedStream, shard: usize) {
         if stream.waiting_shards.add(shard) && stream.durable() {
-            // panics: never, both ends are here
-            self.bounds.asking.0.send(stream.index).expect("the receiver is there");
+            // panics: never, because the limits own both ends of the channel.
+            self.limits.capacity_requests.0.send(stream.index).expect("the receiver is there");
         }
-        // With the writer's before `take_asking`: the look that follows sees the room, or the writer sees the question.
+        // Pairs with the writer's fence before `take_capacity_requests`: either the caller's next check sees the
+        // capacity, or the writer sees this request.
         fence(Ordering::SeqCst);
     }
 
-    /// Places of the streams that have asked the writer for room since the last call, which only a later catalog may have. Who is
-    /// told first may take all of it, so the stream that got some last comes last.
+    /// Removes and returns the indexes of the streams waiting for writer queue capacity. An index may exist only in a
+    /// newer table.
+    ///
+    /// The order is round-robin, because the stream notified first may take all the capacity.
     #[must_use]
-    pub fn take_asking(&self) -> Vec<u32> {
-        let mut places: Vec<u32> = self.bounds.asking.1.try_iter().collect();
-        let first = self.bounds.next_in_turn.load(Ordering::Relaxed);
-        places.sort_unstable_by_key(|place| place.wrapping_sub(first));
-        places.dedup();
-        places
+    pub fn take_capacity_requests(&self) -> Vec<u32> {
+        let mut indexes: Vec<u32> = self.limits.capacity_requests.1.try_iter().collect();
+        let first = self.limits.next_stream.load(Ordering::Relaxed);
+        indexes.sort_unstable_by_key(|index| index.wrapping_sub(first));
+        indexes.dedup();
+        indexes
     }
 
-    /// Whether more than `most` have asked, while over half of the bytes that may wait for the writer do.
+    /// Returns whether more than `max_requests` capacity requests are pending while the writer's queue is over half
+    /// full.
     #[must_use]
-    pub fn is_crowded(&self, most: usize) -> bool {
-        self.bounds.asking.1.len() > most && (self.bounds.queued_bytes)() > (self.bounds.max_inbound_bytes / 2) as i64
+    pub fn is_congested(&self, max_requests: usize) -> bool {
+        self.limits.capacity_requests.1.len() > max_requests
+            && (self.limits.queued_bytes)() > (self.limits.max_inbound_bytes / 2) as i64
     }
 
-    /// A stream has got room in the writer's queue that it was told of.
-    pub fn had_its_turn(&self, stream: &ServedStream) {
-        self.bounds.next_in_turn.store(stream.index + 1, Ordering::Relaxed);
+    /// Records that a stream obtained capacity after waiting, which moves it to the end of the round-robin order.
+    pub(crate) fn record_served(&self, stream: &ServedStream) {
+        self.limits.next_stream.store(stream.index + 1, Ordering::Relaxed);
     }
 
-    /// Takes room for a frame's `rows` in the queue of the writer, if there is room for its `bytes` too; the caller counts those.
-    /// Anything may enter an empty queue (wire.md section 4.2). A frame that has `waited` for a second may enter one that is within
-    /// its bounds, and others wait until it is so again. Busy streams leave some room to the others, which would wait with them otherwise.
+    /// Reserves `rows` in the writer's queue if both the row and byte limits allow it. The caller accounts for `bytes`.
+    ///
+    /// An empty queue admits any frame (docs/reference/protocol.md, "Publishing"). A frame that has `waited` for a
+    /// second is admitted whenever the queue is within its limits, even if it then overshoots. Streams with queued rows
+    /// leave part of the byte capacity to idle streams.
     #[must_use]
     pub fn reserve(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
-        self.reserve_of(1, stream, rows, bytes, waited)
+        self.reserve_fraction(1, stream, rows, bytes, waited)
     }
 
-    /// The same for who is told of room, and would always be there before a slower shard: half of it is left to a frame of the stream
-    /// that has waited a second longer.
-    pub(super) fn reserve_in_turn(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
-        self.reserve_of(if stream.has_elder(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
+    /// Like [`StreamTable::reserve`], but leaves half of the capacity to a frame of the stream that has waited a second
+    /// longer. A faster shard would otherwise always win.
+    pub(super) fn reserve_fairly(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        self.reserve_fraction(if stream.has_starving_waiter(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
     }
 
-    /// Of the first of so many `parts` of the room.
-    fn reserve_of(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+    /// Reserves against the limits divided by `parts`.
+    fn reserve_fraction(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         let fits = |queued: i64, more: u64, limit: u64| {
-            queued <= 0 || queued as u64 + if waited < OVERDUE { more } else { 0 } <= limit / parts
+            queued <= 0 || queued as u64 + if waited < STARVATION_TIMEOUT { more } else { 0 } <= limit / parts
         };
         let max_rows = u64::from(stream.settings.max_inbound_rows);
         let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
-        let (queued_rows, all) = (&stream.counters.queued_rows, self.bounds.max_inbound_bytes);
-        let max_bytes = if queued_rows.load(Ordering::Acquire) > 0 { all - all / KEPT_SHARE } else { all };
-        fits((self.bounds.queued_bytes)(), bytes as u64, max_bytes)
+        let (queued_rows, all) = (&stream.counters.queued_rows, self.limits.max_inbound_bytes);
+        let max_bytes =
+            if queued_rows.load(Ordering::Acquire) > 0 { all - all / IDLE_STREAM_RESERVE_DIVISOR } else { all };
+        fits((self.limits.queued_bytes)(), bytes as u64, max_bytes)
             && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
     }
 }
 
-/// Where the cores find the present catalog. A core keeps the one it has until it sees another number: one load
-/// a message, and the lock is taken only when a stream has come or gone.
-pub struct CatalogCell {
+/// Publishes the current [`StreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
+/// lock is taken only after a change.
+pub struct SharedStreamTable {
     version: AtomicU64,
-    current: Mutex<Arc<Catalog>>,
-    /// How many erasures its streams have had.
+    current: Mutex<Arc<StreamTable>>,
+    /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
 }
 
-impl CatalogCell {
-    /// A cell with its first catalog.
+impl SharedStreamTable {
+    /// Creates the shared table with its initial contents.
     #[must_use]
-    pub fn new(catalog: Catalog) -> Self {
-        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(catalog)), erasures: AtomicU64::new(0) }
+    pub fn new(table: StreamTable) -> Self {
+        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(table)), erasures: AtomicU64::new(0) }
     }
 
-    /// The present catalog.
+    /// Returns the current snapshot.
     #[must_use]
-    pub fn current(&self) -> Arc<Catalog> {
+    pub fn current(&self) -> Arc<StreamTable> {
         Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces the catalog by what `change` makes of it. Whoever hears afterwards of a stream of the new one finds
-    /// it there.
-    pub fn change(&self, change: impl FnOnce(&Catalog) -> Catalog) -> Arc<Catalog> {
+    /// Replaces the table with the result of `change` and returns it. A thread that later receives a message about a
+    /// new stream finds it after [`SharedStreamTable::refresh`].
+    pub fn change(&self, change: impl FnOnce(&StreamTable) -> StreamTable) -> Arc<StreamTable> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(change(&current));
         self.version.fetch_add(1, Ordering::Release);
         Arc::clone(&current)
     }
 
-    /// Puts the present catalog into `seen` if it is another one. True if it was.
-    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<Catalog>) -> bool {
-        let present = self.version.load(Ordering::Acquire);
-        if present == *version {
+    /// Updates the cached snapshot `seen` and its `version` if the table has changed. Returns whether it had.
+    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<StreamTable>) -> bool {
+        let latest = self.version.load(Ordering::Acquire);
+        if latest == *version {
             return false;
         }
         *seen = self.current();
-        *version = present;
+        *version = latest;
         true
     }
 }
 
-/// A stream's end, or nothing without a log.
+/// Loads a stream's end offset; `None` for a live-only stream.
 #[must_use]
-pub fn end_offset(counter: &AtomicI64) -> Option<i64> {
+pub fn load_end_offset(counter: &AtomicI64) -> Option<i64> {
     Some(counter.load(Ordering::Acquire)).filter(|end| *end >= 0)
 }
 
@@ -441,17 +452,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_that_ask_are_a_crowd_only_before_a_queue_that_is_half_full() {
-        for (queued_bytes, most, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
-            let catalog = Catalog::new(CatalogBounds::new(1, 100, Box::new(move || queued_bytes), |_| false));
-            (0..3).for_each(|place| catalog.bounds.asking.0.send(place).unwrap());
-            assert_eq!(catalog.is_crowded(most), is_crowded);
+    fn congestion_needs_many_requests_and_half_full_queue() {
+        for (queued_bytes, max_requests, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
+            let table = StreamTable::new(StreamTableLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
+            (0..3).for_each(|index| table.limits.capacity_requests.0.send(index).unwrap());
+            assert_eq!(table.is_congested(max_requests), is_crowded);
         }
     }
 
     #[test]
-    fn shards_that_wait_for_room_take_turns_at_being_first() {
-        let waiting = WaitingShards::default();
+    fn waiting_shards_are_woken_in_rotating_order() {
+        let waiting = CapacityWaiters::default();
         let round = |shards: &[usize]| {
             shards.iter().for_each(|shard| _ = waiting.add(*shard));
             waiting.take().collect::<Vec<_>>()

@@ -1,4 +1,5 @@
-//! Which processor does what: parsing core lists and planning shards, writer and background threads.
+//! CPU placement: parses core lists, assigns cores to shards, writer and background threads, and sets thread affinity
+//! and priority.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -7,27 +8,27 @@ use std::sync::OnceLock;
 
 use crate::manner;
 
-/// What the operator asked for; texts as given on the command line.
+/// Core placement options, as given on the command line or in the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CoreRequest {
-    /// `--cores`: a list such as `0-3,6`, or `all`; absent = chosen for the machine.
+pub struct CoreOptions {
+    /// `--cores`: a list such as `0-3,6`, or `all`. Defaults to the first eight allowed cores.
     pub cores: Option<String>,
-    /// `--writer-core`: overrides "the last core given is the writer's".
+    /// `--writer-core`: the writer's core. Defaults to the last core of `cores`.
     pub writer_core: Option<usize>,
-    /// `--background-cores`: where HTTP, replay readers and maintenance may run.
+    /// `--background-cores`: cores for HTTP, replay readers and maintenance.
     pub background_cores: Option<String>,
 }
 
-/// Who runs where. Every list is non-empty and within the process's cpuset.
+/// Assignment of threads to CPU cores. All assigned cores are in the process's cpuset, and every role has at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorePlan {
-    /// One shard a core, in this order.
+    /// Core of each shard, by shard index.
     pub shards: Vec<usize>,
-    /// The writer's core; may also be a shard's when there is only one.
+    /// Core of the journal writer. May also be a shard's core.
     pub writer: usize,
     /// Cores of the background threads.
     pub background: Vec<usize>,
-    /// Cores that were asked for and are not in the process's cpuset.
+    /// Requested cores that are outside the process's cpuset.
     pub unavailable: Vec<usize>,
 }
 
@@ -39,19 +40,19 @@ impl CorePlan {
     }
 }
 
-/// What cores are asked for: the parts of a [`CoreRequest`].
+/// The kind of thread that a core option applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CoreUse {
-    /// `--cores`.
+pub enum CoreRole {
+    /// Shard threads (`--cores`).
     Shards,
-    /// `--writer-core`.
+    /// The journal writer (`--writer-core`).
     Writer,
-    /// `--background-cores`.
+    /// Background threads (`--background-cores`).
     Background,
 }
 
-impl CoreUse {
-    /// Its key in the file, and its option.
+impl CoreRole {
+    /// The configuration key and command-line flag, for error messages.
     const fn names(self) -> &'static str {
         match self {
             Self::Shards => "`cores` (--cores)",
@@ -61,42 +62,46 @@ impl CoreUse {
     }
 }
 
-/// Why no plan could be made.
+/// Invalid or unsatisfiable core options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CoreError {
-    /// The text is not a list of cores.
-    #[error("`{list}` is not a list of cores: {why}; write numbers and ranges such as `0-3,6`, or `all`")]
-    BadList {
-        /// The text.
+pub enum CorePlanError {
+    /// A core list cannot be parsed.
+    #[error("`{list}` is not a list of cores: {reason}; write numbers and ranges such as `0-3,6`, or `all`")]
+    InvalidList {
+        /// The list as given.
         list: String,
-        /// What is wrong with it.
-        why: String,
+        /// Description of the syntax error.
+        reason: String,
     },
-    /// Nothing that was asked for is available.
+    /// None of the requested cores is in the process's cpuset.
     #[error(
-        "none of the cores {asked} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or change {}",
-        .wanted_for.names()
+        "none of the cores {requested} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or change {}",
+        .role.names()
     )]
     NoneAvailable {
-        /// Which part of the request it was.
-        wanted_for: CoreUse,
-        /// What was asked for.
-        asked: String,
-        /// The cpuset.
+        /// The option that cannot be satisfied.
+        role: CoreRole,
+        /// Requested cores, as a core list.
+        requested: String,
+        /// The process's cpuset, as a core list.
         allowed: String,
     },
 }
 
-/// The most cores one list may name: the kernel's own limit on x86-64.
+/// Highest valid core number: the kernel's limit on x86-64.
 const MAX_CORE: usize = 8191;
 
-/// Parses `0-3,6` or `all` (every core of `allowed`), without duplicates, in the order given.
-pub fn parse_list(list: &str, allowed: &[usize]) -> Result<Vec<usize>, CoreError> {
-    let bad = |why: &str| CoreError::BadList { list: list.to_owned(), why: why.to_owned() };
+/// Parses a core list such as `0-3,6`, or `all` for every core in `allowed`. Keeps the given order and removes
+/// duplicates.
+///
+/// # Errors
+/// [`CorePlanError::InvalidList`] if the syntax is wrong or a number is above 8191.
+pub fn parse_core_list(list: &str, allowed: &[usize]) -> Result<Vec<usize>, CorePlanError> {
+    let bad = |reason: &str| CorePlanError::InvalidList { list: list.to_owned(), reason: reason.to_owned() };
     if list.trim().eq_ignore_ascii_case("all") {
         return Ok(allowed.to_vec());
     }
-    let number = |text: &str| -> Result<usize, CoreError> {
+    let number = |text: &str| -> Result<usize, CorePlanError> {
         let text = text.trim();
         if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(bad(&format!("`{text}` is not a number")));
@@ -121,9 +126,9 @@ pub fn parse_list(list: &str, allowed: &[usize]) -> Result<Vec<usize>, CoreError
     Ok(cores)
 }
 
-/// Writes cores as the shortest list that [`parse_list`] reads back: `0-3,6`.
+/// Formats cores as a sorted list with ranges, such as `0-3,6`.
 #[must_use]
-pub fn format_list(cores: &[usize]) -> String {
+pub fn format_core_list(cores: &[usize]) -> String {
     let sorted: Vec<usize> = cores.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
     let mut text = String::new();
     let mut index = 0;
@@ -141,19 +146,21 @@ pub fn format_list(cores: &[usize]) -> String {
     text
 }
 
-/// The processors this process may run on (`sched_getaffinity`), ascending.
+/// Returns the cores that the calling thread may run on (`sched_getaffinity`), ascending.
 #[must_use]
 pub fn allowed_cores() -> Vec<usize> {
     let mut cores: Vec<usize> =
         core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|core| core.id).collect();
     cores.sort_unstable();
-    if cores.is_empty() { listed_cores().unwrap_or_else(|| vec![0]) } else { cores }
+    if cores.is_empty() { allowed_cores_from_proc().unwrap_or_else(|| vec![0]) } else { cores }
 }
 
-/// The same from /proc, as far as threads can be pinned to them: where a kernel has room for more, it refuses the usual call.
-fn listed_cores() -> Option<Vec<usize>> {
+/// Reads the allowed cores from /proc, for kernels whose CPU mask is too large for `cpu_set_t`. Omits cores that
+/// threads cannot be pinned to.
+fn allowed_cores_from_proc() -> Option<Vec<usize>> {
     let status = std::fs::read_to_string("/proc/thread-self/status").ok()?;
-    let mut cores = parse_list(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?, &[]).ok()?;
+    let mut cores =
+        parse_core_list(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?, &[]).ok()?;
     cores.retain(|core| *core < libc::CPU_SETSIZE as usize);
     (!cores.is_empty()).then_some(cores)
 }
@@ -161,9 +168,9 @@ fn listed_cores() -> Option<Vec<usize>> {
 /// Decides who runs where. The last core given is the writer's and the others run a shard each; with one core
 /// the shard and the writer share it. With `--writer-core`, every core given runs a shard. Background threads get the cores of the cpuset that were not named, else
 /// the writer's: never a shard's when there is another.
-pub fn plan(request: &CoreRequest, allowed: &[usize]) -> Result<CorePlan, CoreError> {
-    let asked = match &request.cores {
-        Some(list) => parse_list(list, allowed)?,
+pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, CorePlanError> {
+    let requested = match &request.cores {
+        Some(list) => parse_core_list(list, allowed)?,
         None => default_cores(allowed),
     };
     let mut unavailable = Vec::new();
@@ -171,59 +178,61 @@ pub fn plan(request: &CoreRequest, allowed: &[usize]) -> Result<CorePlan, CoreEr
         cores
             .into_iter()
             .filter(|core| {
-                let there = allowed.contains(core);
-                if !there && !unavailable.contains(core) {
+                let is_allowed = allowed.contains(core);
+                if !is_allowed && !unavailable.contains(core) {
                     unavailable.push(*core);
                 }
-                there
+                is_allowed
             })
             .collect()
     };
-    let none = |wanted_for, asked: &[usize]| CoreError::NoneAvailable {
-        wanted_for,
-        asked: format_list(asked),
-        allowed: format_list(allowed),
+    let none = |role, requested: &[usize]| CorePlanError::NoneAvailable {
+        role,
+        requested: format_core_list(requested),
+        allowed: format_core_list(allowed),
     };
-    let usable = keep(asked.clone());
-    let Some(&last) = usable.last() else { return Err(none(CoreUse::Shards, &asked)) };
+    let usable = keep(requested.clone());
+    let Some(&last) = usable.last() else { return Err(none(CoreRole::Shards, &requested)) };
     let (writer, shards) = match request.writer_core {
-        // A writer placed by hand takes no core from the shards: leave it out of the list to give it one alone.
-        Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(CoreUse::Writer, &[core]))?, usable.clone()),
+        // An explicit writer core is not removed from the shard cores. To dedicate it, leave it out of `--cores`.
+        Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(CoreRole::Writer, &[core]))?, usable.clone()),
         None if usable.len() == 1 => (last, usable.clone()),
         None => (last, usable.iter().copied().filter(|core| *core != last).collect()),
     };
     let background = match &request.background_cores {
         Some(list) => {
-            let asked = parse_list(list, allowed)?;
-            let kept = keep(asked.clone());
+            let requested = parse_core_list(list, allowed)?;
+            let kept = keep(requested.clone());
             if kept.is_empty() {
-                return Err(none(CoreUse::Background, &asked));
+                return Err(none(CoreRole::Background, &requested));
             }
             kept
         }
         None => {
-            let unnamed: Vec<usize> =
+            let spare: Vec<usize> =
                 allowed.iter().copied().filter(|core| !usable.contains(core) && *core != writer).collect();
-            if unnamed.is_empty() { vec![writer] } else { unnamed }
+            if spare.is_empty() { vec![writer] } else { spare }
         }
     };
     Ok(CorePlan { shards, writer, background, unavailable })
 }
 
-/// Without `--cores`: up to eight cores of the cpuset, so that an unconfigured broker leaves a large host usable.
+/// Default for `--cores`: at most eight cores of the cpuset, so that an unconfigured broker does not occupy a large
+/// host.
 fn default_cores(allowed: &[usize]) -> Vec<usize> {
     const MAX_DEFAULT_CORES: usize = 8;
     allowed.iter().copied().take(MAX_DEFAULT_CORES).collect()
 }
 
-/// Pins the calling thread; false if the kernel refused.
+/// Pins the calling thread to one core. Returns `false` on failure.
 pub fn pin_current_thread(core: usize) -> bool {
     core_affinity::set_for_current(core_affinity::CoreId { id: core })
 }
 
-/// Lets the calling thread (and the threads it starts) run on any of `cores`; false if the kernel refused.
+/// Restricts the calling thread, and threads it spawns later, to `cores`. Returns `false` on failure.
 pub fn confine_current_thread(cores: &[usize]) -> bool {
-    // SAFETY: `set` is a plain bit set; CPU_SET ignores bits past its size, and the call only reads it.
+    // SAFETY: an all-zero `cpu_set_t` is valid, indices are checked against its size, and the system call only reads
+    // it.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         for core in cores {
@@ -235,108 +244,109 @@ pub fn confine_current_thread(cores: &[usize]) -> bool {
     }
 }
 
-/// Lets the calling thread (and the threads it starts) run on `cores` only. Empty means anywhere. A refusal is logged and
-/// ignored: the thread then runs where the system puts it.
-pub fn pin_to(cores: &[usize]) {
+/// Like [`confine_current_thread`], but logs a failure as a warning. An empty list leaves the affinity unchanged.
+pub fn try_pin_current_thread(cores: &[usize]) {
     if !cores.is_empty() && !confine_current_thread(cores) {
         let error = io::Error::last_os_error();
         tracing::warn!(?cores, %error, "cannot pin the thread; it runs wherever the system puts it");
     }
 }
 
-/// How far a thread stands back where it shares a core with a shard or the writer.
+/// Scheduling class of a background thread, which sets its weight on a core shared with a shard or the writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Distance {
-    /// A tenth of a shard's weight: work that has to keep up however long the core is full, or a log would never be moved.
-    Near,
-    /// A twentieth: replays, which go on however long the core is full, but at the cost of nobody who is live.
-    Middle,
-    /// The least weight there is: what is served in the time that rows leave. A shard that wakes is never behind in its
-    /// share then, and gets the core at once.
-    Far,
+pub enum BackgroundClass {
+    /// Nice +10, a tenth of a shard's weight. For work such as sealing that must keep up under sustained load.
+    Maintenance,
+    /// Nice +14, a twentieth of a shard's weight. Replays keep making progress with little effect on live subscribers.
+    Replay,
+    /// Nice +19, the lowest weight. For work that can use leftover time; a waking shard preempts it immediately.
+    Lowest,
 }
 
-impl Distance {
-    /// Each step of niceness is a quarter more or less of the core.
+impl BackgroundClass {
+    /// Niceness increment. Each step changes the scheduler weight by a factor of 1.25.
     const fn niceness(self) -> libc::c_int {
         match self {
-            Self::Near => 10,
-            Self::Middle => 14,
-            Self::Far => 19,
+            Self::Maintenance => 10,
+            Self::Replay => 14,
+            Self::Lowest => 19,
         }
     }
 }
 
-/// Has the calling thread stand back behind everything that somebody waits for on the same core, by the same distance
-/// whatever niceness the process was given. A refusal is no reason not to work.
-pub fn stand_back(distance: Distance) {
-    // A thread inherits niceness: the first that comes here has that of the process.
-    static OF_THE_PROCESS: OnceLock<libc::c_int> = OnceLock::new();
-    let given = *OF_THE_PROCESS.get_or_init(niceness);
+/// Makes the calling thread a throttled background thread: `SCHED_BATCH`, a short time slice, and a niceness relative
+/// to that of the process. Failure is only logged.
+pub fn lower_thread_priority(class: BackgroundClass) {
+    // Threads inherit niceness, so record the process's value on the first call, before it is lowered.
+    static PROCESS_NICENESS: OnceLock<libc::c_int> = OnceLock::new();
+    let base = *PROCESS_NICENESS.get_or_init(niceness);
     // SAFETY: an all-zero sched_attr is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     attributes.size = size_of::<libc::sched_attr>() as u32;
-    // It never takes the core from a thread that just woke.
+    // A `SCHED_BATCH` thread does not preempt other threads when it wakes.
     attributes.sched_policy = libc::SCHED_BATCH as u32;
-    // On Linux every thread has a niceness of its own.
-    attributes.sched_nice = (given + distance.niceness()).min(LEAST_NICENESS);
+    // On Linux, niceness is per thread.
+    attributes.sched_nice = (base + class.niceness()).min(MAX_NICENESS);
     attributes.sched_runtime = BACKGROUND_SLICE_NS;
-    // SAFETY: the call reads `attributes`, whose size is in it; 0 is the calling thread.
+    // SAFETY: `attributes` is initialized and holds its own size; 0 is the calling thread.
     if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
         let error = io::Error::last_os_error();
         tracing::debug!(%error, "a background thread does not stand back");
     }
-    manner::take_breaks();
+    manner::enable_throttle();
 }
 
-/// While this is kept, the thread that made it has nine times its weight. A thread that wakes gets its core at once only if it has not
-/// just had more than its share, and one that sleeps for microseconds between its pieces of work often has.
+/// Guard that raises the calling thread's scheduler weight ninefold (nice -10).
+///
+/// A waking thread preempts only if it has not recently exceeded its fair share, which a thread that sleeps for
+/// microseconds often has.
 #[derive(Debug)]
-pub struct Ahead {
-    usual: libc::c_int,
-    meanwhile: libc::c_int,
+pub struct PriorityBoost {
+    original: libc::c_int,
+    boosted: libc::c_int,
 }
 
-impl Ahead {
-    /// Changes nothing where the system does not allow it (`CAP_SYS_NICE`, `RLIMIT_NICE`), or the thread was told to be nice.
-    /// To be dropped by the same thread.
+impl PriorityBoost {
+    /// Raises the priority until the guard is dropped, which must happen on the same thread. Does nothing without
+    /// `CAP_SYS_NICE` or a sufficient `RLIMIT_NICE`, or if the niceness is positive.
     #[must_use]
-    pub fn step() -> Self {
-        let usual = niceness();
-        if usual <= 0 {
-            set_niceness(usual - STEPS_AHEAD);
+    pub fn acquire() -> Self {
+        let original = niceness();
+        if original <= 0 {
+            set_niceness(original - BOOST_NICE_STEPS);
         }
-        Self { usual, meanwhile: niceness() }
+        Self { original, boosted: niceness() }
     }
 }
 
-impl Drop for Ahead {
+impl Drop for PriorityBoost {
     fn drop(&mut self) {
-        // What an operator has set since then stays.
-        if niceness() == self.meanwhile {
-            set_niceness(self.usual);
+        // Preserve a value that an operator has set with `renice` since.
+        if niceness() == self.boosted {
+            set_niceness(self.original);
         }
     }
 }
 
-/// With five, publishers that wait get 3 to 8 % less through beside a busy program.
-const STEPS_AHEAD: libc::c_int = 10;
+/// Size of the priority boost. With five steps, synchronous publishers were 3 to 8 % slower next to a CPU-bound
+/// process.
+const BOOST_NICE_STEPS: libc::c_int = 10;
 
-/// Of the calling thread.
+/// Niceness of the calling thread.
 fn niceness() -> libc::c_int {
-    // SAFETY: the call touches no memory; 0 is the calling thread.
+    // SAFETY: the call takes no pointers; 0 is the calling thread.
     unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) }
 }
 
-/// A refusal is no reason not to work.
+/// Sets the niceness of the calling thread, ignoring failure.
 fn set_niceness(niceness: libc::c_int) {
-    // SAFETY: the call touches no memory; 0 is the calling thread.
+    // SAFETY: the call takes no pointers; 0 is the calling thread.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
 }
 
 /// Gives the calling thread only the time that nobody else on its core wants; false if the kernel refused.
 pub fn only_when_idle() -> bool {
-    ask_for_slices(IDLE_SLICE_NS);
+    request_time_slice(IDLE_SLICE_NS);
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the call reads `parameters`; 0 is the calling thread.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) == 0 }
@@ -346,30 +356,30 @@ pub fn only_when_idle() -> bool {
 /// slice is the shorter one, and the usual is up to 3 ms.
 const IDLE_SLICE_NS: u64 = 10_000_000;
 
-/// The kernel knows no lower priority.
-const LEAST_NICENESS: libc::c_int = 19;
+/// Highest niceness, and so lowest priority, on Linux.
+const MAX_NICENESS: libc::c_int = 19;
 
-/// How long background work keeps the core in one piece when others wait; the usual is some milliseconds, which a row on
-/// its way would wait, too.
+/// Time slice of background threads. The default of several milliseconds would delay rows on a shared core by as much.
 const BACKGROUND_SLICE_NS: u64 = 300_000;
 
-/// Asks the scheduler for time slices of `slice_ns`. Short ones get the calling thread the processor soon after waking, even
-/// when others compute on the same core. It gets no larger share by them.
+/// Requests a scheduler time slice of `slice_ns` for the calling thread. A short slice reduces wakeup latency without
+/// increasing the thread's CPU share.
 ///
-/// Kernels before 6.12 do not know this and a thread with a real-time policy does not need it: both stay as
-/// they are.
-pub fn ask_for_slices(slice_ns: u64) {
-    let Some(mut attributes) = scheduling().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32) else { return };
+/// Has no effect before Linux 6.12, or unless the thread's policy is `SCHED_OTHER`.
+pub fn request_time_slice(slice_ns: u64) {
+    let Some(mut attributes) = sched_attributes().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32) else {
+        return;
+    };
     attributes.sched_runtime = slice_ns;
-    // SAFETY: `attributes` is what the kernel gave for this thread, but for the slice.
+    // SAFETY: `attributes` came from `sched_getattr`, with only the slice changed.
     if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
         let error = io::Error::last_os_error();
         tracing::debug!(%error, "the scheduler grants no time slices of that length");
     }
 }
 
-/// How the calling thread is scheduled, if the kernel tells.
-fn scheduling() -> Option<libc::sched_attr> {
+/// Scheduling attributes of the calling thread (`sched_getattr`).
+fn sched_attributes() -> Option<libc::sched_attr> {
     // SAFETY: an all-zero sched_attr is valid; the kernel fills it in.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>() as u32;
@@ -392,35 +402,35 @@ mod tests {
             (" 1 , 2 ", vec![1, 2]),
             ("all", vec![0, 1, 2, 3]),
         ] {
-            assert_eq!(parse_list(text, &allowed).unwrap(), cores, "{text}");
+            assert_eq!(parse_core_list(text, &allowed).unwrap(), cores, "{text}");
         }
     }
 
     #[test]
-    fn background_threads_stand_back_from_where_the_process_is() {
-        // SAFETY: the call touches no memory; 0 is the calling thread.
+    fn background_niceness_is_relative_to_process() {
+        // SAFETY: the call takes no pointers; 0 is the calling thread.
         let niceness = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-        let given = niceness();
-        for distance in [Distance::Near, Distance::Middle, Distance::Far] {
-            let stood_back = move || {
-                stand_back(distance);
-                // What it starts inherits that, and does not stand back further.
+        let base = niceness();
+        for class in [BackgroundClass::Maintenance, BackgroundClass::Replay, BackgroundClass::Lowest] {
+            let lowered = move || {
+                lower_thread_priority(class);
+                // A child thread inherits the niceness and must not add the increment again.
                 let started = std::thread::spawn(move || {
-                    stand_back(distance);
+                    lower_thread_priority(class);
                     niceness()
                 });
                 (niceness(), started.join().unwrap())
             };
-            let wanted = (given + distance.niceness()).min(19);
-            assert_eq!(std::thread::spawn(stood_back).join().unwrap(), (wanted, wanted));
+            let wanted = (base + class.niceness()).min(19);
+            assert_eq!(std::thread::spawn(lowered).join().unwrap(), (wanted, wanted));
         }
-        assert_eq!(niceness(), given, "nobody else is touched");
+        assert_eq!(niceness(), base, "nobody else is touched");
     }
 
     #[test]
-    fn bad_lists_name_what_is_wrong() {
+    fn invalid_list_error_quotes_the_input() {
         for text in ["", "x", "1-", "-1", "3-1", "1,,2", "99999", "0x1", "1.5"] {
-            let error = parse_list(text, &[0]).unwrap_err().to_string();
+            let error = parse_core_list(text, &[0]).unwrap_err().to_string();
             assert!(error.contains(&format!("`{text}`")), "{error}");
         }
     }
@@ -430,30 +440,30 @@ mod tests {
         for cores in [vec![0], vec![0, 1, 2], vec![0, 2, 3, 5], vec![7, 6]] {
             let mut sorted = cores.clone();
             sorted.sort_unstable();
-            assert_eq!(parse_list(&format_list(&cores), &[]).unwrap(), sorted);
+            assert_eq!(parse_core_list(&format_core_list(&cores), &[]).unwrap(), sorted);
         }
     }
 
     fn planned(cores: &str, allowed: &[usize]) -> CorePlan {
-        plan(&CoreRequest { cores: Some(cores.to_owned()), ..CoreRequest::default() }, allowed).unwrap()
+        plan_cores(&CoreOptions { cores: Some(cores.to_owned()), ..CoreOptions::default() }, allowed).unwrap()
     }
 
     #[test]
-    fn the_last_core_is_the_writers() {
+    fn writer_gets_the_last_core() {
         let plan = planned("0-3", &[0, 1, 2, 3, 4, 5]);
         assert!(!plan.shares_background());
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![0, 1, 2], 3, vec![4, 5]));
     }
 
     #[test]
-    fn without_a_list_the_first_eight_of_the_cpuset_are_taken() {
+    fn default_is_first_eight_allowed_cores() {
         let allowed: Vec<usize> = (2..12).collect();
-        let plan = plan(&CoreRequest::default(), &allowed).unwrap();
+        let plan = plan_cores(&CoreOptions::default(), &allowed).unwrap();
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![2, 3, 4, 5, 6, 7, 8], 9, vec![10, 11]));
     }
 
     #[test]
-    fn one_core_carries_shard_and_writer() {
+    fn single_core_is_shared_by_shard_and_writer() {
         let plan = planned("0", &[0]);
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![0], 0, vec![0]));
     }
@@ -469,26 +479,26 @@ mod tests {
     fn cores_outside_the_cpuset_are_reported() {
         let plan = planned("0-3", &[0, 1]);
         assert_eq!((plan.shards, plan.writer, plan.unavailable), (vec![0], 1, vec![2, 3]));
-        let request = CoreRequest { cores: Some("8-9".into()), ..CoreRequest::default() };
-        let error = super::plan(&request, &[0, 1]).unwrap_err().to_string();
+        let request = CoreOptions { cores: Some("8-9".into()), ..CoreOptions::default() };
+        let error = super::plan_cores(&request, &[0, 1]).unwrap_err().to_string();
         assert!(error.contains("8-9") && error.contains("0-1"), "{error}");
     }
 
     #[test]
     fn overrides_are_kept() {
         let request =
-            CoreRequest { cores: Some("0-2".into()), writer_core: Some(0), background_cores: Some("2".into()) };
-        let plan = plan(&request, &[0, 1, 2]).unwrap();
+            CoreOptions { cores: Some("0-2".into()), writer_core: Some(0), background_cores: Some("2".into()) };
+        let plan = plan_cores(&request, &[0, 1, 2]).unwrap();
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![0, 1, 2], 0, vec![2]));
     }
 
     #[test]
-    fn what_stands_back_leaves_the_core_soon() {
+    fn background_thread_uses_sched_batch_with_short_slice() {
         std::thread::spawn(|| {
-            stand_back(Distance::Near);
-            let attributes = scheduling().unwrap();
+            lower_thread_priority(BackgroundClass::Maintenance);
+            let attributes = sched_attributes().unwrap();
             assert_eq!(attributes.sched_policy, libc::SCHED_BATCH as u32);
-            // Kernels before 6.12 know no slices of a thread's own.
+            // Kernels before 6.12 have no per-thread time slice and report 0.
             assert!([0, BACKGROUND_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
         })
         .join()
@@ -497,44 +507,45 @@ mod tests {
 
     #[test]
     fn what_has_the_idle_time_has_long_slices() {
-        let attributes = std::thread::spawn(|| only_when_idle().then(scheduling)).join().unwrap().flatten().unwrap();
+        let attributes =
+            std::thread::spawn(|| only_when_idle().then(sched_attributes)).join().unwrap().flatten().unwrap();
         assert_eq!(attributes.sched_policy, libc::SCHED_IDLE as u32);
         assert!([0, IDLE_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
     }
 
     #[test]
-    fn a_thread_is_ahead_only_meanwhile_and_not_if_it_is_to_be_nice() {
+    fn priority_boost_is_scoped_and_respects_renice() {
         std::thread::spawn(|| {
-            let usual = niceness();
-            set_niceness(usual - STEPS_AHEAD);
-            let allowed = if usual <= 0 { niceness() } else { usual };
-            set_niceness(usual);
-            let ahead = Ahead::step();
+            let original = niceness();
+            set_niceness(original - BOOST_NICE_STEPS);
+            let allowed = if original <= 0 { niceness() } else { original };
+            set_niceness(original);
+            let boost = PriorityBoost::acquire();
             assert_eq!(niceness(), allowed);
-            drop(ahead);
-            assert_eq!(niceness(), usual);
-            let ahead = Ahead::step();
-            set_niceness(LEAST_NICENESS);
-            drop(ahead);
-            assert_eq!(niceness(), LEAST_NICENESS, "as after `renice`");
-            let _ahead = Ahead::step();
-            assert_eq!(niceness(), LEAST_NICENESS);
+            drop(boost);
+            assert_eq!(niceness(), original);
+            let boost = PriorityBoost::acquire();
+            set_niceness(MAX_NICENESS);
+            drop(boost);
+            assert_eq!(niceness(), MAX_NICENESS, "as after `renice`");
+            let _boost = PriorityBoost::acquire();
+            assert_eq!(niceness(), MAX_NICENESS);
         })
         .join()
         .unwrap();
     }
 
     #[test]
-    fn proc_lists_the_cores_that_the_call_gives() {
-        assert_eq!(listed_cores(), Some(allowed_cores()));
+    fn proc_status_matches_sched_getaffinity() {
+        assert_eq!(allowed_cores_from_proc(), Some(allowed_cores()));
     }
 
     proptest::proptest! {
         #[test]
-        fn any_list_is_refused_or_read_back_as_it_is_written(text in "[0-9]{1,2}([-,][0-9]{1,2}|[-, é]|,9{20}){0,4}") {
-            if let Ok(mut cores) = parse_list(&text, &[]) {
+        fn accepted_lists_round_trip(text in "[0-9]{1,2}([-,][0-9]{1,2}|[-, é]|,9{20}){0,4}") {
+            if let Ok(mut cores) = parse_core_list(&text, &[]) {
                 cores.sort_unstable();
-                assert_eq!(parse_list(&format_list(&cores), &[]).unwrap(), cores);
+                assert_eq!(parse_core_list(&format_core_list(&cores), &[]).unwrap(), cores);
             }
         }
     }

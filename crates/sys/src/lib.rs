@@ -10,4 +10,4 @@ pub mod steps;
 pub mod telemetry;
 pub mod writeback;
 
-pub use shared::SharedCore;
+pub use shared::SharedCoreSignals;

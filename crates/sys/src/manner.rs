@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::shared::SharedCore;
+use crate::shared::SharedCoreSignals;
 
 /// How long a piece of background work may become before others are let in between.
 const GIVES_WAY_AFTER: Duration = Duration::from_micros(50);
@@ -51,14 +51,14 @@ const LATE: Duration = Duration::from_micros(80);
 
 /// How a thread that [stands back](crate::cores::stand_back) gives way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Manner {
+pub enum Priority {
     /// It leaves a part of the core to others while they want it: for work that somebody waits for.
     #[default]
-    Brisk,
+    Normal,
     /// It leaves most of the core to others while they want it: for work that can be done later.
-    Patient,
+    Low,
     /// Not at all: for work of which so much is left that others have to wait for it.
-    Hurried,
+    Unthrottled,
 }
 
 thread_local! {
@@ -66,7 +66,7 @@ thread_local! {
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// The shard that the thread minds.
     static MINDED: RefCell<Option<Minded>> = const { RefCell::new(None) };
-    static MANNER: Cell<Manner> = const { Cell::new(Manner::Brisk) };
+    static MANNER: Cell<Priority> = const { Cell::new(Priority::Normal) };
     /// How long the thread naps the next time.
     static NEXT_NAP: Cell<Duration> = const { Cell::new(NAP) };
     /// How long the thread had worked when it last gave way.
@@ -76,7 +76,7 @@ thread_local! {
 }
 
 /// From now on the calling thread gives way, whatever its weight is.
-pub fn take_breaks() {
+pub fn enable_throttle() {
     // So that a nap is as short as was asked for.
     // SAFETY: the call touches no memory.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1) };
@@ -84,18 +84,18 @@ pub fn take_breaks() {
 }
 
 /// The calling thread need not give way: it shares its core with nobody who is in a hurry.
-pub fn keep_core() {
+pub fn disable_throttle() {
     SINCE.set(None);
 }
 
 /// From now on the calling thread, if it gives way, leaves its core for longer while the shard of `core` sends rows to many.
-pub fn mind(core: Arc<SharedCore>) {
+pub fn mind(core: Arc<SharedCoreSignals>) {
     MINDED.set(Some(Minded::new(core)));
 }
 
 /// A shard whose rows have precedence.
 struct Minded {
-    core: Arc<SharedCore>,
+    core: Arc<SharedCoreSignals>,
     sent: Count,
     stored: Count,
     /// Work that needs no nap.
@@ -127,7 +127,7 @@ impl Count {
 }
 
 impl Minded {
-    fn new(core: Arc<SharedCore>) -> Self {
+    fn new(core: Arc<SharedCoreSignals>) -> Self {
         Self { core, sent: Count::default(), stored: Count::default(), earned: Duration::ZERO, was_late: false }
     }
 
@@ -157,8 +157,8 @@ impl Minded {
 }
 
 /// Does `work` in a manner.
-pub fn in_manner<T>(manner: Manner, work: impl FnOnce() -> T) -> T {
-    struct Before(Manner);
+pub fn with_priority<T>(manner: Priority, work: impl FnOnce() -> T) -> T {
+    struct Before(Priority);
     impl Drop for Before {
         fn drop(&mut self) {
             MANNER.set(self.0);
@@ -175,13 +175,13 @@ pub fn in_manner<T>(manner: Manner, work: impl FnOnce() -> T) -> T {
 /// It naps, because yielding is not enough: a thread that was given more than its share before is not eligible for as long
 /// as anybody else could run. The kernel's own thread that ends a sync of the disk, which works for some microseconds at a
 /// time, so waited for 5.6 ms (twice its time slice), again and again.
-pub fn give_way() {
+pub fn throttle() {
     let Some(since) = SINCE.get() else { return };
     let begun = Instant::now();
     let (longest, next_nap): (_, fn(_, _, _) -> _) = match MANNER.get() {
-        Manner::Hurried => return,
-        Manner::Brisk => (LONGEST_BRISK_NAP, next_brisk_nap),
-        Manner::Patient => (LONGEST_PATIENT_NAP, next_patient_nap),
+        Priority::Unthrottled => return,
+        Priority::Normal => (LONGEST_BRISK_NAP, next_brisk_nap),
+        Priority::Low => (LONGEST_PATIENT_NAP, next_patient_nap),
     };
     let after = MINDED.with_borrow_mut(|minded| minded.as_mut().map_or(GIVES_WAY_AFTER, |minded| minded.look(begun)));
     if begun.saturating_duration_since(since) < after {
@@ -204,8 +204,8 @@ pub fn give_way() {
 
 /// The nap after a `piece` of work where the `usual` one is due. Pieces end where the work allows, which on a slow processor is
 /// long after they should; a patient thread does not get more of the core by that.
-fn nap_after(piece: Duration, usual: Duration, manner: Manner) -> Duration {
-    if manner == Manner::Patient { usual.mul_f64(piece.div_duration_f64(GIVES_WAY_AFTER).max(1.0)) } else { usual }
+fn nap_after(piece: Duration, usual: Duration, manner: Priority) -> Duration {
+    if manner == Priority::Low { usual.mul_f64(piece.div_duration_f64(GIVES_WAY_AFTER).max(1.0)) } else { usual }
 }
 
 /// The nap after one of `nap` from which the thread came back `late`, or not.
@@ -241,17 +241,17 @@ fn interruptions() -> libc::c_long {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cores::{Distance, stand_back};
+    use crate::cores::{BackgroundClass, lower_thread_priority};
 
     /// Gives way after long work, on a thread of its own; returns whether it left the core.
-    fn leaves(prepare: impl FnOnce() + Send + 'static, manner: Manner) -> bool {
+    fn leaves(prepare: impl FnOnce() + Send + 'static, manner: Priority) -> bool {
         std::thread::spawn(move || {
             prepare();
             let before = SINCE.get();
             let begun = Instant::now();
             while begun.elapsed() < GIVES_WAY_AFTER {}
-            in_manner(manner, give_way);
-            assert_eq!(MANNER.get(), Manner::Brisk, "the manner ends with the work");
+            with_priority(manner, throttle);
+            assert_eq!(MANNER.get(), Priority::Normal, "the manner ends with the work");
             SINCE.get() != before
         })
         .join()
@@ -260,23 +260,23 @@ mod tests {
 
     #[test]
     fn who_stands_back_gives_way_now_and_then_and_nobody_else() {
-        let stands_back = || stand_back(Distance::Near);
-        assert!(leaves(stands_back, Manner::Brisk));
-        assert!(leaves(stands_back, Manner::Patient));
-        assert!(!leaves(stands_back, Manner::Hurried));
-        assert!(!leaves(|| {}, Manner::Brisk));
+        let stands_back = || lower_thread_priority(BackgroundClass::Maintenance);
+        assert!(leaves(stands_back, Priority::Normal));
+        assert!(leaves(stands_back, Priority::Low));
+        assert!(!leaves(stands_back, Priority::Unthrottled));
+        assert!(!leaves(|| {}, Priority::Normal));
         let keeps = move || {
             stands_back();
-            keep_core();
+            disable_throttle();
         };
-        assert!(!leaves(keeps, Manner::Patient));
+        assert!(!leaves(keeps, Priority::Low));
     }
 
     #[test]
     fn short_work_is_not_interrupted() {
         let begun = Instant::now();
         SINCE.set(Some(begun));
-        in_manner(Manner::Patient, give_way);
+        with_priority(Priority::Low, throttle);
         assert!(SINCE.get() == Some(begun) || begun.elapsed() >= GIVES_WAY_AFTER);
     }
 
@@ -303,23 +303,23 @@ mod tests {
 
     #[test]
     fn who_minds_a_shard_gets_a_twentieth_while_its_rows_go_out_to_many() {
-        let (core, begun) = (Arc::new(SharedCore::default()), Instant::now());
+        let (core, begun) = (Arc::new(SharedCoreSignals::default()), Instant::now());
         let mut minded = Minded::new(Arc::clone(&core));
         let mut after =
             |piece_us, now| (minded.look(now), minded.owed(Duration::from_micros(piece_us), now).as_micros());
         assert_eq!(after(100, begun), (STILL_GIVES_WAY_AFTER, 0), "nothing was sent so far");
-        core.give_way();
+        core.yield_to_writer();
         assert_eq!(after(100, begun), (BESIDE_ROWS_GIVES_WAY_AFTER, 1_900));
         assert_eq!(after(300, begun + ROWS_GO_ON_FOR / 2), (BESIDE_ROWS_GIVES_WAY_AFTER, 5_700), "more may come");
         assert_eq!(after(100, begun + ROWS_GO_ON_FOR), (GIVES_WAY_AFTER, 0));
         assert_eq!(after(100, begun + STILL_AFTER), (STILL_GIVES_WAY_AFTER, 0));
-        core.answered(1);
+        core.commit_pending(1);
         assert_eq!(after(100, begun + STILL_AFTER), (GIVES_WAY_AFTER, 0), "rows for few");
     }
 
     #[test]
     fn who_has_had_to_wait_for_the_core_gets_a_sixtieth_until_it_has_not() {
-        let (core, now) = (Arc::new(SharedCore::default()), Instant::now());
+        let (core, now) = (Arc::new(SharedCoreSignals::default()), Instant::now());
         let mut minded = Minded::new(Arc::clone(&core));
         let mut nap_us = |was_late| {
             minded.was_late = was_late;
@@ -327,17 +327,17 @@ mod tests {
             minded.owed(Duration::from_micros(100), now).as_micros()
         };
         assert_eq!(nap_us(true), 0, "nothing was sent so far");
-        core.give_way();
+        core.yield_to_writer();
         assert_eq!([true, false].map(nap_us), [5_900, 1_900]);
     }
 
     #[test]
     fn what_is_stored_earns_a_replay_time_which_cannot_be_hoarded() {
-        let (core, now) = (Arc::new(SharedCore::default()), Instant::now());
+        let (core, now) = (Arc::new(SharedCoreSignals::default()), Instant::now());
         let mut minded = Minded::new(Arc::clone(&core));
-        core.give_way();
+        core.yield_to_writer();
         for (bytes, pieces) in [(100, 0), (100_000, 20), (u64::MAX / 2, 50)] {
-            core.answered(bytes);
+            core.commit_pending(bytes);
             minded.look(now);
             let free = (0..1_000).take_while(|_| minded.owed(Duration::from_micros(100), now).is_zero());
             assert_eq!(free.count(), pieces, "{bytes} bytes");
@@ -346,15 +346,15 @@ mod tests {
 
     #[test]
     fn a_patient_thread_makes_up_for_long_pieces() {
-        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Manner::Patient), 4 * NAP);
-        assert_eq!(nap_after(Duration::ZERO, NAP, Manner::Patient), NAP);
-        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Manner::Brisk), NAP);
+        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Priority::Low), 4 * NAP);
+        assert_eq!(nap_after(Duration::ZERO, NAP, Priority::Low), NAP);
+        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Priority::Normal), NAP);
     }
 
     #[test]
     fn the_manner_ends_with_a_panic_too() {
-        let panics = std::panic::AssertUnwindSafe(|| in_manner(Manner::Hurried, || panic!("on purpose")));
+        let panics = std::panic::AssertUnwindSafe(|| with_priority(Priority::Unthrottled, || panic!("on purpose")));
         assert!(std::panic::catch_unwind(panics).is_err());
-        assert_eq!(MANNER.get(), Manner::Brisk);
+        assert_eq!(MANNER.get(), Priority::Normal);
     }
 }

@@ -1,4 +1,4 @@
-//! The authorities that this host trusts, for the connections it makes itself.
+//! Trusted root certificates for outgoing TLS connections.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,39 +6,39 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::pem::{TlsError, certificates, wrong};
+use crate::pem::{TlsConfigError, load_certificates, tls_file_error};
 
-/// The authorities that the operating system trusts, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`, without any that cannot be
-/// used. There may be none.
+/// Loads the system's root certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Unusable certificates are
+/// skipped, so the result may be empty.
 #[must_use]
-pub fn authorities() -> Vec<CertificateDer<'static>> {
+pub fn system_root_certificates() -> Vec<CertificateDer<'static>> {
     let mut found = rustls_native_certs::load_native_certs().certs;
     found.retain(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
     found
 }
 
-/// Names the cryptography for libraries that make TLS clients of their own; without that they panic.
-pub fn choose_cryptography() {
-    // It fails when it has been done.
+/// Installs `ring` as the process-wide rustls provider. Libraries that build their own TLS clients panic without one.
+pub fn install_crypto_provider() {
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// A TLS client that trusts what the operating system trusts, and the certificates of `ca` besides.
+/// Builds a TLS client configuration that trusts the system roots and the certificates in `ca`.
 ///
 /// # Errors
-/// When `ca` cannot be read, or has no certificate.
-pub fn client_config(ca: Option<&Path>) -> Result<ClientConfig, TlsError> {
+/// If `ca` is unreadable or contains no valid certificate.
+pub fn tls_client_config(ca: Option<&Path>) -> Result<ClientConfig, TlsConfigError> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities());
+    roots.add_parsable_certificates(system_root_certificates());
     if let Some(path) = ca {
-        for certificate in certificates(path)? {
-            roots.add(certificate).map_err(|error| wrong(path, error))?;
+        for certificate in load_certificates(path)? {
+            roots.add(certificate).map_err(|error| tls_file_error(path, error))?;
         }
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| TlsError::Client(error.to_string()))?
+        .map_err(|error| TlsConfigError::Client(error.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth())
 }
@@ -48,18 +48,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_authorities_has_to_have_some() {
-        assert!(client_config(None).is_ok());
+    fn ca_file_must_contain_a_certificate() {
+        assert!(tls_client_config(None).is_ok());
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ca.pem");
-        let refused = |says: &str| {
-            let message = client_config(Some(&path)).err().map(|error| error.to_string()).unwrap_or_default();
-            assert!(message.contains("ca.pem") && message.contains(says), "{message}");
+        let refused = |expected: &str| {
+            let message = tls_client_config(Some(&path)).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(message.contains("ca.pem") && message.contains(expected), "{message}");
         };
         refused("No such file");
         std::fs::write(&path, include_str!("../../../tests/fixtures/tls/key.pem")).unwrap();
         refused("no certificate");
         std::fs::write(&path, include_str!("../../../tests/fixtures/tls/cert.pem")).unwrap();
-        assert!(client_config(Some(&path)).is_ok());
+        assert!(tls_client_config(Some(&path)).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! Between threads that may wait and asynchronous work.
+//! Bridges between blocking code and tokio.
 
 use std::any::Any;
 use std::io;
@@ -7,43 +7,47 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use futures_util::TryFutureExt as _;
 use tokio::task::{JoinError, JoinHandle};
 
-/// A result on its way from another thread. A task or a channel is some 10 KB of code for each type that it carries, and with this they
-/// all carry one (docs/performance-notes.md, "What a run of all tests takes").
-pub struct Parcel(Box<dyn Any + Send>);
+/// A type-erased result passed between threads. Tasks and channels add about 10 KB of code per payload type, so using
+/// one type reduces build time and binary size.
+pub struct ErasedResult(Box<dyn Any + Send>);
 
-impl Parcel {
+impl ErasedResult {
     pub fn new<T: Send + 'static>(result: T) -> Self {
         Self(Box::new(result))
     }
 
-    /// Takes out what [`Parcel::new`] was given.
-    pub fn open<T: 'static>(self) -> T {
-        // panics: a parcel is made and opened by one function, which has one type for both.
+    /// Recovers the value passed to [`ErasedResult::new`].
+    ///
+    /// # Panics
+    /// If `T` is not the type of that value.
+    pub fn downcast<T: 'static>(self) -> T {
+        // panics: callers wrap and unwrap within one generic function, with the same `T`.
         *self.0.downcast().expect("the type that was put in")
     }
 }
 
-/// Work that blocks, of any type.
-pub type Blocking = Box<dyn FnOnce() -> Parcel + Send>;
+/// A blocking closure with a type-erased result.
+pub type ErasedBlockingTask = Box<dyn FnOnce() -> ErasedResult + Send>;
 
-/// As [`tokio::task::spawn_blocking`], which it calls at once.
+/// Like [`tokio::task::spawn_blocking`], with less generated code per result type. The task starts immediately.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    spawn(Box::new(move || Parcel::new(work()))).map_ok(Parcel::open)
+    spawn(Box::new(move || ErasedResult::new(work()))).map_ok(ErasedResult::downcast)
 }
 
-fn spawn(work: Blocking) -> JoinHandle<Parcel> {
+fn spawn(work: ErasedBlockingTask) -> JoinHandle<ErasedResult> {
     tokio::task::spawn_blocking(work)
 }
 
-/// Does `work` on the calling thread. What it has given up, such as the search for a host's name, is not waited for.
+/// Runs `work` on a temporary single-threaded runtime. Does not wait for abandoned blocking tasks, such as DNS lookups.
 ///
 /// # Errors
-/// When the system gives no reactor, or `work` panics: tokio does where the system gives no thread for what blocks.
+/// If the runtime cannot be created or `work` panics. This includes tokio's panics: it panics if it cannot spawn a
+/// blocking thread.
 pub fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let done = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work)));
+    let result = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work)));
     runtime.shutdown_background();
-    done.map_err(|_| io::Error::other("it ended by a panic, as when the system gives no more threads"))
+    result.map_err(|_| io::Error::other("it ended by a panic, as when the system gives no more threads"))
 }

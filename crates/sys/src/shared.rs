@@ -1,44 +1,42 @@
-//! What a shard and a thread that has work on the shard's core know of each other.
+//! Cooperative scheduling between a shard and the journal writer when they share a core.
 //!
-//! The kernel lets a thread that wakes take the core only if that thread has not just had more than its share, and it
-//! looks at that once: whoever is refused waits until the shard sleeps or the clock ticks, 1 to 10 ms apart. A thread that
-//! was interrupted by the shard it has woken waits as long. For the journal's writer that was the rest of a pass over all
-//! subscribers, whenever a row was read in the middle of one or the disk was done with a part of a sync: at 200
-//! subscribers and 1,000 rows a second half of all rows waited for over 0.25 ms before their sync began, and one in
-//! twenty for 0.9. So a shard gives way between two batches of sends while that thread has work.
+//! The kernel lets a waking thread preempt only if it has not just exceeded its fair share, and decides this once.
+//! Otherwise the thread waits until the shard sleeps or the next timer tick, 1 to 10 ms later. For the writer that
+//! meant waiting out a fan-out pass: at 200 subscribers and 1,000 rows per second, half of all rows waited over 0.25 ms
+//! before their fsync started. The shard therefore yields between send batches while the writer has work.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-/// One core, a shard on it, and another thread that works there for the shard.
+/// Flags through which a shard and the journal writer on the same core coordinate.
 #[derive(Debug, Default)]
-pub struct SharedCore {
-    working: AtomicBool,
-    answered: AtomicBool,
+pub struct SharedCoreSignals {
+    writer_busy: AtomicBool,
+    commit_pending: AtomicBool,
     awaited: AtomicUsize,
-    /// Only the shard counts.
+    /// Written only by the shard.
     batches: AtomicU64,
     stored_bytes: AtomicU64,
 }
 
-impl SharedCore {
-    /// There is work for the other thread, which may be asleep.
-    pub fn works(&self) {
-        // Most often somebody has said so already, and the shard has it in its cache.
-        if !self.working.load(Relaxed) {
-            self.working.store(true, Relaxed);
+impl SharedCoreSignals {
+    /// Marks the writer as having work, even if it is still asleep.
+    pub fn set_writer_busy(&self) {
+        // The flag is usually set already; skipping the store keeps the cache line shared.
+        if !self.writer_busy.load(Relaxed) {
+            self.writer_busy.store(true, Relaxed);
         }
     }
 
-    /// The other thread has done its work and waits for more.
-    pub fn rests(&self) {
-        self.working.store(false, Relaxed);
+    /// Marks the writer as waiting for work.
+    pub fn set_writer_idle(&self) {
+        self.writer_busy.store(false, Relaxed);
     }
 
     /// The other thread has sent the shard something that should not wait for the end of a pass: it can still go out with
     /// the rest of it. It has stored `bytes` of rows for that.
-    pub fn answered(&self, bytes: u64) {
-        self.answered.store(true, Relaxed);
+    pub fn commit_pending(&self, bytes: u64) {
+        self.commit_pending.store(true, Relaxed);
         self.stored_bytes.fetch_add(bytes, Relaxed);
     }
 
@@ -55,26 +53,26 @@ impl SharedCore {
 
     /// Bytes of rows that the other thread has stored so far.
     #[must_use]
-    pub fn stored_bytes(&self) -> u64 {
+    pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes.load(Relaxed)
     }
 
-    /// Whether there is something new from the other thread since the last call.
+    /// Returns whether the writer has signalled a commit since the last call, and clears the flag.
     #[must_use]
-    pub fn take_answer(&self) -> bool {
-        self.answered.load(Relaxed) && self.answered.swap(false, Relaxed)
+    pub fn take_commit(&self) -> bool {
+        self.commit_pending.load(Relaxed) && self.commit_pending.swap(false, Relaxed)
     }
 
-    /// Whether the other thread has work.
+    /// Returns whether the writer has work.
     #[must_use]
-    pub fn is_working(&self) -> bool {
-        self.working.load(Relaxed)
+    pub fn is_writer_busy(&self) -> bool {
+        self.writer_busy.load(Relaxed)
     }
 
-    /// The shard is between two batches: the other thread gets the core if it has work and can go on.
-    pub fn give_way(&self) {
+    /// Called by the shard between send batches. Yields the core if the writer has work.
+    pub fn yield_to_writer(&self) {
         self.batches.store(self.batches.load(Relaxed).wrapping_add(1), Relaxed);
-        if self.is_working() {
+        if self.is_writer_busy() {
             std::thread::yield_now();
         }
     }
@@ -91,7 +89,7 @@ impl SharedCore {
 mod tests {
     use super::*;
 
-    /// How often the calling thread was off its core without having waited for anything.
+    /// Number of involuntary context switches of the calling thread, which includes yields.
     fn switches() -> i64 {
         // SAFETY: an all-zero rusage is valid; the kernel fills it in.
         let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
@@ -101,33 +99,33 @@ mod tests {
     }
 
     #[test]
-    fn each_is_told_of_the_other() {
-        let core = SharedCore::default();
-        assert!(!core.is_working() && core.batches() == 0);
-        core.works();
-        core.works();
-        assert!(core.is_working() && core.batches() == 0);
-        core.give_way();
-        assert!(core.is_working() && core.batches() == 1);
-        core.answered(100);
+    fn signals_are_visible_to_the_other_side() {
+        let core = SharedCoreSignals::default();
+        assert!(!core.is_writer_busy() && core.batches() == 0);
+        core.set_writer_busy();
+        core.set_writer_busy();
+        assert!(core.is_writer_busy() && core.batches() == 0);
+        core.yield_to_writer();
+        assert!(core.is_writer_busy() && core.batches() == 1);
+        core.commit_pending(100);
         assert_eq!(core.stored_bytes(), 100);
-        assert!(core.take_answer() && !core.take_answer());
+        assert!(core.take_commit() && !core.take_commit());
         core.awaits(8);
         assert_eq!([core.take_awaited(), core.take_awaited()], [Some(8), None]);
-        core.rests();
-        assert!(!core.is_working() && core.batches() == 1);
+        core.set_writer_idle();
+        assert!(!core.is_writer_busy() && core.batches() == 1);
     }
 
     #[test]
-    fn the_core_is_given_to_who_works_and_kept_otherwise() {
-        let core = std::sync::Arc::new(SharedCore::default());
-        let place = crate::cores::allowed_cores()[0];
+    fn shard_yields_only_while_writer_is_busy() {
+        let core = std::sync::Arc::new(SharedCoreSignals::default());
+        let cpu = crate::cores::allowed_cores()[0];
         let ends = std::sync::Arc::new(AtomicBool::new(false));
         let begun = std::sync::Arc::new(std::sync::Barrier::new(2));
         let other = std::thread::spawn({
             let (ends, begun) = (ends.clone(), begun.clone());
             move || {
-                crate::cores::pin_to(&[place]);
+                crate::cores::try_pin_current_thread(&[cpu]);
                 begun.wait();
                 while !ends.load(Relaxed) {
                     std::thread::yield_now();
@@ -135,15 +133,15 @@ mod tests {
             }
         });
         let shard = std::thread::spawn(move || {
-            crate::cores::pin_to(&[place]);
+            crate::cores::try_pin_current_thread(&[cpu]);
             begun.wait();
-            let given = |core: &SharedCore| {
+            let given = |core: &SharedCoreSignals| {
                 let before = switches();
-                (0..1000).for_each(|_| core.give_way());
+                (0..1000).for_each(|_| core.yield_to_writer());
                 switches() - before
             };
             let kept = given(&core);
-            core.works();
+            core.set_writer_busy();
             (kept, given(&core))
         });
         let (kept, given) = shard.join().unwrap();

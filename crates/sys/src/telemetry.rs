@@ -1,7 +1,7 @@
-//! Counters that the cores write and the observers read: plain atomics, no lock, nothing to wait for.
+//! Metrics shared between threads, mostly as relaxed atomics.
 //!
-//! A shard or the writer is the only writer of its own counters; `/stats`, `/metrics` and the console read
-//! them with relaxed loads. Names carry their unit; `_total` only ever grows.
+//! Each shard and the writer update their own counters; `/stats`, `/metrics` and the console read them. Field names end
+//! in their unit, and `_total` fields are monotonic.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -9,25 +9,25 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Lines that standard error did not take. Logging begins before there is a broker.
+/// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
 pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
 
-/// The wall clock in microseconds since 1970, as rows are stamped.
+/// Returns the wall clock in microseconds since the Unix epoch, the unit of row timestamps.
 #[must_use]
 pub fn now_us() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as i64)
 }
 
-/// When the log is told of something that goes on failing: the first time, and then once a minute.
+/// Limits a recurring log message to its first occurrence and then one per minute.
 #[derive(Debug, Default)]
-pub struct Reminder(Option<Instant>);
+pub struct LogRateLimiter(Option<Instant>);
 
-impl Reminder {
-    const EVERY: Duration = Duration::from_secs(60);
+impl LogRateLimiter {
+    const INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Whether it is to be told `now`, which it then counts as.
+    /// Returns whether to log at `now`. If so, starts a new interval.
     pub fn is_due(&mut self, now: Instant) -> bool {
-        let is_due = self.0.is_none_or(|told| now.duration_since(told) >= Self::EVERY);
+        let is_due = self.0.is_none_or(|logged| now.duration_since(logged) >= Self::INTERVAL);
         if is_due {
             self.0 = Some(now);
         }
@@ -35,45 +35,44 @@ impl Reminder {
     }
 }
 
-/// Whether the log is to be told of something that work waits for, which is no failure and which only the operator can remove: the
-/// first time that this `cause` is met at this `place`, and then once an hour.
+/// Rate-limits log lines about a condition that blocks work until an operator removes it. Returns `true` once per hour
+/// for each `cause` and `location`.
 #[must_use]
-pub fn is_obstacle_news(cause: &'static str, place: &str) -> bool {
-    const EVERY: Duration = Duration::from_secs(3600);
-    static TOLD: Mutex<BTreeMap<(&str, String), Instant>> = Mutex::new(BTreeMap::new());
-    let (mut told, key) = (TOLD.lock().unwrap_or_else(PoisonError::into_inner), (cause, place.to_owned()));
-    if told.get(&key).is_some_and(|at| at.elapsed() < EVERY) {
+pub fn should_log_blocker(cause: &'static str, location: &str) -> bool {
+    const INTERVAL: Duration = Duration::from_secs(3600);
+    static LOGGED: Mutex<BTreeMap<(&str, String), Instant>> = Mutex::new(BTreeMap::new());
+    let (mut logged, key) = (LOGGED.lock().unwrap_or_else(PoisonError::into_inner), (cause, location.to_owned()));
+    if logged.get(&key).is_some_and(|at| at.elapsed() < INTERVAL) {
         return false;
     }
-    told.retain(|_, at| at.elapsed() < EVERY);
-    told.insert(key, Instant::now());
+    logged.retain(|_, at| at.elapsed() < INTERVAL);
+    logged.insert(key, Instant::now());
     true
 }
 
-/// Where threads and tasks that a broker cannot do without, and that nobody waits for, leave word of their death. Clones are the
-/// same one.
+/// Records the first panic among essential threads and tasks that are never joined. Clones share the record.
 #[derive(Debug, Clone, Default)]
-pub struct Vitals(Arc<OnceLock<&'static str>>);
+pub struct PanicMonitor(Arc<OnceLock<&'static str>>);
 
-impl Vitals {
-    /// What `part` holds for as long as it runs.
-    pub fn of(&self, part: &'static str) -> Vital {
-        Vital { vitals: self.clone(), part }
+impl PanicMonitor {
+    /// Returns a guard that `component` must hold for as long as it runs.
+    pub fn guard(&self, component: &'static str) -> PanicGuard {
+        PanicGuard { panic_monitor: self.clone(), component }
     }
 
-    /// The first that has died.
+    /// Returns the name of the first component that panicked.
     #[must_use]
-    pub fn dead_part(&self) -> Option<&'static str> {
+    pub fn panicked_component(&self) -> Option<&'static str> {
         self.0.get().copied()
     }
 
-    /// The same, once there is one.
+    /// Test helper that blocks until a component has panicked and returns its name.
     #[doc(hidden)]
-    pub fn wait_for_death(&self) -> &'static str {
+    pub fn wait_for_panic(&self) -> &'static str {
         let until = Instant::now() + Duration::from_secs(60);
         loop {
-            if let Some(part) = self.dead_part() {
-                return part;
+            if let Some(component) = self.panicked_component() {
+                return component;
             }
             assert!(Instant::now() < until, "nobody is told");
             std::thread::sleep(Duration::from_millis(1));
@@ -81,41 +80,41 @@ impl Vitals {
     }
 }
 
-/// Tells its [`Vitals`] when a panic takes it along. Ending in order, or as a task that is aborted, is no death.
+/// Reports to its [`PanicMonitor`] if it is dropped during a panic. A normal exit or an aborted task is not reported.
 #[derive(Debug)]
 #[must_use = "it tells of a panic only while it is held"]
-pub struct Vital {
-    vitals: Vitals,
-    part: &'static str,
+pub struct PanicGuard {
+    panic_monitor: PanicMonitor,
+    component: &'static str,
 }
 
-impl Drop for Vital {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Later ones may have died of the first.
-            let _ = self.vitals.0.set(self.part);
+            // Keep the first name, since later panics may be consequences.
+            let _ = self.panic_monitor.0.set(self.component);
         }
     }
 }
 
-/// Everything that is observed of one broker process.
-pub struct Telemetry {
-    /// One entry a shard, by shard index.
+/// All metrics of one broker process.
+pub struct BrokerTelemetry {
+    /// Counters of each shard, by shard index.
     pub shards: Vec<ShardCounters>,
-    /// The writer core.
+    /// Counters of the journal writer and the replay readers.
     pub writer: WriterCounters,
-    /// How many connections may be open, which the limit of descriptors has a say in.
+    /// Effective connection limit, after applying the file descriptor limit.
     pub max_connections: AtomicU64,
-    /// Whether the last reload of policy and certificates has failed, or has not ended.
+    /// Whether the last reload of policy and certificates failed or is still running.
     pub is_reload_unfinished: AtomicBool,
-    /// Whether all of it is alive.
-    pub vitals: Vitals,
-    /// The streams in the order they came into service.
+    /// Records panics of essential threads and tasks.
+    pub panic_monitor: PanicMonitor,
+    /// Counters of the served streams, in registration order.
     streams: RwLock<Vec<Arc<StreamCounters>>>,
 }
 
-impl Telemetry {
-    /// Counters for `shards` shards, all zero.
+impl BrokerTelemetry {
+    /// Creates zeroed metrics for `shards` shards.
     #[must_use]
     pub fn new(shards: usize) -> Self {
         Self {
@@ -123,151 +122,151 @@ impl Telemetry {
             writer: WriterCounters::default(),
             max_connections: AtomicU64::new(0),
             is_reload_unfinished: AtomicBool::new(false),
-            vitals: Vitals::default(),
+            panic_monitor: PanicMonitor::default(),
             streams: RwLock::default(),
         }
     }
 
-    /// Lists a stream that came into service.
+    /// Registers the counters of a stream that is now served.
     pub fn add_stream(&self, stream: Arc<StreamCounters>) {
         self.streams.write().unwrap_or_else(|poisoned| poisoned.into_inner()).push(stream);
     }
 
-    /// Takes a stream off the list that went out of service.
+    /// Unregisters the counters of a stream that is no longer served.
     pub fn remove_stream(&self, stream: &Arc<StreamCounters>) {
         let mut streams = self.streams.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         streams.retain(|listed| !Arc::ptr_eq(listed, stream));
     }
 
-    /// The streams in service, in the order they came.
+    /// Returns the counters of the served streams, in registration order.
     #[must_use]
     pub fn streams(&self) -> Vec<Arc<StreamCounters>> {
         self.streams.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 }
 
-/// One stream. `end_offset` is -1 where there is no log.
+/// Metrics and shared runtime state of one served stream.
 pub struct StreamCounters {
-    /// The name it is served under.
+    /// Name under which the stream is served.
     pub name: String,
-    /// Whether it has a log.
+    /// Whether the stream is durable, as opposed to live-only.
     pub durable: bool,
-    /// Which time a stream came into service, of all in this process: the same stream comes back under another number.
-    pub service: u64,
-    /// Whether it is on its way out of service: its subscribers are about to be told that they have had everything.
-    pub is_leaving: AtomicBool,
-    /// When it came into service, on the wall and on the monotonic clock.
+    /// Process-wide unique number of this period of service. A stream that is stopped and served again gets a new one.
+    pub generation: u64,
+    /// Whether the stream is stopping. No more rows are accepted, and subscribers are about to be closed.
+    pub is_stopping: AtomicBool,
+    /// Time at which the stream started being served, on the wall clock and the monotonic clock.
     pub started: (SystemTime, Instant),
-    /// The offset the next row gets; -1 without a log.
+    /// Offset of the next row; -1 for a live-only stream.
     pub end_offset: AtomicI64,
-    /// The offset after the last row that is there, where holes follow it up to the offset beside it.
+    /// Bounds of a trailing run of holes: the offset after the last existing row, and the end of the holes.
     erased_tail: (AtomicI64, AtomicI64),
-    /// Where the last hole ended when it came into service, if that is a gap, as a restore leaves one; else 0.
+    /// End of the last hole when serving started, if that hole is an offset gap such as a restore leaves; otherwise 0.
     pub gap_end: AtomicI64,
-    /// Rows that a replay may reach back; `u64::MAX` without a bound.
+    /// Maximum number of rows that a replay may reach back; `u64::MAX` if unlimited.
     pub max_replay: AtomicU64,
-    /// Subscribers attached now, over all shards.
+    /// Current subscribers across all shards.
     pub subscribers: AtomicI64,
-    /// Publisher connections open now, over all shards.
+    /// Current publisher connections across all shards.
     pub publishers: AtomicI64,
-    /// Wall clock of the last publish in this process, in microseconds; 0 before the first.
+    /// Wall-clock time of the last publish in this process, in microseconds; 0 before the first.
     pub last_send_us: AtomicI64,
-    /// The same on the monotonic clock, in microseconds since `started`.
+    /// Monotonic time of the last publish, in microseconds since `started`.
     pub last_send_after_us: AtomicI64,
-    /// Rows committed (or fanned out, without a log) by this process.
+    /// Rows committed by this process, or fanned out for a live-only stream.
     pub rows_total: AtomicU64,
     /// Bytes of row frames built by this process.
     pub frame_bytes_total: AtomicU64,
-    /// Frames answered `bad_frame` or `rejected`.
+    /// Publish frames answered with `bad_frame` or `rejected`.
     pub refused_frames_total: AtomicU64,
-    /// Rows queued for commit now.
+    /// Rows currently queued for commit.
     pub queued_rows: AtomicI64,
-    /// The largest distance of a subscriber from the end of its feed, in frames, since the console last looked: a shard
-    /// raises it with `fetch_max`, the console takes it with `swap(0)`.
+    /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the
+    /// console resets it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,
-    /// The largest lag that shards have found by the clock since the console last looked, and in the period before: their seconds
-    /// are not its own, so one period may have no finding.
-    standing_lag: [AtomicI64; 2],
-    /// Its sealed files and its table.
+    /// Largest lag from the shards' once-per-second samples, in the current and the previous console period. The clocks
+    /// are not aligned, so a period may have no sample.
+    sampled_lag: [AtomicI64; 2],
+    /// Metrics of the stream's Parquet files and Iceberg table.
     pub lake: LakeCounters,
 }
 
-/// What is known of a stream's files. Ends are -1 where there is no lake.
+/// Metrics of one stream's Parquet files, Iceberg table and maintenance.
 #[derive(Default)]
 pub struct LakeCounters {
-    /// Everything before this offset is in files, plus one; 0 where that is not known.
+    /// End offset of the sealed rows, plus one; 0 if unknown.
     sealed_end_plus_one: AtomicI64,
-    /// Everything before this offset is in the table, plus one; 0 where that is not known.
+    /// End offset of the rows in the Iceberg table, plus one; 0 if unknown.
     published_end_plus_one: AtomicI64,
-    /// Everything before this offset has left the journal, plus one; 0 where that is not known.
+    /// End offset of the rows evicted from the journal, plus one; 0 if unknown.
     evicted_end_plus_one: AtomicI64,
-    /// Files of the current log.
+    /// Number of Parquet files in the current log.
     pub files: AtomicU64,
-    /// Their bytes.
+    /// Total size of the current log's Parquet files in bytes.
     pub file_bytes: AtomicU64,
-    /// The stamp of the first row that is not in the table, in microseconds; 0 if all are.
+    /// Timestamp in microseconds of the oldest row not yet in the Iceberg table; 0 if there is none.
     pub unpublished_since_us: AtomicI64,
     /// Rows sealed by this process.
     pub sealed_rows_total: AtomicU64,
     /// Files merged by this process.
     pub merged_files_total: AtomicU64,
-    /// Passes that failed.
+    /// Failed maintenance runs.
     pub errors_total: AtomicU64,
-    /// What went wrong last, and when, by kind of work; nothing of a kind since it went well again.
+    /// Time and message of the last error of each maintenance task. Cleared when the task next succeeds.
     last_errors: Mutex<HashMap<&'static str, (SystemTime, String)>>,
 }
 
-/// What a look at a stream's files gave.
+/// Summary of a stream's Parquet files at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LakeNumbers {
-    /// Everything before this offset is in files.
+pub struct LakeFileStats {
+    /// All rows below this offset are sealed into Parquet files.
     pub sealed_end: i64,
-    /// Everything before this offset is in the table.
+    /// All rows below this offset are in the Iceberg table.
     pub published_end: i64,
-    /// Files.
+    /// Number of Parquet files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the Parquet files in bytes.
     pub bytes: u64,
-    /// The lowest stamp in a file that is not in the table, in microseconds.
+    /// Lowest row timestamp, in microseconds, among files not yet in the Iceberg table.
     pub unpublished_since_us: Option<i64>,
 }
 
 impl LakeCounters {
-    /// Takes in what a look at the files gave.
-    pub fn saw(&self, numbers: &LakeNumbers) {
-        self.sealed_end_plus_one.store(numbers.sealed_end.saturating_add(1), Relaxed);
-        self.published_end_plus_one.store(numbers.published_end.saturating_add(1), Relaxed);
-        self.files.store(numbers.files, Relaxed);
-        self.file_bytes.store(numbers.bytes, Relaxed);
-        if let Some(since_us) = numbers.unpublished_since_us {
+    /// Updates the gauges from a file summary.
+    pub fn update(&self, stats: &LakeFileStats) {
+        self.sealed_end_plus_one.store(stats.sealed_end.saturating_add(1), Relaxed);
+        self.published_end_plus_one.store(stats.published_end.saturating_add(1), Relaxed);
+        self.files.store(stats.files, Relaxed);
+        self.file_bytes.store(stats.bytes, Relaxed);
+        if let Some(since_us) = stats.unpublished_since_us {
             self.unpublished_since_us.store(since_us, Relaxed);
         }
     }
 
-    /// Everything before this offset is in files, if that is known.
+    /// Returns the offset below which all rows are sealed into Parquet files, if known.
     #[must_use]
     pub fn sealed_end(&self) -> Option<i64> {
         self.sealed_end_plus_one.load(Relaxed).checked_sub(1).filter(|end| *end >= 0)
     }
 
-    /// Everything before this offset is in the table, if that is known.
+    /// Returns the offset below which all rows are in the Iceberg table, if known.
     #[must_use]
     pub fn published_end(&self) -> Option<i64> {
         self.published_end_plus_one.load(Relaxed).checked_sub(1).filter(|end| *end >= 0)
     }
 
-    /// Everything before this offset has left the journal.
-    pub fn evicted(&self, end: i64) {
+    /// Records that all rows below `end` have been evicted from the journal.
+    pub fn set_evicted_end(&self, end: i64) {
         self.evicted_end_plus_one.store(end.saturating_add(1), Relaxed);
     }
 
-    /// Everything before this offset has left the journal, if that is known.
+    /// Returns the offset below which all rows have been evicted from the journal, if known.
     #[must_use]
     pub fn evicted_end(&self) -> Option<i64> {
         self.evicted_end_plus_one.load(Relaxed).checked_sub(1).filter(|end| *end >= 0)
     }
 
-    /// How long ago the first row that is not in the table was taken, in seconds; 0 if all are there.
+    /// Returns the age in seconds of the oldest row not yet in the Iceberg table; 0 if there is none.
     #[must_use]
     pub fn lag_s(&self, wall: SystemTime) -> f64 {
         let since_us = self.unpublished_since_us.load(Relaxed);
@@ -275,42 +274,42 @@ impl LakeCounters {
         if since_us <= 0 { 0.0 } else { (now_us - since_us).max(0) as f64 / 1e6 }
     }
 
-    /// Some kind of work went wrong.
-    pub fn failed(&self, what: &'static str, error: String) {
+    /// Records a failure of the maintenance task `task`.
+    pub fn record_failure(&self, task: &'static str, error: String) {
         self.errors_total.fetch_add(1, Relaxed);
-        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).insert(what, (SystemTime::now(), error));
+        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).insert(task, (SystemTime::now(), error));
     }
 
-    /// It went well again.
-    pub fn went_well(&self, what: &'static str) {
-        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).remove(what);
+    /// Clears the last error of the maintenance task `task`.
+    pub fn record_success(&self, task: &'static str) {
+        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).remove(task);
     }
 
-    /// Whether it went wrong when it was last tried.
+    /// Returns whether the last run of the maintenance task `task` failed.
     #[must_use]
-    pub fn is_failing(&self, what: &str) -> bool {
-        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).contains_key(what)
+    pub fn is_failing(&self, task: &str) -> bool {
+        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).contains_key(task)
     }
 
-    /// What went wrong last of all that is wrong now, and when it was tried.
+    /// Returns the time and message of the most recent error among the tasks that are currently failing.
     #[must_use]
     pub fn last_error(&self) -> Option<(SystemTime, String)> {
         let errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
-        let (what, (at, error)) = errors.iter().max_by_key(|(_, (at, _))| *at)?;
-        Some((*at, format!("{what}: {error}")))
+        let (task, (at, error)) = errors.iter().max_by_key(|(_, (at, _))| *at)?;
+        Some((*at, format!("{task}: {error}")))
     }
 }
 
 impl StreamCounters {
-    /// A stream that comes into service now.
+    /// Creates the counters of a stream that starts being served now.
     #[must_use]
     pub fn new(name: &str, durable: bool, end_offset: Option<i64>) -> Self {
-        static SERVICES: AtomicU64 = AtomicU64::new(1);
+        static NEXT_GENERATION: AtomicU64 = AtomicU64::new(1);
         Self {
             name: name.to_owned(),
             durable,
-            service: SERVICES.fetch_add(1, Relaxed),
-            is_leaving: AtomicBool::new(false),
+            generation: NEXT_GENERATION.fetch_add(1, Relaxed),
+            is_stopping: AtomicBool::new(false),
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
@@ -325,61 +324,63 @@ impl StreamCounters {
             refused_frames_total: AtomicU64::new(0),
             queued_rows: AtomicI64::new(0),
             peak_lag_frames: AtomicI64::new(0),
-            standing_lag: Default::default(),
+            sampled_lag: Default::default(),
             lake: LakeCounters::default(),
         }
     }
 
-    /// Notes how far a shard's slowest subscriber is behind, whether rows come or not.
+    /// Records a shard's periodic sample of its slowest subscriber's lag.
     pub fn note_lag(&self, frames: i64) {
-        self.standing_lag[0].fetch_max(frames, Relaxed);
+        self.sampled_lag[0].fetch_max(frames, Relaxed);
     }
 
-    /// The largest lag since the last call, or since the one before if it was [noted](Self::note_lag).
+    /// Returns and resets the largest lag since the last call. A [sampled](Self::note_lag) lag is reported for two
+    /// calls.
     pub fn take_lag(&self) -> i64 {
-        let standing = self.standing_lag[0].swap(0, Relaxed);
-        self.peak_lag_frames.swap(0, Relaxed).max(standing).max(self.standing_lag[1].swap(standing, Relaxed))
+        let sampled = self.sampled_lag[0].swap(0, Relaxed);
+        self.peak_lag_frames.swap(0, Relaxed).max(sampled).max(self.sampled_lag[1].swap(sampled, Relaxed))
     }
 
-    /// Notes that the last row ends before `rows_end`, and that only what was erased or skipped follows, up to `end`.
+    /// Records that the offsets in `rows_end..end`, at the end of the stream, were erased or skipped.
     pub fn note_erased_tail(&self, rows_end: i64, end: i64) {
         self.erased_tail.0.store(rows_end, Release);
         self.erased_tail.1.store(end, Release);
     }
 
-    /// Where the rows of a stream end that ends at `end`: whoever reads up to there waits for no row that never comes.
+    /// Returns the offset after the last existing row below `end`. A reader that stops there never waits for an erased
+    /// row.
     #[must_use]
     pub fn rows_end(&self, end: i64) -> i64 {
-        // A later erasure may have been noted: before a late shard asks, or between the two looks.
+        // A later erasure may have been recorded, either before a lagging shard calls this or between the two loads.
         if self.erased_tail.1.load(Acquire) >= end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
 
-/// Why a connection ended at the server's wish; the index into [`ShardCounters::closed_total`].
+/// Why a WebSocket connection ended; the index into [`ShardCounters::closed_total`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseCause {
     /// The peer closed, or its socket failed.
     Peer,
-    /// 4429.
+    /// The subscriber exceeded its backlog limit (close code 4429).
     TooSlow,
-    /// 1011, no pong in time.
+    /// The peer missed a keepalive or request head timeout (close code 1011).
     Keepalive,
-    /// 1002, 1007 or 1009.
+    /// The peer violated the WebSocket protocol or the size limit (close code 1002, 1007 or 1009).
     Protocol,
-    /// 44xx in place of the greeting.
+    /// The request was refused instead of greeted (close code 44xx).
     Refused,
-    /// 4409.
+    /// A newer connection claimed the publisher id (close code 4409).
     Superseded,
-    /// 1001.
+    /// The stream or the broker is stopping (close code 1001).
     Stopping,
-    /// 1013.
+    /// A message stayed incomplete for too long under memory pressure (close code 1013).
     Unfinished,
-    /// 1011, the log cannot be read.
+    /// An internal error occurred, such as a failed replay read (close code 1011).
     Failed,
 }
 
 impl CloseCause {
-    /// Every cause with its label in metrics.
+    /// Every cause with its metrics label.
     pub const ALL: [(CloseCause, &'static str); 9] = [
         (CloseCause::Peer, "peer"),
         (CloseCause::TooSlow, "too_slow"),
@@ -393,71 +394,72 @@ impl CloseCause {
     ];
 }
 
-/// One shard core. It writes these at every turn, so they share no pair of cache lines with those of the next.
+/// Metrics of one shard. They are written on every loop iteration, so the struct is aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
 pub struct ShardCounters {
-    /// The processor it is pinned to, plus one; 0 before it runs.
+    /// Core that the shard is pinned to, plus one; 0 before it starts.
     pub core_plus_one: AtomicU64,
-    /// Connections open now.
+    /// Currently open connections.
     pub connections: AtomicI64,
     /// Connections accepted.
     pub accepted_total: AtomicU64,
-    /// Accepts that failed (out of descriptors, mostly).
+    /// Failed `accept` calls, usually for lack of file descriptors.
     pub accept_errors_total: AtomicU64,
-    /// Connections ended, by [`CloseCause`].
+    /// Closed connections, indexed by [`CloseCause`].
     pub closed_total: [AtomicU64; CloseCause::ALL.len()],
     /// Row frames handed to sockets.
     pub delivered_frames_total: AtomicU64,
     /// Bytes handed to sockets.
     pub sent_bytes_total: AtomicU64,
-    /// Send operations.
+    /// Socket send operations.
     pub sends_total: AtomicU64,
-    /// Bytes that were handed to sockets without a copy for each.
+    /// Bytes sent with `sendfile`, without a copy per socket.
     pub zero_copy_bytes_total: AtomicU64,
-    /// Bytes of frames that were to be compressed, as they were.
+    /// Uncompressed bytes appended to compressed feeds.
     pub deflate_read_bytes_total: AtomicU64,
-    /// What they came to.
-    pub deflate_made_bytes_total: AtomicU64,
-    /// Frames that there was no time to compress.
+    /// Bytes in compressed feeds after compression.
+    pub deflate_output_bytes_total: AtomicU64,
+    /// Frames sent uncompressed because the compression time budget was spent.
     pub undeflated_frames_total: AtomicU64,
     /// Bytes read from sockets.
     pub received_bytes_total: AtomicU64,
-    /// Blocks that it has done without, because it was late.
+    /// Committed blocks that the shard skipped because its inbox was full.
     pub skipped_blocks_total: AtomicU64,
-    /// Times that a connection had to wait for its turn in the middle of a message.
+    /// Times that a connection had to wait for a read permit in the middle of a message.
     pub read_waits_total: AtomicU64,
-    /// Bytes that were read and are not passed on yet.
+    /// Bytes read from sockets and not yet delivered to a session.
     pub incoming_bytes: AtomicI64,
-    /// Bytes that are queued for single connections: pages of replays, replies.
+    /// Bytes in per-connection output queues: replay pages and replies.
     pub outgoing_bytes: AtomicI64,
-    /// Bytes held in feeds for subscribers that have not taken them.
+    /// Bytes retained in feeds for subscribers that have not received them.
     pub feed_bytes: AtomicI64,
-    /// Bytes of frames that wait for room in the writer's queue, one a publisher, at the last look.
-    pub held_bytes: AtomicI64,
-    /// About the memory that the filters of its subscribers take, in bytes.
+    /// Bytes of publish frames waiting for capacity in the writer's queue, at most one frame per publisher. Sampled
+    /// every second.
+    pub backpressured_bytes: AtomicI64,
+    /// Estimated memory of subscriber filters, in bytes.
     pub filter_bytes: AtomicI64,
-    /// Feeds that exist now.
+    /// Current number of feeds.
     pub feeds: AtomicI64,
-    /// The largest distance of a subscriber from the end of its feed, in frames, at the last look.
+    /// Lag of the slowest subscriber in frames. Sampled every second.
     pub max_lag_frames: AtomicI64,
-    /// Turns of the flush loop.
-    pub turns_total: AtomicU64,
-    /// Turns that took longer than 10 ms.
+    /// Event loop iterations.
+    pub loop_iterations_total: AtomicU64,
+    /// Event loop iterations that took longer than 10 ms.
     pub stalls_total: AtomicU64,
-    /// The longest turn, in microseconds.
-    pub longest_turn_us: AtomicU64,
-    /// Subscribers moved from the feed back to the log.
+    /// Duration of the longest event loop iteration, in microseconds.
+    pub loop_iteration_max_us: AtomicU64,
+    /// Subscribers switched from a live feed back to replay.
     pub demoted_total: AtomicU64,
-    /// Subscribers taken out of their feeds because all feeds together kept too much.
+    /// Subscribers removed from their feeds because the shard's backlog limit was exceeded.
     pub shed_total: AtomicU64,
-    /// Connections open now whose records of TLS the shard makes.
+    /// Open connections that use userspace TLS.
     pub tls_shard_connections: AtomicI64,
-    /// Connections open now whose records of TLS the kernel makes.
+    /// Open connections that use kTLS.
     pub tls_kernel_connections: AtomicI64,
 }
 
-/// The writer core.
+/// Metrics of the journal writer and the replay readers.
 #[derive(Default)]
 pub struct WriterCounters {
     /// Transactions committed.
@@ -468,72 +470,75 @@ pub struct WriterCounters {
     pub rows_total: AtomicU64,
     /// Publish frames committed.
     pub frames_total: AtomicU64,
-    /// Time of one transaction, from BEGIN to the end of its fsync.
-    pub commit_us: Histogram,
-    /// Rows in one transaction.
-    pub group_rows: Histogram,
-    /// Bytes of the write-ahead log at the last look.
+    /// Transaction duration in microseconds, from `BEGIN` to the end of the fsync.
+    pub commit_us: Log2Histogram,
+    /// Rows per transaction.
+    pub group_rows: Log2Histogram,
+    /// Size of the WAL in bytes when last sampled.
     pub wal_bytes: AtomicU64,
     /// Checkpoints of the write-ahead log.
     pub checkpoints_total: AtomicU64,
     /// Batches deleted from the journal because their rows are in sealed files.
     pub evicted_batches_total: AtomicU64,
-    /// Bytes of rows in them.
+    /// Bytes of rows in the batches evicted from the journal.
     pub evicted_bytes_total: AtomicU64,
-    /// Bytes of the journal's file at the last look.
+    /// Size of the journal's database file in bytes when last sampled.
     pub journal_bytes: AtomicU64,
     /// Receipts of idempotent requests in the journal.
     pub receipts: AtomicU64,
-    /// Bytes of rows queued for commit now, over all streams.
+    /// Bytes of rows currently queued for commit, across all streams.
     pub queued_bytes: AtomicI64,
-    /// Bytes of frames beyond those that may be unsealed, while a seal works on them: publishers are slowed down.
-    pub overdue_bytes: AtomicI64,
-    /// Requests that wait for a reader; the readers bound their queue by it.
+    /// Unsealed bytes in excess of the limit while a seal is in progress. Publishers are throttled while this is
+    /// positive.
+    pub seal_backlog_bytes: AtomicI64,
+    /// Requests waiting for a replay reader. The readers also use this to bound their queue.
     pub replay_waiting_requests: Arc<AtomicUsize>,
     /// Pages read for replays.
     pub replay_pages_total: AtomicU64,
     /// Rows read for replays.
     pub replay_rows_total: AtomicU64,
-    /// Those of them that came from a page that was read for another replay.
+    /// Replay rows served from the page cache.
     pub replay_shared_rows_total: AtomicU64,
-    /// Bytes of the pages that are kept for that.
-    pub replay_kept_bytes: AtomicU64,
-    /// Bytes of rows of files that replays keep for their next pages, at the last look.
+    /// Size of the replay page cache in bytes.
+    pub replay_cache_bytes: AtomicU64,
+    /// Bytes of rows from Parquet files that replays buffer for their next pages, when last sampled.
     pub replay_file_bytes: AtomicU64,
 }
 
-/// A histogram of powers of two with one writer: bucket `i` counts values below `2^i`.
+/// Histogram with power-of-two buckets: bucket `i` counts values in `2^(i-1)..2^i`.
 #[derive(Default)]
-pub struct Histogram {
+pub struct Log2Histogram {
     /// Counts per bucket, not cumulative.
     pub buckets: [AtomicU64; 32],
     /// Sum of all values.
     pub sum: AtomicU64,
-    /// The same counts, finer.
-    pub fine: FineBuckets,
+    /// The same observations at four times the resolution.
+    pub fine: FineHistogramBuckets,
 }
 
-/// Four buckets for each of the histogram's, not cumulative: bucket `4 * e + s` counts values from `2^e * (1 + s / 4)`
-/// to below `2^e * (1 + (s + 1) / 4)`; the first one also counts 0, the last one everything above it.
-pub struct FineBuckets(pub [AtomicU64; 128]);
+/// Histogram buckets at four per power of two, not cumulative.
+///
+/// Bucket `4 * e + s` counts values from `2^e * (1 + s / 4)` up to but excluding `2^e * (1 + (s + 1) / 4)`. The first
+/// bucket also counts 0, and the last counts all larger values.
+pub struct FineHistogramBuckets(pub [AtomicU64; 128]);
 
-impl Default for FineBuckets {
+impl Default for FineHistogramBuckets {
     fn default() -> Self {
         Self(std::array::from_fn(|_| AtomicU64::new(0)))
     }
 }
 
-impl FineBuckets {
-    /// The bucket of a value.
+impl FineHistogramBuckets {
+    /// Returns the index of the bucket that counts `value`.
     #[must_use]
-    pub fn index(value: u64) -> usize {
+    pub(crate) fn index(value: u64) -> usize {
         let value = value.max(1);
         let exponent = value.ilog2();
         let quarter = if exponent >= 2 { value >> (exponent - 2) } else { value << (2 - exponent) } & 3;
         (4 * exponent as usize + quarter as usize).min(127)
     }
 
-    /// The least value of a bucket, and the least value above it.
+    /// Returns the inclusive lower and exclusive upper bound of a bucket.
     #[must_use]
     pub fn bounds(index: usize) -> (f64, f64) {
         let edge = |index: usize| (1u64 << (index / 4)) as f64 * (1.0 + (index % 4) as f64 / 4.0);
@@ -541,16 +546,16 @@ impl FineBuckets {
     }
 }
 
-impl Histogram {
-    /// Counts one value.
+impl Log2Histogram {
+    /// Records one observation.
     pub fn record(&self, value: u64) {
         let bucket = (64 - value.leading_zeros() as usize).min(self.buckets.len() - 1);
         self.buckets[bucket].fetch_add(1, Relaxed);
-        self.fine.0[FineBuckets::index(value)].fetch_add(1, Relaxed);
+        self.fine.0[FineHistogramBuckets::index(value)].fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
     }
 
-    /// How many values were counted.
+    /// Returns the number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum()
@@ -562,19 +567,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_that_goes_on_is_told_at_once_and_then_once_a_minute() {
-        let (mut reminder, began) = (Reminder::default(), Instant::now());
-        let told = (0..150).filter(|second| reminder.is_due(began + Duration::from_secs(*second)));
-        assert_eq!(Vec::from_iter(told), [0, 60, 120]);
+    fn rate_limiter_allows_first_line_then_one_per_minute() {
+        let (mut limiter, began) = (LogRateLimiter::default(), Instant::now());
+        let logged = (0..150).filter(|second| limiter.is_due(began + Duration::from_secs(*second)));
+        assert_eq!(Vec::from_iter(logged), [0, 60, 120]);
     }
 
     #[test]
     fn every_value_is_within_the_bounds_of_its_bucket() {
         for value in (0..3_000).chain((12..31).flat_map(|bits| [(1u64 << bits) - 1, 1 << bits, (1 << bits) + 1])) {
-            let (low, high) = FineBuckets::bounds(FineBuckets::index(value));
+            let (low, high) = FineHistogramBuckets::bounds(FineHistogramBuckets::index(value));
             assert!(low <= value as f64 && (value as f64) < high, "{value} is not from {low} to below {high}");
             assert!(value < 8 || high <= low * 1.25, "from {low} to {high} is wide");
         }
-        assert_eq!(FineBuckets::index(u64::MAX), 127);
+        assert_eq!(FineHistogramBuckets::index(u64::MAX), 127);
     }
 }

@@ -1,78 +1,77 @@
-//! How much that is written leaves the disk to others.
+//! Incremental writeback with `sync_file_range`, so that large writes do not delay journal commits.
 //!
-//! What a thread writes stays in memory until it syncs, and then all of it is on its way to the disk at once. Whoever syncs
-//! a few KiB meanwhile, as the journal does for every group of rows, waits behind it: for 2 to 5 ms behind each megabyte that
-//! was moved from the write-ahead log. So a file that gets much is sent on its way piece by piece while it is written, and
-//! the next piece waits for the one before.
+//! Without it, dirty pages accumulate until the fsync and are then queued all at once. A concurrent journal commit
+//! waits behind them, 2 to 5 ms per megabyte. Large files are therefore written back one chunk at a time, each waiting
+//! for the previous one.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 
-/// Bytes that are sent on their way together: the disk is done with them before a sync that comes meanwhile is late.
-const PIECE_BYTES: usize = 256 << 10;
+/// Bytes written back at a time: small enough not to delay a concurrent fsync noticeably.
+const WRITEBACK_CHUNK_BYTES: usize = 256 << 10;
 
-/// What was written to a file and is not yet on its way.
+/// Tracks the dirty bytes of one file and starts writeback after each full chunk.
 #[derive(Debug, Default)]
-pub struct Writeback {
-    held_bytes: usize,
-    /// Whether the kernel does it for this file; pipes and some sandboxes refuse.
-    able: Option<bool>,
+pub struct IncrementalWriteback {
+    dirty_bytes: usize,
+    /// Whether `sync_file_range` works on this file. It fails on pipes and in some sandboxes.
+    supported: Option<bool>,
 }
 
-impl Writeback {
-    /// `bytes` were written to `file`. When a piece is together, waits until the last one is on the disk and sends this one
-    /// on its way. That makes nothing durable: a sync is due as before.
+impl IncrementalWriteback {
+    /// Records that `bytes` were written to `file`. After a full chunk, waits for the previous writeback and starts the
+    /// next. This provides no durability; the caller must still fsync.
     ///
     /// # Errors
-    /// When something that was written before did not reach the disk. The kernel says so only once: a sync after this may
-    /// succeed without it, so the file counts as one whose sync has failed.
-    pub fn wrote(&mut self, file: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
-        self.held_bytes += bytes;
-        if self.held_bytes < PIECE_BYTES {
+    /// If an earlier writeback failed. The kernel reports that only once and a later fsync may succeed, so treat the
+    /// error as a failed fsync.
+    pub fn on_write(&mut self, file: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
+        self.dirty_bytes += bytes;
+        if self.dirty_bytes < WRITEBACK_CHUNK_BYTES {
             return Ok(());
         }
-        self.held_bytes = 0;
-        // Nothing is asked for at first, so whatever the kernel says later is about the disk.
-        if !*self.able.get_or_insert_with(|| send_on(file, 0).is_ok()) {
+        self.dirty_bytes = 0;
+        // Probe once with no flags, so that later errors can be attributed to the disk.
+        if !*self.supported.get_or_insert_with(|| sync_file_range(file, 0).is_ok()) {
             return Ok(());
         }
-        // Without the number of the error, which some take for a request to try again.
-        send_on(file, libc::SYNC_FILE_RANGE_WAIT_BEFORE).map_err(io::Error::other)?;
-        match send_on(file, libc::SYNC_FILE_RANGE_WRITE) {
-            // What there was no memory for stays where it is until the sync.
+        // Wrap the error to hide its errno, which some callers would treat as retryable.
+        sync_file_range(file, libc::SYNC_FILE_RANGE_WAIT_BEFORE).map_err(io::Error::other)?;
+        match sync_file_range(file, libc::SYNC_FILE_RANGE_WRITE) {
+            // Pages that could not be submitted for lack of memory stay dirty until the fsync.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::EAGAIN)) => Ok(()),
             sent => sent.map_err(io::Error::other),
         }
     }
 }
 
-fn send_on(file: BorrowedFd<'_>, how: libc::c_uint) -> io::Result<()> {
-    // SAFETY: the call takes a descriptor and numbers; 0 bytes from the beginning are all there are.
-    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) } {
+fn sync_file_range(file: BorrowedFd<'_>, flags: libc::c_uint) -> io::Result<()> {
+    // SAFETY: the call takes no pointers. Offset 0 and length 0 cover the whole file.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// A file that is sent on its way to the disk while it is written.
+/// A [`Write`] adapter that applies [`IncrementalWriteback`] to a file.
 #[derive(Debug)]
-pub struct Pieces<F> {
+pub struct WritebackWriter<F> {
     file: F,
-    writeback: Writeback,
+    writeback: IncrementalWriteback,
 }
 
-impl<F> Pieces<F> {
-    /// Takes what is written from here on.
+impl<F> WritebackWriter<F> {
+    /// Wraps `file`. Only data written through the wrapper is counted.
     pub fn new(file: F) -> Self {
-        Self { file, writeback: Writeback::default() }
+        Self { file, writeback: IncrementalWriteback::default() }
     }
 }
 
-impl<F: Write + AsFd> Write for Pieces<F> {
+impl<F: Write + AsFd> Write for WritebackWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.file.write(&bytes[..bytes.len().min(PIECE_BYTES)])?;
-        self.writeback.wrote(self.file.as_fd(), count)?;
+        let count = self.file.write(&bytes[..bytes.len().min(WRITEBACK_CHUNK_BYTES)])?;
+        self.writeback.on_write(self.file.as_fd(), count)?;
         Ok(count)
     }
 
@@ -81,21 +80,21 @@ impl<F: Write + AsFd> Write for Pieces<F> {
     }
 }
 
-/// Copies all of `from` to `to`, which is sent on its way meanwhile; returns how many bytes there were.
+/// Copies the rest of `from` to `to` with incremental writeback. Returns the number of bytes copied.
 ///
 /// # Errors
-/// When a file cannot be read or written.
-pub fn copy(from: &File, to: &File) -> io::Result<u64> {
-    let mut writeback = Writeback::default();
+/// If reading, writing or writeback fails.
+pub fn copy_with_writeback(from: &File, to: &File) -> io::Result<u64> {
+    let mut writeback = IncrementalWriteback::default();
     let mut copied = 0;
     loop {
-        // The kernel copies from file to file by itself where it can.
-        let count = io::copy(&mut io::Read::take(from, PIECE_BYTES as u64), &mut &*to)?;
+        // `io::copy` uses `copy_file_range` where possible.
+        let count = io::copy(&mut io::Read::take(from, WRITEBACK_CHUNK_BYTES as u64), &mut &*to)?;
         if count == 0 {
             return Ok(copied);
         }
         copied += count;
-        writeback.wrote(to.as_fd(), count as usize)?;
+        writeback.on_write(to.as_fd(), count as usize)?;
     }
 }
 
@@ -106,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// A file on a disk, as the build directory is: what lies in memory alone is never on its way.
+    /// Creates a file in the build directory, because the temporary directory may be a tmpfs without writeback.
     fn file(name: &str) -> (PathBuf, File) {
         let directory = std::env::current_exe().unwrap().parent().unwrap().to_owned();
         let path = directory.join(format!("writeback-{name}-{}", std::process::id()));
@@ -115,34 +114,34 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_is_written_in_pieces_is_in_the_file() {
+    fn written_and_copied_data_is_complete() {
         let (path, file) = file("written");
-        let bytes: Vec<u8> = (0..3 * PIECE_BYTES + 5).map(|at| (at % 251) as u8).collect();
-        let mut pieces = Pieces::new(&file);
-        pieces.write_all(&bytes[..10]).unwrap();
-        pieces.write_all(&bytes[10..]).unwrap();
-        pieces.flush().unwrap();
-        assert_eq!((pieces.writeback.held_bytes, pieces.writeback.able), (PIECE_BYTES - 5, Some(true)));
+        let bytes: Vec<u8> = (0..3 * WRITEBACK_CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
+        let mut writer = WritebackWriter::new(&file);
+        writer.write_all(&bytes[..10]).unwrap();
+        writer.write_all(&bytes[10..]).unwrap();
+        writer.flush().unwrap();
+        assert_eq!((writer.writeback.dirty_bytes, writer.writeback.supported), (WRITEBACK_CHUNK_BYTES - 5, Some(true)));
         assert_eq!(std::fs::read(&path).unwrap(), bytes);
         let (other_path, other) = self::file("copied");
         let again = File::open(&path).unwrap();
-        assert_eq!(copy(&again, &other).unwrap(), bytes.len() as u64);
+        assert_eq!(copy_with_writeback(&again, &other).unwrap(), bytes.len() as u64);
         assert_eq!(std::fs::read(&other_path).unwrap(), bytes);
         std::fs::remove_file(path).unwrap();
         std::fs::remove_file(other_path).unwrap();
     }
 
     #[test]
-    fn what_cannot_be_sent_on_its_way_is_written_all_the_same() {
+    fn unsupported_writeback_is_not_an_error() {
         let (_reader, writer) = io::pipe().unwrap();
         let writer = OwnedFd::from(writer);
-        let mut writeback = Writeback::default();
+        let mut writeback = IncrementalWriteback::default();
         for _ in 0..3 {
-            writeback.wrote(writer.as_fd(), PIECE_BYTES).unwrap();
+            writeback.on_write(writer.as_fd(), WRITEBACK_CHUNK_BYTES).unwrap();
         }
-        assert_eq!(writeback.able, Some(false));
-        // A disk that has no room says so here.
+        assert_eq!(writeback.supported, Some(false));
+        // Write errors such as `ENOSPC` are still reported.
         let full = File::options().write(true).open("/dev/full").unwrap();
-        assert!(Pieces::new(&full).write_all(&[0; 10]).is_err());
+        assert!(WritebackWriter::new(&full).write_all(&[0; 10]).is_err());
     }
 }

@@ -1,46 +1,46 @@
-//! A sealed Parquet file as the catalog, the table and the replay know it.
+//! Metadata of a sealed Parquet file, shared by the catalog, the Iceberg table and replays.
 
 use serde::{Deserialize, Serialize};
 
-/// What stands for the stamps of a file where the table of another writer does not tell them: any are possible.
-pub const UNKNOWN_STAMPS: (i64, i64) = (i64::MIN, i64::MAX);
+/// Timestamp range that matches any time, for files whose manifest entry has no timestamp bounds.
+pub const UNKNOWN_TIMESTAMPS: (i64, i64) = (i64::MIN, i64::MAX);
 
-/// One immutable Parquet file: the rows of `[start, end)` of one log, in full.
+/// An immutable Parquet file with all rows of one log in the offset range `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataFile {
-    /// Where it is: `file:///absolute/path` (raw, not percent-encoded) or `s3://bucket/key`.
+    /// Location of the file: `file:///absolute/path` (not percent-encoded) or `s3://bucket/key`.
     pub uri: String,
-    /// The offset of its first row.
+    /// Offset of the file's first row.
     pub start: i64,
-    /// The offset after its last row.
+    /// Offset after the file's last row.
     pub end: i64,
-    /// How many rows it has: `end - start` less the offsets that were skipped.
+    /// Number of rows; less than `end - start` if offsets were skipped or rows purged.
     pub rows: u64,
-    /// Its exact size in bytes.
+    /// Exact file size in bytes.
     pub size_bytes: u64,
-    /// The lowest and the highest `streamcast_ts` in it, in microseconds, or [`UNKNOWN_STAMPS`].
+    /// Minimum and maximum `streamcast_ts` in microseconds, or [`UNKNOWN_TIMESTAMPS`].
     pub ts_us: (i64, i64),
-    /// The byte positions at which its row groups start.
+    /// Byte position of each row group.
     pub split_offsets: Vec<i64>,
-    /// What is known of its columns, nested leaves included, by field id.
+    /// Statistics of each leaf column, including nested ones.
     pub columns: Vec<ColumnStats>,
 }
 
-/// Statistics of one leaf column of a file, as an Iceberg manifest has them (docs/storage.md).
+/// Statistics of one leaf column in a Parquet file, as stored in an Iceberg manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ColumnStats {
-    /// The Iceberg field id of the leaf.
+    /// Iceberg field id of the leaf column.
     pub field_id: i32,
-    /// Compressed bytes in the file.
+    /// Compressed size of the column in bytes.
     pub size_bytes: u64,
-    /// Values, nulls included.
+    /// Number of values, including nulls.
     pub values: u64,
-    /// Nulls.
+    /// Number of null values.
     pub nulls: u64,
-    /// Lower bound in Iceberg's single-value form; top-level primitives only.
+    /// Inclusive lower bound in Iceberg's single-value serialization; top-level primitive columns only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lower: Option<Vec<u8>>,
-    /// Upper bound, inclusive, in Iceberg's single-value form; top-level primitives only.
+    /// Inclusive upper bound in Iceberg's single-value serialization; top-level primitive columns only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upper: Option<Vec<u8>>,
 }

@@ -1,10 +1,11 @@
-//! Panics of a library that meets damaged bytes become errors.
+//! Converts decoder panics on corrupt input into errors.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs `work`, and gives what it fails or panics with as text. What it was working on must not be used after a panic.
-pub(crate) fn guarded<T, E: Display>(work: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
+/// Runs `work` and returns its error or panic message as a string. State that `work` touched must be discarded after a
+/// panic.
+pub(crate) fn catch_decode_panic<T, E: Display>(work: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => Err(error.to_string()),

@@ -5,5 +5,5 @@ pub mod owner;
 pub mod store;
 pub mod table;
 
-pub use data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
-pub use owner::Owner;
+pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
+pub use owner::StreamOwner;

@@ -1,28 +1,30 @@
-//! Who writes the tables of a stream that was restored, as its documents and its tables say it.
+//! The fencing token of a restored stream, stored in its stream metadata and Iceberg tables.
 
 use std::fmt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::store::is_same;
+use super::store::is_same_directory;
 
-/// The data root that took a stream over from the one that wrote it before. That one does not have the `id`, wherever it is
-/// and whatever it is called. A stream that was never restored has no owner: there is nobody else who could have it.
+/// Fencing token that identifies the data root that restored a stream.
+///
+/// The previous data root does not know the `id`, so its commits are rejected. A stream that was never restored has no
+/// owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
-    /// A random number in 32 hexadecimal digits.
+pub struct StreamOwner {
+    /// Random token of 32 hex digits.
     pub id: String,
-    /// When it took the stream over, in ISO 8601.
+    /// Time of the takeover in ISO 8601.
     pub at: String,
-    /// The machine that it was on.
+    /// Host name of the machine that restored the stream.
     pub host: String,
-    /// Its path there.
+    /// Path of the data root on that machine.
     pub data_root: String,
 }
 
-impl Owner {
-    /// The data root at `data_root`, which takes a stream over now, at the time `at`.
+impl StreamOwner {
+    /// Creates a new token for `data_root` on this host, with the takeover time `at`.
     #[must_use]
     pub fn new(data_root: &Path, at: String) -> Self {
         Self {
@@ -33,23 +35,24 @@ impl Owner {
         }
     }
 
-    /// Whether it was on this machine, at a path that leads to `data_root`.
+    /// Whether the token was created on this host for the directory `data_root`.
     pub fn was_at(&self, data_root: &Path) -> bool {
-        is_same(Path::new(&self.data_root), data_root) && self.host == host_name()
+        is_same_directory(Path::new(&self.data_root), data_root) && self.host == host_name()
     }
 
-    /// Whether what `found` owns may be written by `ours`.
-    pub fn admits(found: Option<&Self>, ours: Option<&Self>) -> bool {
+    /// Whether a writer with the token `ours` may modify something owned by `found`. Anything without an owner is
+    /// writable.
+    pub fn permits_write(found: Option<&Self>, ours: Option<&Self>) -> bool {
         found.is_none_or(|found| ours.is_some_and(|ours| ours.id == found.id))
     }
 }
 
-/// What this machine calls itself.
+/// Returns this machine's host name, or an empty string if it cannot be read.
 pub fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for StreamOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the data root {} on the machine {:?}, which restored it at {}", self.data_root, self.host, self.at)
     }

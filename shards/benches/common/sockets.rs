@@ -1,4 +1,4 @@
-//! What the benches of sending have in common: pairs of sockets, readers, the clock of a thread.
+//! Helpers shared by the send benchmarks: socket pairs, a draining reader and the thread CPU clock.
 
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use streamcast_sys::cores;
 
 /// CPU time of the calling thread, user and system, in nanoseconds.
-pub fn cpu_ns() -> u64 {
+pub fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is valid for the call.
+    // SAFETY: `time` is a valid, writable `timespec`.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Connected pairs: those to write to, without delay, and those to read from, which never wait.
-pub fn pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
+/// Returns `count` loopback connections as (writers with `TCP_NODELAY`, non-blocking readers).
+pub fn socket_pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a loopback port");
     let address = listener.local_addr().expect("an address");
     (0..count)
@@ -29,7 +29,7 @@ pub fn pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
         .unzip()
 }
 
-/// Reads everything until told to stop.
+/// Reads and discards data from all sockets until `stop` is set.
 pub fn drain(mut readers: Vec<TcpStream>, core: usize, stop: &AtomicBool) {
     cores::pin_current_thread(core);
     let mut buffer = vec![0; 256 * 1024];
@@ -40,9 +40,10 @@ pub fn drain(mut readers: Vec<TcpStream>, core: usize, stop: &AtomicBool) {
     }
 }
 
-/// Reads the arguments `[SOCKETS [ROUNDS]]`, pins the calling thread as the sending one and prints what is measured. Returns
-/// sockets, rounds, the core of the sending thread, and that of the readers, which is another one where there is one.
-pub fn begin(default_rounds: usize) -> (usize, usize, usize, usize) {
+/// Parses the arguments `[SOCKETS [ROUNDS]]`, pins the calling thread as the sender and prints the setup.
+///
+/// Returns `(sockets, rounds, sender core, reader core)`. The two cores differ if more than one is available.
+pub fn init_bench(default_rounds: usize) -> (usize, usize, usize, usize) {
     let numbers: Vec<usize> = std::env::args().skip(1).filter_map(|text| text.parse().ok()).collect();
     let (sockets, rounds) =
         (numbers.first().copied().unwrap_or(200), numbers.get(1).copied().unwrap_or(default_rounds));

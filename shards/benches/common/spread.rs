@@ -1,10 +1,11 @@
-//! How the rounds of a bench are told: the mean, and the tail that it hides.
+//! Formats benchmark samples as a mean and tail percentiles.
 
-/// The heads of the columns of [`spread`].
-pub const HEADS: &str = "      mean       p50       p99     p99.9       max";
+/// Column headers for the output of [`format_percentiles`].
+pub const PERCENTILE_HEADERS: &str = "      mean       p50       p99     p99.9       max";
 
-/// What the rounds took, as a line under [`HEADS`]. Of less than 1,000 rounds p99.9 is the longest.
-pub fn spread(mut rounds: Vec<f64>) -> String {
+/// Formats the samples as one line under [`PERCENTILE_HEADERS`]. With fewer than 1,000 samples, p99.9 equals the
+/// maximum.
+pub fn format_percentiles(mut rounds: Vec<f64>) -> String {
     rounds.sort_by(f64::total_cmp);
     let mean = rounds.iter().sum::<f64>() / rounds.len() as f64;
     let at = |per_mille: usize| {

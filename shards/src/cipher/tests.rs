@@ -1,68 +1,68 @@
-//! Connections whose bytes are encrypted.
+//! Tests of the send path with userspace TLS.
 
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::conn::{ConnId, Phase};
-use crate::engine::{Engine, FeedLimits, Settings};
+use crate::conn::{ConnId, ConnectionPhase};
+use crate::engine::{FeedLimits, ShardEngine, ShardSettings};
 
-/// Every piece is `length, text`, the text mixed with the piece's number: pieces that are lost, doubled or in another
-/// order cannot be read.
-struct Toy(u8);
+/// Test cipher whose records are `length, text XOR sequence number`, so lost, duplicated or reordered records decrypt
+/// to garbage.
+struct XorCipher(u8);
 
-impl Cipher for Toy {
-    fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
-        sealed.extend_from_slice(&(plain.len() as u32).to_le_bytes());
-        sealed.extend(plain.iter().map(|byte| byte ^ self.0));
+impl TlsRecordLayer for XorCipher {
+    fn encrypt(&mut self, plain: &[u8], ciphertext: &mut Vec<u8>) -> io::Result<()> {
+        ciphertext.extend_from_slice(&(plain.len() as u32).to_le_bytes());
+        ciphertext.extend(plain.iter().map(|byte| byte ^ self.0));
         self.0 = self.0.wrapping_add(1);
         Ok(())
     }
 
-    fn open(&mut self, _: &[u8], _: &mut Vec<u8>, _: &mut Vec<u8>) -> io::Result<bool> {
+    fn decrypt(&mut self, _: &[u8], _: &mut Vec<u8>, _: &mut Vec<u8>) -> io::Result<bool> {
         Ok(false)
     }
 
-    fn is_used_up(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         false
     }
 
-    fn finish(&mut self, _: &mut Vec<u8>) {}
+    fn close_notify(&mut self, _: &mut Vec<u8>) {}
 }
 
-/// Leaves all as it is, and is used up after so many pieces.
-struct Short(u8);
+/// Identity cipher whose keys are exhausted after the given number of records.
+struct ExpiringCipher(u8);
 
-impl Cipher for Short {
-    fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
-        sealed.extend_from_slice(plain);
+impl TlsRecordLayer for ExpiringCipher {
+    fn encrypt(&mut self, plain: &[u8], ciphertext: &mut Vec<u8>) -> io::Result<()> {
+        ciphertext.extend_from_slice(plain);
         self.0 = self.0.saturating_sub(1);
         Ok(())
     }
 
-    fn open(&mut self, _: &[u8], _: &mut Vec<u8>, _: &mut Vec<u8>) -> io::Result<bool> {
+    fn decrypt(&mut self, _: &[u8], _: &mut Vec<u8>, _: &mut Vec<u8>) -> io::Result<bool> {
         Ok(false)
     }
 
-    fn is_used_up(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.0 == 0
     }
 
-    fn finish(&mut self, _: &mut Vec<u8>) {}
+    fn close_notify(&mut self, _: &mut Vec<u8>) {}
 }
 
-fn opened(mut sealed: &[u8]) -> Vec<u8> {
+fn decrypt_all(mut ciphertext: &[u8]) -> Vec<u8> {
     let (mut plain, mut number) = (Vec::new(), 0u8);
-    while let Some((length, rest)) = sealed.split_first_chunk() {
+    while let Some((length, rest)) = ciphertext.split_first_chunk() {
         let (text, rest) = rest.split_at(u32::from_le_bytes(*length) as usize);
         plain.extend(text.iter().map(|byte| byte ^ number));
-        (sealed, number) = (rest, number.wrapping_add(1));
+        (ciphertext, number) = (rest, number.wrapping_add(1));
     }
     plain
 }
 
-/// Frames of a test: whose they are, how long, and how they are filled.
+/// Builds a test frame: a source tag, a pseudo-random length and filler bytes.
 fn frame(of: u8, number: u32) -> Vec<u8> {
     let length = 7 + number.wrapping_mul(2_654_435_761) % 3_000;
     let mut out = vec![of];
@@ -82,27 +82,27 @@ fn frames_of(of: u8, mut bytes: &[u8]) -> Vec<Vec<u8>> {
     found
 }
 
-struct Peer {
+struct TestSubscriber {
     id: ConnId,
     socket: UnixStream,
     received: Vec<u8>,
 }
 
-impl Peer {
-    fn read(&mut self, most: usize) {
-        let mut bytes = vec![0; most];
+impl TestSubscriber {
+    fn read(&mut self, max_bytes: usize) {
+        let mut bytes = vec![0; max_bytes];
         while let Ok(count @ 1..) = self.socket.read(&mut bytes) {
             self.received.extend_from_slice(&bytes[..count]);
         }
     }
 }
 
-/// What the shard does when a full socket has room again.
-fn write(engine: &mut Engine<()>, id: ConnId) {
+/// Mimics the shard's handling of a blocked socket that becomes writable.
+fn write(engine: &mut ShardEngine<()>, id: ConnId) {
     let Some(conn) = engine.conn(id).filter(|conn| conn.blocked) else { return };
     let fd = conn.fd();
     let sent = engine.with_next_bytes(id, |bytes| {
-        // SAFETY: the bytes are valid for the call, and the descriptor is open.
+        // SAFETY: pointer and length come from a live slice, and the descriptor is open.
         unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) }
     });
     match sent.map(usize::try_from) {
@@ -112,32 +112,32 @@ fn write(engine: &mut Engine<()>, id: ConnId) {
     }
 }
 
-/// Whether a subscriber's socket has taken everything.
-fn is_out(engine: &Engine<()>, id: ConnId) -> bool {
+/// Whether all of a subscriber's output has been written to its socket.
+fn is_fully_sent(engine: &ShardEngine<()>, id: ConnId) -> bool {
     let conn = engine.conn(id).unwrap();
-    let (feed, slot) = conn.sub.unwrap();
+    let (feed, slot) = conn.subscription.unwrap();
     let feed = &engine.feeds[feed as usize];
     conn.is_idle() && !conn.blocked && feed.slots[slot as usize].position == feed.ring.end()
 }
 
 #[test]
-fn feeds_and_own_frames_arrive_whole_and_in_order_however_little_sockets_take() {
+fn feed_and_private_frames_stay_ordered_across_short_writes() {
     const OF_FEED: u8 = 1;
     const OWN: u8 = 2;
-    let mut engine = Engine::<()>::new(Settings::default()).unwrap();
+    let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
     let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
-    let mut peers: Vec<Peer> = (0..9)
+    let mut peers: Vec<TestSubscriber> = (0..9)
         .map(|number| {
             let (near, far) = UnixStream::pair().unwrap();
-            // Some take a piece at once, some a small part of it.
+            // Vary the send buffer size so that some writes are short.
             socket2::SockRef::from(&near).set_send_buffer_size([4 << 10, 40 << 10, 1 << 20][number % 3]).unwrap();
             far.set_nonblocking(true).unwrap();
             let id = engine.insert(near.into());
             let conn = engine.conn_mut(id).unwrap();
-            conn.phase = Phase::Open;
-            conn.secured = Some(Box::new(Secured::new(Box::new(Toy(0)))));
+            conn.phase = ConnectionPhase::Open;
+            conn.tls = Some(Box::new(UserspaceTlsState::new(Box::new(XorCipher(0)))));
             engine.subscribe(id, feed, false);
-            Peer { id, socket: far, received: Vec::new() }
+            TestSubscriber { id, socket: far, received: Vec::new() }
         })
         .collect();
     let mut own = vec![Vec::new(); peers.len()];
@@ -151,24 +151,24 @@ fn feeds_and_own_frames_arrive_whole_and_in_order_however_little_sockets_take() 
             published.push(frame);
         }
         assert!(engine.append(feed, &bytes, &ends).is_empty());
-        for (place, peer) in peers.iter_mut().enumerate() {
-            if (round as usize + place).is_multiple_of(4) {
+        for (index, peer) in peers.iter_mut().enumerate() {
+            if (round as usize + index).is_multiple_of(4) {
                 let frame = frame(OWN, round);
                 engine.queue(peer.id, frame.clone());
-                own[place].push(frame);
+                own[index].push(frame);
             }
         }
         engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
-        for (place, peer) in peers.iter_mut().enumerate() {
-            if (round as usize + place).is_multiple_of(3) {
-                peer.read(3_000 * (place + 1));
+        for (index, peer) in peers.iter_mut().enumerate() {
+            if (round as usize + index).is_multiple_of(3) {
+                peer.read(3_000 * (index + 1));
                 write(&mut engine, peer.id);
             }
         }
-        assert!(engine.sealed.capacity() <= 1 << 20, "{}", engine.sealed.capacity());
+        assert!(engine.ciphertext.capacity() <= 1 << 20, "{}", engine.ciphertext.capacity());
     }
     let until = Instant::now() + Duration::from_secs(60);
-    while peers.iter().any(|peer| !is_out(&engine, peer.id)) {
+    while peers.iter().any(|peer| !is_fully_sent(&engine, peer.id)) {
         assert!(Instant::now() < until, "not all is sent");
         engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
         for peer in &mut peers {
@@ -178,24 +178,24 @@ fn feeds_and_own_frames_arrive_whole_and_in_order_however_little_sockets_take() 
     }
     peers.iter_mut().for_each(|peer| peer.read(1 << 16));
     for (peer, own) in peers.iter().zip(&own) {
-        let plain = opened(&peer.received);
+        let plain = decrypt_all(&peer.received);
         assert_eq!(frames_of(OF_FEED, &plain), published);
         assert_eq!(frames_of(OWN, &plain), *own);
-        let kept = engine.conn(peer.id).and_then(|conn| conn.secured.as_ref()).unwrap();
-        assert!(kept.pending().is_empty() && kept.sealed.capacity() <= KEPT_BYTES);
+        let kept = engine.conn(peer.id).and_then(|conn| conn.tls.as_ref()).unwrap();
+        assert!(kept.pending().is_empty() && kept.ciphertext.capacity() <= MAX_IDLE_BUFFER_BYTES);
     }
 }
 
 #[test]
-fn who_has_used_up_its_keys_with_a_feed_or_with_its_own_frames_is_told_to_come_back() {
+fn exhausted_keys_close_connection_with_1012() {
     for is_own in [false, true] {
-        let mut engine = Engine::<()>::new(Settings::default()).unwrap();
+        let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
         let (near, socket) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
-        let mut peer = Peer { id: engine.insert(near.into()), socket, received: Vec::new() };
-        engine.conn_mut(peer.id).unwrap().phase = Phase::Open;
-        engine.encrypt(peer.id, Encryption::Shard(Box::new(Short(3))));
+        let mut peer = TestSubscriber { id: engine.insert(near.into()), socket, received: Vec::new() };
+        engine.conn_mut(peer.id).unwrap().phase = ConnectionPhase::Open;
+        engine.set_tls_mode(peer.id, TlsMode::Userspace(Box::new(ExpiringCipher(3))));
         engine.subscribe(peer.id, feed, false);
         for _ in 0..5 {
             match is_own {

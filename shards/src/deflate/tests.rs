@@ -1,4 +1,4 @@
-//! Compressed feeds, and subscribers that change over to them.
+//! Tests of compressed feeds and of switching subscribers to them.
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
@@ -7,29 +7,29 @@ use flate2::{Decompress, FlushDecompress};
 use streamcast_proto::frame::opcode;
 
 use super::*;
-use crate::conn::Phase;
-use crate::engine::{FeedLimits, Settings};
+use crate::conn::ConnectionPhase;
+use crate::engine::{FeedLimits, ShardSettings};
 use crate::loopback_tests::flush;
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 16 << 20 };
 
-/// What a peer makes of frames.
-struct Inflater {
+/// Client-side decoder for possibly compressed frames.
+struct TestInflater {
     inflate: Decompress,
     compressed: usize,
 }
 
-impl Inflater {
+impl TestInflater {
     fn new() -> Self {
         Self { inflate: Decompress::new_with_window_bits(false, WINDOW_BITS), compressed: 0 }
     }
 
     fn messages(&mut self, mut frames: &[u8]) -> Vec<String> {
         let mut messages = Vec::new();
-        while let Some((first, rest)) = frame::split_first(frames) {
-            let mut message = frame::payload(first).to_vec();
-            if first[0] & COMPRESSED != 0 {
-                message.extend_from_slice(&TAIL);
+        while let Some((first, rest)) = frame::split_first_frame(frames) {
+            let mut message = frame::frame_payload(first).to_vec();
+            if first[0] & RSV1_COMPRESSED != 0 {
+                message.extend_from_slice(&SYNC_FLUSH_TRAILER);
                 let mut plain = Vec::with_capacity(1 << 20);
                 self.inflate.decompress_vec(&message, &mut plain, FlushDecompress::Sync).expect("it can be inflated");
                 message = plain;
@@ -43,31 +43,31 @@ impl Inflater {
     }
 }
 
-struct Peer {
+struct TestSubscriber {
     id: ConnId,
     socket: UnixStream,
-    inflater: Inflater,
-    taken: Vec<u8>,
+    inflater: TestInflater,
+    received: Vec<u8>,
 }
 
-impl Peer {
-    fn subscribed(engine: &mut Engine<()>, feed: FeedId, inflates: bool) -> Self {
+impl TestSubscriber {
+    fn subscribed(engine: &mut ShardEngine<()>, feed: FeedId, inflates: bool) -> Self {
         let (ours, socket) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
         ours.set_nonblocking(true).unwrap();
         let id = engine.insert(ours.into());
         let conn = engine.conn_mut(id).unwrap();
-        (conn.phase, conn.inflates) = (Phase::Open, inflates);
+        (conn.phase, conn.accepts_deflate) = (ConnectionPhase::Open, inflates);
         engine.subscribe(id, feed, false);
-        Self { id, socket, inflater: Inflater::new(), taken: Vec::new() }
+        Self { id, socket, inflater: TestInflater::new(), received: Vec::new() }
     }
 
-    /// Takes all there is.
-    fn read(&mut self, engine: &mut Engine<()>) {
+    /// Reads until the engine has nothing more to send.
+    fn read(&mut self, engine: &mut ShardEngine<()>) {
         let mut bytes = vec![0; 1 << 20];
         loop {
             while let Ok(count @ 1..) = self.socket.read(&mut bytes) {
-                self.taken.extend_from_slice(&bytes[..count]);
+                self.received.extend_from_slice(&bytes[..count]);
             }
             if !engine.conn(self.id).is_some_and(|conn| conn.blocked) {
                 return;
@@ -78,7 +78,7 @@ impl Peer {
     }
 
     fn messages(&mut self) -> Vec<String> {
-        self.inflater.messages(&std::mem::take(&mut self.taken))
+        self.inflater.messages(&std::mem::take(&mut self.received))
     }
 }
 
@@ -93,83 +93,87 @@ fn rows(numbers: std::ops::Range<usize>) -> Vec<String> {
 fn frames(rows: &[String]) -> (Vec<u8>, Vec<u32>) {
     let (mut bytes, mut ends) = (Vec::new(), Vec::new());
     for row in rows {
-        frame::push_frame(&mut bytes, opcode::TEXT, row.as_bytes());
+        frame::push_frame(&mut bytes, opcode::OPCODE_TEXT, row.as_bytes());
         ends.push(bytes.len() as u32);
     }
     (bytes, ends)
 }
 
-fn append(engine: &mut Engine<()>, feed: FeedId, numbers: std::ops::Range<usize>) -> Vec<Lagging> {
+fn append(engine: &mut ShardEngine<()>, feed: FeedId, numbers: std::ops::Range<usize>) -> Vec<LaggingSubscriber> {
     let (bytes, ends) = frames(&rows(numbers));
     engine.append(feed, &bytes, &ends)
 }
 
-/// The next piece of frames is compressed, however long the machine has held up those before.
-fn allow_time(engine: &mut Engine<()>) {
-    engine.deflating.allowance = Allowance { left_ns: MOST_AT_ONCE_NS, seen: Instant::now() };
+/// Refills the compression time budget, so that a slow test machine does not affect the result.
+fn refill_budget(engine: &mut ShardEngine<()>) {
+    engine.deflate.budget = CompressionTimeBudget { left_ns: MAX_BURST_NS, updated_at: Instant::now() };
 }
 
-/// All of them are compressed: they come in less than a piece at a time, so that the clock has no say.
-fn append_in_time(engine: &mut Engine<()>, feed: FeedId, numbers: std::ops::Range<usize>) {
+/// Appends rows in batches smaller than the clock check interval, so that all of them are compressed.
+fn append_within_budget(engine: &mut ShardEngine<()>, feed: FeedId, numbers: std::ops::Range<usize>) {
     for start in numbers.clone().step_by(50) {
-        allow_time(engine);
+        refill_budget(engine);
         append(engine, feed, start..numbers.end.min(start + 50));
     }
 }
 
-fn engine() -> (Engine<()>, FeedId) {
-    let mut engine = Engine::new(Settings::default()).unwrap();
+fn engine() -> (ShardEngine<()>, FeedId) {
+    let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
     let feed = engine.create_feed(LIMITS);
     (engine, feed)
 }
 
 #[test]
-fn everybody_gets_every_row_whenever_they_join() {
+fn subscribers_receive_every_row_regardless_of_join_time() {
     let (mut engine, feed) = engine();
-    let mut peers = vec![(0, Peer::subscribed(&mut engine, feed, false))];
+    let mut peers = vec![(0, TestSubscriber::subscribed(&mut engine, feed, false))];
     for number in 0..3_000 {
         if number % 100 == 0 && number < 2_000 {
-            peers.push((number, Peer::subscribed(&mut engine, feed, number % 300 != 0)));
+            peers.push((number, TestSubscriber::subscribed(&mut engine, feed, number % 300 != 0)));
         }
-        allow_time(&mut engine);
+        refill_budget(&mut engine);
         append(&mut engine, feed, number..number + 1);
         if number % 7 == 0 {
             flush(&mut engine);
         }
-        // One of them reads late, so that it has some of both kinds to take when it changes over.
+        // The first subscriber reads only at the end.
         peers.iter_mut().skip(1).for_each(|(_, peer)| peer.read(&mut engine));
     }
     flush(&mut engine);
     for (first, peer) in &mut peers {
-        let inflates = engine.inflates(peer.id);
+        let inflates = engine.accepts_deflate(peer.id);
         peer.read(&mut engine);
         assert_eq!(peer.messages(), rows(*first..3_000));
         let compressed = peer.inflater.compressed;
-        assert!(if inflates { compressed >= 3_000 - *first - 2 * MEMORY_FRAMES as usize } else { compressed == 0 });
+        assert!(if inflates {
+            compressed >= 3_000 - *first - 2 * RESET_INTERVAL_FRAMES as usize
+        } else {
+            compressed == 0
+        });
     }
-    assert!(engine.counts.deflate_made_bytes_total * 2 < engine.counts.deflate_read_bytes_total);
-    // The compressor goes when nobody needs it.
+    assert!(engine.counters.deflate_output_bytes_total * 2 < engine.counters.deflate_read_bytes_total);
+    // The compressor is removed with its last subscriber.
     assert!(!engine.remove_feed(feed));
     assert_eq!(engine.feeds(), 2);
     peers.iter().for_each(|(_, peer)| engine.unsubscribe(peer.id));
     assert!(engine.remove_feed(feed));
-    assert_eq!((engine.feeds(), engine.deflating.feeds, engine.backlog_bytes()), (0, 0, 0));
+    assert_eq!((engine.feeds(), engine.deflate.feeds, engine.backlog_bytes()), (0, 0, 0));
 }
 
 #[test]
-fn who_leaves_a_compressed_feed_is_told_the_row_it_goes_on_with() {
+fn leaving_compressed_feed_returns_next_row_prefix() {
     let (mut engine, feed) = engine();
-    let mut peer = Peer::subscribed(&mut engine, feed, true);
+    let mut peer = TestSubscriber::subscribed(&mut engine, feed, true);
     append(&mut engine, feed, 0..10);
     flush(&mut engine);
     append(&mut engine, feed, 10..20);
-    let row_10 = |beginning: &[u8]| frame::payload(beginning).starts_with(b"[10,");
-    assert_eq!(engine.waiting(feed, row_10), [peer.id]);
-    assert!(engine.leave(peer.id).is_some_and(|beginning| row_10(&beginning)));
-    assert_eq!(engine.waiting(feed, row_10), []);
+    let row_10 = |prefix: &[u8]| frame::frame_payload(prefix).starts_with(b"[10,");
+    assert_eq!(engine.subscribers_with_unsent(feed, row_10), [peer.id]);
+    assert!(engine.leave(peer.id).is_some_and(|prefix| row_10(&prefix)));
+    assert_eq!(engine.subscribers_with_unsent(feed, row_10), []);
     peer.read(&mut engine);
     assert_eq!(peer.messages(), rows(0..10));
-    // Back from the log, it gets what is as it is until the compressor forgets.
+    // After rejoining, the subscriber gets uncompressed frames until the next context reset.
     engine.subscribe(peer.id, feed, false);
     append(&mut engine, feed, 30..900);
     flush(&mut engine);
@@ -178,26 +182,26 @@ fn who_leaves_a_compressed_feed_is_told_the_row_it_goes_on_with() {
 }
 
 #[test]
-fn rows_that_were_left_over_at_the_change_can_be_taken_back() {
+fn rows_queued_at_feed_switch_can_be_retracted() {
     let (mut engine, feed) = engine();
-    // For it the compressor does not forget at once when another comes.
-    let _other = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 0..200);
-    let mut late = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 200..300);
+    // An existing subscriber keeps the compressor from resetting as soon as the second one joins.
+    let _other = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 0..200);
+    let mut late = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 200..300);
     append(&mut engine, feed, 300..310);
-    assert!(engine.take_back_pages(late.id, |_| false).is_none());
-    let beginning = engine.take_back_pages(late.id, |first| frame::payload(first).starts_with(b"[200,"));
-    assert!(beginning.is_some(), "they are its own");
+    assert!(engine.retract_pages(late.id, |_| false).is_none());
+    let prefix = engine.retract_pages(late.id, |first| frame::frame_payload(first).starts_with(b"[200,"));
+    assert!(prefix.is_some(), "they are its own");
     flush(&mut engine);
     late.read(&mut engine);
     assert_eq!(late.messages(), rows(300..310));
 }
 
 #[test]
-fn who_is_too_far_behind_is_found_among_compressed_frames_too() {
+fn backlog_limit_applies_to_compressed_feed() {
     let (mut engine, feed) = engine();
-    let peer = Peer::subscribed(&mut engine, feed, true);
+    let peer = TestSubscriber::subscribed(&mut engine, feed, true);
     let mut number = 0;
     let lagging = loop {
         let lagging = append(&mut engine, feed, number..number + 500);
@@ -213,59 +217,59 @@ fn who_is_too_far_behind_is_found_among_compressed_frames_too() {
     engine.drop_lagging(lagging, 4429, "too slow");
     let mut peer = peer;
     peer.read(&mut engine);
-    let close = peer.taken.split_off(peer.taken.len() - 12);
+    let close = peer.received.split_off(peer.received.len() - 12);
     assert_eq!(&close[..4], [0x88, 10, 0x11, 0x4d]);
     let got = peer.messages();
     assert_eq!(got, rows(0..got.len()), "what was accepted for it, without a gap");
 }
 
 #[test]
-fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
+fn lagging_subscriber_gets_whole_frames_after_feed_switch() {
     let (mut engine, feed) = engine();
-    let _other = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 0..200);
-    let mut late = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 200..300);
+    let _other = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 0..200);
+    let mut late = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 200..300);
     let lagging = engine.overrun(feed).into_iter().find(|lagging| lagging.conn == late.id).unwrap();
-    // The compressor forgets here, and it goes on in the other ring, where its position means something else.
+    // The context reset moves the subscriber to the compressed ring, where its old position is meaningless.
     append(&mut engine, feed, 300..900);
     engine.drop_lagging(lagging, 4429, "");
     flush(&mut engine);
     late.read(&mut engine);
-    assert_eq!(late.taken.split_off(late.taken.len() - 4), [0x88, 2, 0x11, 0x4d]);
+    assert_eq!(late.received.split_off(late.received.len() - 4), [0x88, 2, 0x11, 0x4d]);
     assert_eq!(late.messages(), rows(200..900));
 }
 
 #[test]
-fn who_changes_over_in_the_middle_of_a_frame_gets_the_rest_of_it_before_a_close() {
+fn feed_switch_completes_partial_frame_before_close() {
     let (mut engine, feed) = engine();
-    let _other = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 0..200);
-    let mut late = Peer::subscribed(&mut engine, feed, true);
+    let _other = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 0..200);
+    let mut late = TestSubscriber::subscribed(&mut engine, feed, true);
     socket2::SockRef::from(&engine.conn(late.id).unwrap().socket).set_send_buffer_size(4_096).unwrap();
-    let wide = ["x".repeat(NEAR_BYTES as usize / 2)];
+    let wide = ["x".repeat(MAX_SWITCH_LAG_BYTES as usize / 2)];
     let (bytes, ends) = frames(&wide);
     engine.append(feed, &bytes, &ends);
     flush(&mut engine);
     assert!(engine.conn(late.id).unwrap().blocked);
-    append_in_time(&mut engine, feed, 200..400);
+    append_within_budget(&mut engine, feed, 200..400);
     assert!(engine.feeds[feed.0 as usize].slots.is_empty(), "it has changed over");
     engine.echo_close(late.id);
     late.read(&mut engine);
-    assert_eq!(late.taken.split_off(late.taken.len() - 4), [0x88, 2, 0x03, 0xe8]);
+    assert_eq!(late.received.split_off(late.received.len() - 4), [0x88, 2, 0x03, 0xe8]);
     assert_eq!(late.messages(), wide);
 }
 
 #[test]
-fn who_joins_a_feed_of_wide_rows_changes_over_before_it_is_too_far_behind() {
+fn wide_rows_trigger_early_context_reset() {
     let (mut engine, feed) = engine();
-    let _other = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 0..1);
-    let mut late = Peer::subscribed(&mut engine, feed, true);
+    let _other = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 0..1);
+    let mut late = TestSubscriber::subscribed(&mut engine, feed, true);
     let wide: Vec<String> = (0..100).map(|number| row(number).repeat(20)).collect();
     for row in wide.chunks(1) {
         let (bytes, ends) = frames(row);
-        allow_time(&mut engine);
+        refill_budget(&mut engine);
         engine.append(feed, &bytes, &ends);
     }
     flush(&mut engine);
@@ -275,58 +279,58 @@ fn who_joins_a_feed_of_wide_rows_changes_over_before_it_is_too_far_behind() {
 }
 
 #[test]
-fn frames_go_as_they_are_when_compressing_has_had_its_time() {
+fn frames_are_uncompressed_when_budget_is_spent() {
     let (mut engine, feed) = engine();
-    let mut peer = Peer::subscribed(&mut engine, feed, true);
-    append_in_time(&mut engine, feed, 0..100);
-    engine.deflating.allowance = Allowance { left_ns: 0, seen: Instant::now() + Duration::from_secs(9) };
+    let mut peer = TestSubscriber::subscribed(&mut engine, feed, true);
+    append_within_budget(&mut engine, feed, 0..100);
+    engine.deflate.budget = CompressionTimeBudget { left_ns: 0, updated_at: Instant::now() + Duration::from_secs(9) };
     append(&mut engine, feed, 100..200);
-    assert_eq!(engine.counts.undeflated_frames_total, 100);
-    append_in_time(&mut engine, feed, 200..300);
+    assert_eq!(engine.counters.undeflated_frames_total, 100);
+    append_within_budget(&mut engine, feed, 200..300);
     flush(&mut engine);
     peer.read(&mut engine);
     assert_eq!(peer.messages(), rows(0..300));
     assert_eq!(peer.inflater.compressed, 200);
-    let beside = engine.feeds[feed.0 as usize].beside.unwrap();
+    let beside = engine.feeds[feed.0 as usize].deflate_feed.unwrap();
     let compressor = &mut engine.feeds[beside as usize].deflated.as_mut().unwrap().compressor;
     for is_careful in [false, true] {
-        compressor.frames = MEMORY_FRAMES;
-        compressor.forget(compressor.since + 2 * UNHURRIED);
-        assert_eq!(compressor.is_careful, is_careful, "care is for when none went past");
+        compressor.frames = RESET_INTERVAL_FRAMES;
+        compressor.reset_context(compressor.since + 2 * SLOW_FEED_INTERVAL);
+        assert_eq!(compressor.is_high_level, is_careful, "care is for when none went past");
     }
 }
 
 #[test]
-fn compressing_earns_a_part_of_the_time_that_others_have() {
+fn budget_refills_with_share_of_other_time() {
     let begun = Instant::now();
     let at = |ms| begun + Duration::from_millis(ms);
-    let mut allowance = Allowance { left_ns: MOST_AT_ONCE_NS, seen: begun };
-    assert!(allowance.look(at(4), true) && !allowance.look(at(9), true));
+    let mut allowance = CompressionTimeBudget { left_ns: MAX_BURST_NS, updated_at: begun };
+    assert!(allowance.update(at(4), true) && !allowance.update(at(9), true));
     assert_eq!(allowance.left_ns, -4_000_000, "what was too much has to be earned, too");
-    assert!(!allowance.look(at(25), false) && allowance.look(at(26), false));
-    allowance.look(at(10_000), false);
-    assert_eq!(allowance.left_ns, MOST_AT_ONCE_NS);
-    assert!(!allowance.look(at(12_000), true) && allowance.look(at(12_021), false), "a stall is not earned again");
+    assert!(!allowance.update(at(25), false) && allowance.update(at(26), false));
+    allowance.update(at(10_000), false);
+    assert_eq!(allowance.left_ns, MAX_BURST_NS);
+    assert!(!allowance.update(at(12_000), true) && allowance.update(at(12_021), false), "a stall is not earned again");
 }
 
 #[test]
-fn a_visitor_that_leaves_before_a_row_comes_costs_nothing() {
+fn no_compressor_is_created_for_departed_subscriber() {
     let (mut engine, feed) = engine();
-    let _stays = Peer::subscribed(&mut engine, feed, false);
-    let visitor = Peer::subscribed(&mut engine, feed, true);
-    engine.unsubscribe(visitor.id);
+    let _stays = TestSubscriber::subscribed(&mut engine, feed, false);
+    let transient = TestSubscriber::subscribed(&mut engine, feed, true);
+    engine.unsubscribe(transient.id);
     append(&mut engine, feed, 0..5);
-    assert_eq!((engine.feeds(), engine.feeds[feed.0 as usize].has_inflating), (1, false));
+    assert_eq!((engine.feeds(), engine.feeds[feed.0 as usize].has_deflate_subscribers), (1, false));
 }
 
 #[test]
-fn so_many_feeds_have_a_compressor_and_no_more() {
+fn number_of_compressors_is_limited() {
     let (mut engine, _) = engine();
     let mut peers = Vec::new();
     for _ in 0..MAX_DEFLATED_FEEDS + 3 {
         let feed = engine.create_feed(LIMITS);
-        peers.push((feed, Peer::subscribed(&mut engine, feed, true)));
-        allow_time(&mut engine);
+        peers.push((feed, TestSubscriber::subscribed(&mut engine, feed, true)));
+        refill_budget(&mut engine);
         append(&mut engine, feed, 0..5);
     }
     flush(&mut engine);
@@ -341,7 +345,7 @@ fn so_many_feeds_have_a_compressor_and_no_more() {
     engine.unsubscribe(first.id);
     assert!(engine.remove_feed(*feed));
     let (feed, last) = &mut peers[MAX_DEFLATED_FEEDS + 2];
-    allow_time(&mut engine);
+    refill_budget(&mut engine);
     append(&mut engine, *feed, 5..9);
     flush(&mut engine);
     last.read(&mut engine);
@@ -349,13 +353,13 @@ fn so_many_feeds_have_a_compressor_and_no_more() {
 }
 
 #[test]
-fn a_page_begins_with_a_row_as_it_is_and_stands_alone() {
+fn compressed_page_is_self_contained_with_plain_first_frame() {
     let (bytes, ends) = frames(&rows(0..700));
     let page = deflate_page(&bytes);
     assert_eq!(page[..ends[0] as usize], bytes[..ends[0] as usize]);
     assert!(page.len() * 2 < bytes.len());
-    // Whatever the peer has had before.
-    let mut inflater = Inflater::new();
+    // The page must decode regardless of the peer's existing window.
+    let mut inflater = TestInflater::new();
     for _ in 0..2 {
         assert_eq!(inflater.messages(&page), rows(0..700));
     }
@@ -363,11 +367,11 @@ fn a_page_begins_with_a_row_as_it_is_and_stands_alone() {
 }
 
 #[test]
-fn rows_that_come_slowly_are_compressed_with_more_care_unless_they_are_large() {
-    let (small, large) = (frames(&rows(0..MEMORY_FRAMES as usize)), frames(&["[1,".repeat(1_000)]));
+fn slow_feed_uses_higher_level_for_small_rows() {
+    let (small, large) = (frames(&rows(0..RESET_INTERVAL_FRAMES as usize)), frames(&["[1,".repeat(1_000)]));
     let begun = Instant::now();
-    let mut compressor = Compressor::new(begun);
-    let push = |compressor: &mut Compressor| {
+    let mut compressor = FrameCompressor::new(begun);
+    let push = |compressor: &mut FrameCompressor| {
         let (mut out, mut start) = (Vec::new(), 0);
         for end in &small.1 {
             compressor.push(&small.0[start..*end as usize], &mut out);
@@ -376,21 +380,21 @@ fn rows_that_come_slowly_are_compressed_with_more_care_unless_they_are_large() {
         out
     };
     let quick = push(&mut compressor);
-    compressor.forget(begun + UNHURRIED / 2);
-    assert!(!compressor.is_careful);
+    compressor.reset_context(begun + SLOW_FEED_INTERVAL / 2);
+    assert!(!compressor.is_high_level);
     push(&mut compressor);
-    compressor.forget(begun + UNHURRIED * 2);
-    assert!(compressor.is_careful);
+    compressor.reset_context(begun + SLOW_FEED_INTERVAL * 2);
+    assert!(compressor.is_high_level);
     let careful = push(&mut compressor);
     assert!(careful.len() < quick.len());
     let mut mixed = careful;
     compressor.push(&large.0, &mut mixed);
-    assert!(!compressor.is_careful);
-    assert_eq!(Inflater::new().messages(&mixed).len(), MEMORY_FRAMES as usize + 1);
+    assert!(!compressor.is_high_level);
+    assert_eq!(TestInflater::new().messages(&mixed).len(), RESET_INTERVAL_FRAMES as usize + 1);
 }
 
 #[test]
-fn frames_that_cannot_be_compressed_arrive_all_the_same() {
+fn incompressible_frames_round_trip() {
     let mut state = 1u64;
     let mut noise = |length: usize| {
         let mut next = || {
@@ -400,31 +404,31 @@ fn frames_that_cannot_be_compressed_arrive_all_the_same() {
         (0..length).map(|_| next()).collect::<String>()
     };
     let messages: Vec<String> = [1, 2, 125, 126, 5_000, 70_000, 300_000, 1, 0, 3].into_iter().map(&mut noise).collect();
-    for carefully in [false, true] {
-        let mut compressor = Compressor::new(Instant::now());
-        compressor.begin(carefully);
+    for high_level in [false, true] {
+        let mut compressor = FrameCompressor::new(Instant::now());
+        compressor.reset_with_level(high_level);
         let mut out = Vec::new();
         for message in &messages {
             compressor.push(&frames(std::slice::from_ref(message)).0, &mut out);
         }
-        assert_eq!(Inflater::new().messages(&out), messages);
+        assert_eq!(TestInflater::new().messages(&out), messages);
     }
 }
 
 #[test]
-fn what_is_kept_besides_compressed_frames_counts_as_backlog() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
+fn frame_prefixes_count_as_backlog() {
+    let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
     let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
-    let mut peer = Peer::subscribed(&mut engine, feed, true);
+    let mut peer = TestSubscriber::subscribed(&mut engine, feed, true);
     let (bytes, ends) = frames(&[row(0)]);
     let mut append = |_: &usize| {
-        allow_time(&mut engine);
+        refill_budget(&mut engine);
         !engine.append(feed, &bytes, &ends).is_empty()
     };
     let count = (1..1_000).find(&mut append).expect("it is too far behind before its frames are");
-    assert!(count * BEGINNING_BYTES <= 10_000, "{count} frames");
+    assert!(count * FRAME_PREFIX_BYTES <= 10_000, "{count} frames");
     assert!(engine.backlog_bytes() > 10_000);
     flush(&mut engine);
     peer.read(&mut engine);
-    assert!(engine.backlog_bytes() < 10_000 - (count * BEGINNING_BYTES / 2) as u64);
+    assert!(engine.backlog_bytes() < 10_000 - (count * FRAME_PREFIX_BYTES / 2) as u64);
 }

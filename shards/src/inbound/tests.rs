@@ -1,4 +1,4 @@
-//! Frames to messages, however the bytes come.
+//! Tests of the WebSocket decoder with input split at arbitrary points.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ const LIMIT_BYTES: usize = 1000;
 
 fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    streamcast_proto::frame::push_header(&mut bytes, first & 0x0F, payload.len());
+    streamcast_proto::frame::push_frame_header(&mut bytes, first & 0x0F, payload.len());
     bytes[0] = first;
     bytes[1] |= 0x80;
     bytes.extend_from_slice(&[1, 2, 3, 4]);
@@ -18,27 +18,27 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes in pieces and renders every message as text.
-fn decoded(bytes: &[u8], piece: usize) -> Result<Vec<String>, Violation> {
-    let mut inbound = Inbound::default();
+/// Decodes `bytes` in chunks and renders every message as text.
+fn decoded(bytes: &[u8], chunk_size: usize) -> Result<Vec<String>, WebSocketViolation> {
+    let mut decoder = WebSocketDecoder::default();
     let mut seen = Vec::new();
-    for part in bytes.chunks(piece.max(1)) {
-        inbound.decode(&mut part.to_vec(), LIMIT_BYTES, |message| {
+    for part in bytes.chunks(chunk_size.max(1)) {
+        decoder.decode(&mut part.to_vec(), LIMIT_BYTES, |message| {
             seen.push(match message {
-                Message::Text(text) => format!("text {}", String::from_utf8_lossy(text)),
-                Message::Binary(data) => format!("binary {data:?}"),
-                Message::Ping(data) => format!("ping {data:?}"),
-                Message::Pong(data) => format!("pong {data:?}"),
-                Message::Close(close) => format!("close {close:?}"),
+                WebSocketMessage::Text(text) => format!("text {}", String::from_utf8_lossy(text)),
+                WebSocketMessage::Binary(data) => format!("binary {data:?}"),
+                WebSocketMessage::Ping(data) => format!("ping {data:?}"),
+                WebSocketMessage::Pong(data) => format!("pong {data:?}"),
+                WebSocketMessage::Close(close) => format!("close {close:?}"),
             });
-            Flow::Continue
+            DecodeControl::Continue
         })?;
     }
     Ok(seen)
 }
 
 #[test]
-fn messages_come_whole_however_the_bytes_are_cut() {
+fn messages_are_reassembled_for_any_chunking() {
     let bytes = [
         frame(0x81, b"one"),
         frame(0x01, "t\u{e9}".as_bytes()),
@@ -61,8 +61,8 @@ fn messages_come_whole_however_the_bytes_are_cut() {
     ]
     .map(str::to_owned)
     .to_vec();
-    for piece in [1, 2, 3, 7, 100, bytes.len()] {
-        assert_eq!(decoded(&bytes, piece).unwrap(), expected, "pieces of {piece}");
+    for chunk_size in [1, 2, 3, 7, 100, bytes.len()] {
+        assert_eq!(decoded(&bytes, chunk_size).unwrap(), expected, "pieces of {chunk_size}");
     }
 }
 
@@ -71,12 +71,12 @@ fn utf8_may_be_split_over_fragments_but_must_be_whole() {
     let text = "\u{1f600}".as_bytes();
     let whole = [frame(0x01, &text[..1]), frame(0x00, &text[1..3]), frame(0x80, &text[3..])].concat();
     assert_eq!(decoded(&whole, 5).unwrap(), ["text \u{1f600}"]);
-    assert_eq!(decoded(&frame(0x81, &text[..3]), 99), Err(Violation::NotUtf8));
-    assert_eq!(decoded(&frame(0x88, &[3, 232, 0xFF]), 99), Err(Violation::NotUtf8));
+    assert_eq!(decoded(&frame(0x81, &text[..3]), 99), Err(WebSocketViolation::NotUtf8));
+    assert_eq!(decoded(&frame(0x88, &[3, 232, 0xFF]), 99), Err(WebSocketViolation::NotUtf8));
 }
 
 #[test]
-fn violations_are_seen_in_the_header() {
+fn invalid_frames_are_protocol_violations() {
     let mut unmasked = frame(0x81, b"a");
     unmasked[1] &= 0x7F;
     for (name, bytes) in [
@@ -96,7 +96,7 @@ fn violations_are_seen_in_the_header() {
         ("close 2999", frame(0x88, &2999u16.to_be_bytes())),
         ("close 5000", frame(0x88, &5000u16.to_be_bytes())),
     ] {
-        assert!(matches!(decoded(&bytes, 1), Err(Violation::Protocol(_))), "{name}");
+        assert!(matches!(decoded(&bytes, 1), Err(WebSocketViolation::Protocol(_))), "{name}");
     }
 }
 
@@ -104,51 +104,51 @@ fn violations_are_seen_in_the_header() {
 fn the_limit_counts_all_fragments_and_needs_no_payload() {
     assert!(decoded(&frame(0x81, &[b'x'; LIMIT_BYTES]), 64).is_ok());
     let announced = [0x81, 0xFF, 0x40, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4];
-    assert_eq!(decoded(&announced, 99), Err(Violation::TooBig { size_bytes: 1 << 62 }));
+    assert_eq!(decoded(&announced, 99), Err(WebSocketViolation::TooBig { size_bytes: 1 << 62 }));
     let fragments = [frame(0x01, &[b'x'; 600]), frame(0x00, &[b'x'; 600])].concat();
-    assert_eq!(decoded(&fragments, 99), Err(Violation::TooBig { size_bytes: 1200 }));
+    assert_eq!(decoded(&fragments, 99), Err(WebSocketViolation::TooBig { size_bytes: 1200 }));
 }
 
 #[test]
-fn a_consumer_can_stop_and_go_on_later() {
+fn decoding_can_stop_and_resume() {
     let mut bytes = [frame(0x81, b"a"), frame(0x81, b"b"), frame(0x81, b"c")].concat();
-    let mut inbound = Inbound::default();
+    let mut decoder = WebSocketDecoder::default();
     let mut seen = Vec::new();
-    let mut one = |inbound: &mut Inbound, bytes: &mut [u8]| {
-        inbound
+    let mut one = |decoder: &mut WebSocketDecoder, bytes: &mut [u8]| {
+        decoder
             .decode(bytes, LIMIT_BYTES, |message| {
-                let Message::Text(text) = message else { panic!("not text") };
+                let WebSocketMessage::Text(text) = message else { panic!("not text") };
                 seen.push(text[0]);
-                Flow::Stop
+                DecodeControl::Stop
             })
             .unwrap()
     };
-    assert_eq!(one(&mut inbound, &mut bytes), Flow::Stop);
-    assert_eq!(one(&mut inbound, &mut []), Flow::Stop);
-    assert_eq!(one(&mut inbound, &mut []), Flow::Stop);
-    assert_eq!(one(&mut inbound, &mut []), Flow::Continue);
+    assert_eq!(one(&mut decoder, &mut bytes), DecodeControl::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Continue);
     assert_eq!(seen, b"abc");
-    assert!(!inbound.has_pending());
+    assert!(!decoder.has_pending());
 }
 
 #[test]
-fn a_consumer_can_stop_after_a_frame_that_came_in_pieces() {
+fn decoding_can_stop_after_split_frame() {
     let mut bytes = [frame(0x81, b"a"), frame(0x81, b"b"), frame(0x81, b"c")].concat();
     for cut in 1..bytes.len() {
-        let mut inbound = Inbound::default();
+        let mut decoder = WebSocketDecoder::default();
         let mut seen = Vec::new();
         let mut bytes = bytes.clone();
         let (first, rest) = bytes.split_at_mut(cut);
-        for piece in [first, rest, &mut [], &mut [], &mut []] {
-            let decoded = inbound.decode(piece, LIMIT_BYTES, |message| {
-                let Message::Text(text) = message else { panic!("not text") };
+        for chunk_size in [first, rest, &mut [], &mut [], &mut []] {
+            let decoded = decoder.decode(chunk_size, LIMIT_BYTES, |message| {
+                let WebSocketMessage::Text(text) = message else { panic!("not text") };
                 seen.push(text[0]);
-                Flow::Stop
+                DecodeControl::Stop
             });
             assert!(decoded.is_ok(), "cut at {cut}");
         }
         assert_eq!(seen, b"abc", "cut at {cut}");
-        assert!(!inbound.has_pending(), "cut at {cut}");
+        assert!(!decoder.has_pending(), "cut at {cut}");
     }
     let whole = decoded(&bytes, bytes.len()).expect("well-formed");
     bytes.truncate(bytes.len() - 1);
@@ -156,17 +156,18 @@ fn a_consumer_can_stop_after_a_frame_that_came_in_pieces() {
 }
 
 #[test]
-fn floods_of_frames_are_taken_in_parts() {
-    let within = |flood: Vec<u8>| [frame(0x01, b"a"), flood.repeat(10 * FRAMES_IN_A_ROW), frame(0x80, b"b")].concat();
-    let messages = [frame(0x81, b"{}").repeat(10 * FRAMES_IN_A_ROW), frame(0x81, b"ab")].concat();
+fn frames_per_call_are_bounded() {
+    let within =
+        |flood: Vec<u8>| [frame(0x01, b"a"), flood.repeat(10 * MAX_FRAMES_PER_CALL), frame(0x80, b"b")].concat();
+    let messages = [frame(0x81, b"{}").repeat(10 * MAX_FRAMES_PER_CALL), frame(0x81, b"ab")].concat();
     for mut bytes in [within(frame(0x89, b"")), within(frame(0x00, b"")), messages] {
-        let (mut inbound, mut texts, mut stops) = (Inbound::default(), 0, 0);
-        let mut each = |message: Message<'_>| {
-            texts += usize::from(matches!(message, Message::Text(text) if text == b"ab"));
-            Flow::Continue
+        let (mut decoder, mut texts, mut stops) = (WebSocketDecoder::default(), 0, 0);
+        let mut each = |message: WebSocketMessage<'_>| {
+            texts += usize::from(matches!(message, WebSocketMessage::Text(text) if text == b"ab"));
+            DecodeControl::Continue
         };
-        while inbound.decode(&mut std::mem::take(&mut bytes), LIMIT_BYTES, &mut each).expect("well-formed")
-            == Flow::Stop
+        while decoder.decode(&mut std::mem::take(&mut bytes), LIMIT_BYTES, &mut each).expect("well-formed")
+            == DecodeControl::Stop
         {
             stops += 1;
         }
@@ -183,44 +184,44 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes: Vec<u8>, piece in 1usize..40) {
-        let _ = decoded(&bytes, piece);
+    fn arbitrary_bytes_never_panic(bytes: Vec<u8>, chunk_size in 1usize..40) {
+        let _ = decoded(&bytes, chunk_size);
     }
 }
 
 #[test]
-fn a_head_is_looked_at_when_it_may_be_complete() {
+fn head_is_parsed_only_when_it_may_be_complete() {
     for head in ["GET / HTTP/1.1\r\nhost: h\r\n\r\n", "GET / HTTP/1.1\nhost: h\n\n"] {
-        let mut inbound = Inbound::default();
-        let looks: Vec<usize> = head
+        let mut decoder = WebSocketDecoder::default();
+        let parse_points: Vec<usize> = head
             .bytes()
             .enumerate()
             .filter_map(|(index, byte)| {
-                let before = inbound.keep(&[byte]);
-                inbound.may_end_head(before).then_some(index)
+                let before = decoder.buffer(&[byte]);
+                decoder.may_end_head(before).then_some(index)
             })
             .collect();
-        assert_eq!(looks, [0, head.len() - 1]);
-        assert!(inbound.may_end_head(5), "all at once");
+        assert_eq!(parse_points, [0, head.len() - 1]);
+        assert!(decoder.may_end_head(5), "all at once");
     }
 }
 
 #[test]
-fn a_compressed_message_is_let_through_where_it_was_agreed_and_not_looked_into() {
+fn compressed_message_is_passed_as_binary_if_negotiated() {
     let message = [frame(0x41, &[0xFF, 0xFE]), frame(0x80, &[0xFD])].concat();
-    let mut inbound = Inbound { takes_compressed: true, ..Inbound::default() };
+    let mut decoder = WebSocketDecoder { allows_compressed: true, ..WebSocketDecoder::default() };
     let mut seen = 0;
-    let mut each = |message: Message<'_>| {
-        assert_eq!(message, Message::Binary(&mut [0xFF, 0xFE, 0xFD]));
+    let mut each = |message: WebSocketMessage<'_>| {
+        assert_eq!(message, WebSocketMessage::Binary(&mut [0xFF, 0xFE, 0xFD]));
         seen += 1;
-        Flow::Continue
+        DecodeControl::Continue
     };
-    assert!(inbound.decode(&mut message.clone(), LIMIT_BYTES, &mut each).is_ok());
+    assert!(decoder.decode(&mut message.clone(), LIMIT_BYTES, &mut each).is_ok());
     assert_eq!(seen, 1);
     assert!(decoded(&message, 100).is_err(), "nothing was agreed");
-    // Only where a message begins (RFC 7692 section 6).
+    // RSV1 is valid only on the first frame of a data message (RFC 7692 section 6).
     for wrong in [frame(0xC9, b""), [frame(0x01, b"a"), frame(0xC0, b"b")].concat()] {
-        let mut inbound = Inbound { takes_compressed: true, ..Inbound::default() };
-        assert!(inbound.decode(&mut wrong.clone(), LIMIT_BYTES, |_| Flow::Continue).is_err());
+        let mut decoder = WebSocketDecoder { allows_compressed: true, ..WebSocketDecoder::default() };
+        assert!(decoder.decode(&mut wrong.clone(), LIMIT_BYTES, |_| DecodeControl::Continue).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Large sends that refer to a file in memory and copy nothing.
+//! Tests of zero-copy sends from the memfd.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 
 use super::*;
-use crate::conn::{ConnId, Phase};
-use crate::engine::{Engine, FeedId, FeedLimits, Settings};
+use crate::conn::{ConnId, ConnectionPhase};
+use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1 << 20, max_backlog_bytes: 1 << 30 };
 
-/// Our end and the peer's; neither blocks.
+/// Returns a non-blocking loopback connection as (server end, client end).
 fn pair() -> (TcpStream, TcpStream) {
     let (ours, peer) = crate::loopback_tests::pair();
     ours.set_nodelay(true).unwrap();
@@ -20,25 +20,25 @@ fn pair() -> (TcpStream, TcpStream) {
     (ours, peer)
 }
 
-/// A subscriber, the place of its feed, and what it has got.
-struct Peer {
+/// A subscriber, the index of its feed, and the bytes it has received.
+struct TestSubscriber {
     id: ConnId,
     socket: TcpStream,
     feed: usize,
     got: Vec<u8>,
 }
 
-struct Shard {
-    engine: Engine<()>,
+struct TestShard {
+    engine: ShardEngine<()>,
     feeds: Vec<(FeedId, Vec<u8>)>,
-    peers: Vec<Peer>,
+    peers: Vec<TestSubscriber>,
     frames: u32,
 }
 
-impl Shard {
-    /// With a feed for each number of subscribers.
+impl TestShard {
+    /// Creates one feed per entry of `subscribers`, with that many subscribers.
     fn new(subscribers: &[usize]) -> Self {
-        let engine = Engine::new(Settings::default()).unwrap();
+        let engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let mut shard = Self { engine, feeds: Vec::new(), peers: Vec::new(), frames: 0 };
         for (feed, count) in subscribers.iter().enumerate() {
             shard.feeds.push((shard.engine.create_feed(LIMITS), Vec::new()));
@@ -46,15 +46,15 @@ impl Shard {
                 let (ours, socket) = pair();
                 socket2::SockRef::from(&ours).set_send_buffer_size(100_000).unwrap();
                 let id = shard.engine.insert(ours.into());
-                shard.engine.conn_mut(id).unwrap().phase = Phase::Open;
+                shard.engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
                 shard.engine.subscribe(id, shard.feeds[feed].0, false);
-                shard.peers.push(Peer { id, socket, feed, got: Vec::new() });
+                shard.peers.push(TestSubscriber { id, socket, feed, got: Vec::new() });
             }
         }
         shard
     }
 
-    /// Frames of 1,000 bytes, each like no other.
+    /// Appends `count` distinct frames of 1,000 bytes.
     fn append(&mut self, feed: usize, count: u32) {
         let bytes: Vec<u8> =
             (self.frames..self.frames + count).flat_map(|frame| frame.to_le_bytes().repeat(250)).collect();
@@ -69,17 +69,17 @@ impl Shard {
     }
 
     fn file_bytes(&self) -> u64 {
-        self.engine.mirror.file.as_ref().unwrap().metadata().unwrap().len()
+        self.engine.sendfile_buffer.file.as_ref().unwrap().metadata().unwrap().len()
     }
 
     fn read(&mut self, peer: usize) {
         let peer = &mut self.peers[peer];
-        // It ends when there is nothing more for now.
+        // The read always ends with `WouldBlock`.
         let _ = peer.socket.read_to_end(&mut peer.got);
         self.engine.unblock(peer.id, 0);
     }
 
-    /// Everybody reads to the end, and has got exactly its feed.
+    /// Drains all sockets and asserts that each subscriber received exactly its feed.
     fn finish(&mut self) {
         let until = Instant::now() + Duration::from_secs(60);
         while self.peers.iter().any(|peer| peer.got.len() < self.feeds[peer.feed].1.len()) && Instant::now() < until {
@@ -91,41 +91,41 @@ impl Shard {
 }
 
 #[test]
-fn only_large_sends_to_many_go_without_a_copy() {
+fn only_large_sends_to_many_sockets_use_sendfile() {
     for (subscribers, frames, zero_copy_bytes) in [(8, 30, 240_000), (7, 30, 0), (8, 20, 0)] {
-        let mut shard = Shard::new(&[subscribers]);
+        let mut shard = TestShard::new(&[subscribers]);
         shard.append(0, frames);
         shard.finish();
-        assert_eq!(shard.engine.counts.zero_copy_bytes_total, zero_copy_bytes, "{subscribers}, {frames}");
+        assert_eq!(shard.engine.counters.zero_copy_bytes_total, zero_copy_bytes, "{subscribers}, {frames}");
     }
 }
 
 #[test]
-fn what_sockets_hold_stays_as_it_was_when_the_file_begins_anew() {
-    let mut shard = Shard::new(&[8, 8]);
-    // Nobody reads meanwhile. The feeds take turns, and have the same positions.
+fn refill_does_not_corrupt_data_in_socket_buffers() {
+    let mut shard = TestShard::new(&[8, 8]);
+    // Alternate between two feeds with equal positions while no client reads.
     for feed in [0, 1, 0, 1] {
         shard.append(feed, 21);
         shard.flush();
     }
-    assert_eq!(shard.engine.counts.zero_copy_bytes_total, 4 * 8 * 21_000);
+    assert_eq!(shard.engine.counters.zero_copy_bytes_total, 4 * 8 * 21_000);
     shard.finish();
 }
 
 #[test]
 fn the_file_is_bounded() {
-    let mut shard = Shard::new(&[8]);
+    let mut shard = TestShard::new(&[8]);
     for _ in 0..40 {
         shard.append(0, 50);
         shard.finish();
-        assert!(shard.file_bytes() <= MOST_BYTES);
+        assert!(shard.file_bytes() <= MAX_FILE_BYTES);
     }
-    assert!(shard.engine.counts.zero_copy_bytes_total > 8 * 3 * MOST_BYTES);
+    assert!(shard.engine.counters.zero_copy_bytes_total > 8 * 3 * MAX_FILE_BYTES);
 }
 
 #[test]
-fn the_file_is_emptied_when_nobody_is_sent_from_it() {
-    let mut shard = Shard::new(&[8]);
+fn idle_file_is_truncated() {
+    let mut shard = TestShard::new(&[8]);
     for second in [1, 3] {
         shard.append(0, 40);
         shard.flush();
@@ -138,8 +138,8 @@ fn the_file_is_emptied_when_nobody_is_sent_from_it() {
 }
 
 #[test]
-fn a_peer_that_is_gone_ends_nothing_but_its_connection() {
-    let mut shard = Shard::new(&[10]);
+fn reset_peer_does_not_affect_other_subscribers() {
+    let mut shard = TestShard::new(&[10]);
     let gone = shard.peers.remove(3);
     socket2::SockRef::from(&gone.socket).set_linger(Some(Duration::ZERO)).unwrap();
     drop(gone.socket);
@@ -147,25 +147,25 @@ fn a_peer_that_is_gone_ends_nothing_but_its_connection() {
         shard.append(0, 30);
         shard.finish();
     }
-    assert_eq!((shard.engine.connections(), shard.engine.counts.zero_copy_bytes_total), (9, 9 * 90_000));
+    assert_eq!((shard.engine.connections(), shard.engine.counters.zero_copy_bytes_total), (9, 9 * 90_000));
 }
 
 #[test]
-fn copies_are_sent_where_the_file_fails() {
-    let mut shard = Shard::new(&[8]);
-    shard.engine.mirror.file = Some(File::open("/dev/null").unwrap());
+fn file_error_falls_back_to_copying() {
+    let mut shard = TestShard::new(&[8]);
+    shard.engine.sendfile_buffer.file = Some(File::open("/dev/null").unwrap());
     shard.append(0, 30);
     shard.finish();
-    assert!(shard.engine.mirror.file.is_none() && shard.engine.counts.zero_copy_bytes_total == 0);
+    assert!(shard.engine.sendfile_buffer.file.is_none() && shard.engine.counters.zero_copy_bytes_total == 0);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Passes are cut off after a batch, and sockets fill up, so that subscribers are at all kinds of positions.
+    /// Interrupted passes and full sockets leave subscribers at many different positions.
     #[test]
-    fn everybody_gets_its_feed(steps in prop::collection::vec((0..2usize, 1..120u32, any::<bool>(), any::<u64>()), 1..25)) {
-        let mut shard = Shard::new(&[40, 12]);
+    fn every_subscriber_receives_its_feed(steps in prop::collection::vec((0..2usize, 1..120u32, any::<bool>(), any::<u64>()), 1..25)) {
+        let mut shard = TestShard::new(&[40, 12]);
         for (feed, frames, is_cut_off, readers) in steps {
             shard.append(feed, frames);
             if is_cut_off { shard.engine.flush(Instant::now(), None).unwrap() } else { shard.flush() }

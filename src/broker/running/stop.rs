@@ -1,41 +1,41 @@
-//! The orderly stop: listeners first, so that nobody new comes; then every peer gets its answers and a 1001; then the writer commits
-//! what is left; then the threads end.
+//! Graceful shutdown: close the listeners, send pending replies and close code 1001 to every client, commit and publish
+//! the remaining rows, then join the threads.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::registry::{REGISTRY_FILE, Registry};
+use streamcast_api::registry::{REGISTRY_FILE, StreamRegistry};
 use streamcast_lake::catalog::CATALOG_FILE;
-use streamcast_lake::mover::{Lake, Unfinished};
-use streamcast_session::Remote;
-use streamcast_shards::{Command, Peer};
+use streamcast_lake::mover::{LakeService, UnflushedStream};
+use streamcast_session::SessionMessage;
+use streamcast_shards::{ShardCommand, ShardHandle};
 
-use super::{Broker, BrokerError, end_shards};
+use super::{Broker, BrokerError, join_shards};
 
-/// How often the stop looks whether everybody is gone.
+/// Interval at which shutdown polls for remaining connections.
 const STOP_POLL: Duration = Duration::from_millis(2);
 
-/// What HTTP requests that are under way get at the very end of a stop.
-const HTTP_PATIENCE: Duration = Duration::from_millis(500);
+/// Time that in-flight HTTP requests get at the end of shutdown.
+const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What connections that are in their TLS handshake get to say what they want.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(1);
+/// Time that connections in a TLS handshake get to send their request.
+const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Stops in order and within `stop_timeout`, give or take the last commit. A write-ahead log that was deleted is saved,
-    /// however long that takes.
+    /// Stops the broker gracefully within `stop_timeout`, plus the last commit. A WAL that was deleted is checkpointed
+    /// first, without a time limit.
     ///
     /// # Errors
-    /// When the writer could not commit everything in time, or one of the threads had ended by itself.
+    /// Fails if the writer could not commit everything in time, or if an essential thread had already failed.
     pub fn stop(self) -> Result<(), BrokerError> {
         let deadline = Instant::now() + self.stop_timeout;
-        let dead = self.telemetry.vitals.dead_part();
+        let dead = self.telemetry.panic_monitor.panicked_component();
         self.http.set_draining();
-        self.registry.refuse_calls();
+        self.registry.begin_close();
         let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
         for done in closed {
-            // The shard drops its end when its listener is closed.
+            // The shard drops its sender once its listener is closed.
             let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
         tracing::info!("no longer accepting; closing connections");
@@ -43,43 +43,43 @@ impl Broker {
             tracing::warn!("the last rows are late, and subscribers are closed without them; see stop_timeout_s");
         }
         for peer in &self.peers {
-            peer.inbox.send(Command::App(Remote::StopSubscribers { stream: None }), 0);
+            peer.inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), 0);
         }
         self.streams.end_watches();
-        // Peers get half of the time that is left: the writer needs some, too.
-        let patience = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
-        // An encrypted connection goes from a shard to the HTTP side and back before it can be told anything.
-        self.wait_while(patience, || self.connections() > 0);
-        self.wait_while(patience.min(Instant::now() + HANDSHAKE_PATIENCE), || self.http.handshakes() > 0);
-        self.wait_while(patience, || self.connections() > 0);
+        // Clients get half of the remaining time; the writer needs the rest.
+        let limit = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        // A TLS connection moves from a shard to the HTTP server and back before it can be sent a close frame.
+        self.wait_while(limit, || self.connections() > 0);
+        self.wait_while(limit.min(Instant::now() + HANDSHAKE_DRAIN_TIMEOUT), || self.http.handshakes() > 0);
+        self.wait_while(limit, || self.connections() > 0);
         let left = self.connections();
         if left > 0 {
             tracing::warn!(connections = left, "some peers did not close in time and are cut off");
         }
-        // What the registry has begun is ended if there is time; what is left is done after the next start.
+        // Finish the registry's current operation if time allows; otherwise it resumes at the next start.
         if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
             tracing::warn!("an operation of the registry is still under way; it is taken up at the next start");
         }
-        self.finish_tables(deadline);
-        // An open reader would keep the write-ahead log's file from being folded in.
+        self.flush_tables(deadline);
+        // An open read connection would block the final WAL checkpoint.
         drop(self.readers);
-        // The catalog and the registry have too many owners to be closed.
-        let committed = if self.ground.check_others().is_ok() {
-            let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            empty_logs(Arc::clone(&self.lake), self.registry.clone(), patience);
+        // The catalog and the registry are shared too widely to be closed, so their WALs are checkpointed explicitly.
+        let committed = if self.watchdog.check_other_files().is_ok() {
+            let limit = deadline.saturating_duration_since(Instant::now()) / 2;
+            checkpoint_databases(Arc::clone(&self.lake), self.registry.clone(), limit);
             self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)))
         } else {
-            save(CATALOG_FILE, || self.lake.catalog().empty_log());
-            save(REGISTRY_FILE, || self.registry.empty_log());
-            self.writer.stop_and_save_log()
+            checkpoint_until_done(CATALOG_FILE, || self.lake.catalog().truncate_wal());
+            checkpoint_until_done(REGISTRY_FILE, || self.registry.truncate_wal());
+            self.writer.stop_and_checkpoint()
         };
-        self.streams.end_answers();
-        let failed = end_shards(&self.peers, self.threads);
-        let answered = self.http.stop(HTTP_PATIENCE);
+        self.streams.fail_pending_requests();
+        let failed = join_shards(&self.peers, self.threads);
+        let answered = self.http.stop(HTTP_DRAIN_TIMEOUT);
         committed?;
         failed.map_or(Ok(()), Err)?;
         answered?;
-        dead.map_or(Ok(()), |part| Err(BrokerError::Dead { part }))
+        dead.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
     }
 
     fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
@@ -88,15 +88,16 @@ impl Broker {
         }
     }
 
-    /// Has everything that is committed sealed and published, within the time that is left.
-    fn finish_tables(&self, deadline: Instant) {
-        // What was queued is committed when the errand is run. Connections of HTTP are served to the end, and may bring more.
-        let patience = deadline.saturating_duration_since(Instant::now());
-        if let Err(error) = self.streams.errand_within(patience, |office| office.close_all()) {
+    /// Seals and publishes all committed rows before `deadline`.
+    fn flush_tables(&self, deadline: Instant) {
+        // Queued rows are committed before the command runs. Streams are closed because HTTP connections are still
+        // served and could insert more.
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
             tracing::warn!(%error, "the last rows may stay in the journal");
         }
         for left in self.lake.stop(deadline) {
-            let Unfinished { stream, unsealed_rows, unpublished_rows, error } = left;
+            let UnflushedStream { stream, unsealed_rows, unpublished_rows, error } = left;
             if unpublished_rows == 0 {
                 tracing::warn!(
                     stream,
@@ -120,25 +121,25 @@ impl Broker {
     }
 }
 
-/// Leaves the catalog and the registry whole in their files, as far as the time and other readers allow: a write-ahead log that
-/// stays would be written into whatever database is put in their place.
-fn empty_logs(lake: Arc<Lake>, registry: Registry, patience: Duration) {
+/// Checkpoints the WALs of the catalog and the registry, as far as time and other readers allow. SQLite would replay a
+/// leftover WAL into any database restored to the same path.
+fn checkpoint_databases(lake: Arc<LakeService>, registry: StreamRegistry, timeout: Duration) {
     let (done, emptied) = mpsc::channel();
-    // On a thread, which a disk that hangs may keep.
+    // Use a separate thread, so that a hung disk cannot block shutdown.
     let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
-        let (catalog, declared) = (lake.catalog().empty_log(), registry.empty_log());
+        let (catalog, declared) = (lake.catalog().truncate_wal(), registry.truncate_wal());
         drop((lake, registry));
         done.send(matches!((catalog, declared), (Ok(true), Ok(true))))
     });
-    if emptied.recv_timeout(patience) != Ok(true) {
+    if emptied.recv_timeout(timeout) != Ok(true) {
         tracing::info!("{CATALOG_FILE} or {REGISTRY_FILE} still needs its write-ahead log");
     }
 }
 
-/// Has the write-ahead log of a database emptied, as soon as no other process reads it.
-fn save<E: std::fmt::Display>(database: &str, empty_log: impl Fn() -> Result<bool, E>) {
+/// Checkpoints a database's WAL, retrying while another process is reading it.
+fn checkpoint_until_done<E: std::fmt::Display>(database: &str, checkpoint: impl Fn() -> Result<bool, E>) {
     loop {
-        match empty_log() {
+        match checkpoint() {
             Ok(true) => return,
             Ok(false) => {
                 tracing::warn!(
@@ -152,8 +153,8 @@ fn save<E: std::fmt::Display>(database: &str, empty_log: impl Fn() -> Result<boo
     }
 }
 
-fn close_listener(peer: &Peer<Remote>) -> mpsc::Receiver<()> {
+fn close_listener(peer: &ShardHandle<SessionMessage>) -> mpsc::Receiver<()> {
     let (done, closed) = mpsc::channel();
-    peer.inbox.send_ahead(Command::CloseListener(done));
+    peer.inbox.send_urgent(ShardCommand::CloseListener(done));
     closed
 }

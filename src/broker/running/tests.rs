@@ -1,38 +1,38 @@
-//! A broker of which a part dies.
+//! Tests that a panic in an essential thread or task is detected.
 
-use streamcast_journal::reader::PageRequest;
-use streamcast_sys::telemetry::Vitals;
+use streamcast_journal::reader::ReplayPageRequest;
+use streamcast_sys::telemetry::PanicMonitor;
 
 use super::{Broker, BrokerError};
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
 #[test]
-fn a_broker_whose_reader_has_died_is_noticed_and_ends_with_an_error() {
+fn reader_panic_is_detected_and_fails_the_stop() {
     let root = tempfile::tempdir().expect("a directory");
     let listen = "127.0.0.1:0".parse().expect("an address");
-    let broker =
-        Broker::start(&Config { root: root.path().to_owned(), listen, ..Config::default() }).expect("a broker");
-    assert_eq!(broker.dead_part(), None);
-    broker.readers.handle().page(PageRequest {
+    let broker = Broker::start(&BrokerConfig { root: root.path().to_owned(), listen, ..BrokerConfig::default() })
+        .expect("a broker");
+    assert_eq!(broker.failed_component(), None);
+    broker.readers.handle().page(ReplayPageRequest {
         stream: 1,
         from: 1,
         until: 2,
         max_bytes: 1,
-        allowance: None,
+        budget: None,
         filter: None,
-        asker: None,
+        requester: None,
         reply: Box::new(|_| panic!("for this test")),
     });
-    broker.telemetry.vitals.wait_for_death();
-    assert_eq!(broker.dead_part(), Some("a reader"));
-    assert!(matches!(broker.stop(), Err(BrokerError::Dead { part: "a reader" })));
+    broker.telemetry.panic_monitor.wait_for_panic();
+    assert_eq!(broker.failed_component(), Some("a reader"));
+    assert!(matches!(broker.stop(), Err(BrokerError::ComponentPanicked { component: "a reader" })));
 }
 
 #[test]
-fn a_task_has_died_if_it_panics_and_not_if_it_ends_or_is_aborted() {
-    let vitals = Vitals::default();
+fn only_a_panic_marks_a_task_as_failed() {
+    let vitals = PanicMonitor::default();
     let task = |part: &'static str| {
-        let vital = vitals.of(part);
+        let vital = vitals.guard(part);
         tokio::spawn(async move {
             let _vital = vital;
             tokio::task::yield_now().await;
@@ -48,10 +48,10 @@ fn a_task_has_died_if_it_panics_and_not_if_it_ends_or_is_aborted() {
         task("ends").await.expect("no panic");
         aborted.abort();
         assert!(aborted.await.is_err());
-        assert_eq!(vitals.dead_part(), None);
+        assert_eq!(vitals.panicked_component(), None);
         for part in ["panics", "follows"] {
             assert!(task(part).await.is_err());
         }
     });
-    assert_eq!(vitals.dead_part(), Some("panics"));
+    assert_eq!(vitals.panicked_component(), Some("panics"));
 }

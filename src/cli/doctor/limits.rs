@@ -1,79 +1,79 @@
-//! Limits of the process.
+//! Checks of process limits: open files, locked memory, memory and threads.
 
 use rustix::process::{Resource, getrlimit};
-use streamcast_journal::RootLock;
+use streamcast_journal::DataRootLock;
 use streamcast_sys::cores::CorePlan;
-use streamcast_sys::quota::{MemoryLimit, memory_limit};
+use streamcast_sys::quota::{CgroupMemoryLimit, cgroup_memory_limit};
 
-use super::host::Host;
-use super::report::Finding;
-use crate::broker::{locked_bytes_needed, try_threads};
-use crate::config::{Config, Memory};
+use super::host::HostFiles;
+use super::report::DoctorFinding;
+use crate::broker::{check_thread_limit, locked_bytes_needed};
+use crate::config::{BrokerConfig, MemoryConfig};
 
-/// Descriptors that make room for many subscribers.
-const PLENTY_OF_FILES: u64 = 65_536;
+/// Open-file limit below which `doctor` warns; each connection takes one descriptor.
+const RECOMMENDED_NOFILE: u64 = 65_536;
 
-/// The broker raises its own limits to the hard ones.
-pub fn check(host: &Host, config: &Config, plan: Option<&CorePlan>) -> Vec<Finding> {
+/// Checks the hard limits, because the broker raises its soft limits to them at startup.
+pub fn check(host: &HostFiles, config: &BrokerConfig, plan: Option<&CorePlan>) -> Vec<DoctorFinding> {
     let shards = plan.map_or(1, |plan| plan.shards.len());
-    let memory = memory(&config.memory, memory_limit(host.root()), shards);
+    let memory = memory(&config.memory, cgroup_memory_limit(host.root()), shards);
     let limits = [files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory];
     limits.into_iter().chain(plan.map(|plan| threads(config, plan))).collect()
 }
 
-fn threads(config: &Config, plan: &CorePlan) -> Finding {
-    // It may count against the same limit, and need what is left of that.
-    if RootLock::is_held(&config.root) {
-        return Finding::ok("threads", "not tried beside the process that has the data root");
+fn threads(config: &BrokerConfig, plan: &CorePlan) -> DoctorFinding {
+    // A running broker may share the thread limit, and the probe could take threads that the broker needs.
+    if DataRootLock::is_held(&config.root) {
+        return DoctorFinding::ok("threads", "not tried beside the process that has the data root");
     }
-    let Err(error) = try_threads(config, plan) else {
-        return Finding::ok("threads", "there is room for those of a broker");
+    let Err(error) = check_thread_limit(config, plan) else {
+        return DoctorFinding::ok("threads", "there is room for those of a broker");
     };
     let error = error.to_string();
     let (found, fix) = error.rsplit_once("; ").unwrap_or((&error, "raise the limit on processes"));
-    Finding::fail("threads", found, fix)
+    DoctorFinding::fail("threads", found, fix)
 }
 
-fn memory(chosen: &Memory, group: Option<MemoryLimit>, shards: usize) -> Finding {
-    let bounds = chosen.within(group.as_ref().map(|group| group.bytes), shards);
-    let Some(bytes) = bounds.max_memory_bytes() else { return Finding::ok("memory", "no limit is heeded") };
-    let by = group.filter(|_| chosen.max_memory_bytes.is_none());
-    let by = by.map_or_else(|| "max_memory_bytes".to_owned(), |group| group.file.display().to_string());
-    let found = format!("{by} allows {} MiB, and bounds that are not set are fitted into that", bytes >> 20);
+fn memory(configured: &MemoryConfig, cgroup: Option<CgroupMemoryLimit>, shards: usize) -> DoctorFinding {
+    let bounds = configured.within(cgroup.as_ref().map(|cgroup| cgroup.bytes), shards);
+    let Some(bytes) = bounds.max_memory_bytes() else { return DoctorFinding::ok("memory", "no limit is heeded") };
+    let source = cgroup.filter(|_| configured.max_memory_bytes.is_none());
+    let source = source.map_or_else(|| "max_memory_bytes".to_owned(), |cgroup| cgroup.file.display().to_string());
+    let found = format!("{source} allows {} MiB, and bounds that are not set are fitted into that", bytes >> 20);
     if bytes >= bounds.needed_bytes() {
-        return Finding::ok("memory", found);
+        return DoctorFinding::ok("memory", found);
     }
     let fix = format!(
         "give it {} MiB or more (max_memory_bytes, MemoryMax=, docker --memory, Kubernetes limits.memory), fewer shards, or lower bounds",
         bounds.needed_bytes().div_ceil(1 << 20)
     );
-    Finding::warn("memory", found, fix)
+    DoctorFinding::warn("memory", found, fix)
 }
 
-fn files(hard: u64) -> Finding {
+fn files(hard: u64) -> DoctorFinding {
     const FIX: &str = "LimitNOFILE=1048576 in the systemd unit, or ulimit -Hn 1048576 in the shell that starts it";
-    let found = format!("up to {} descriptors, one a connection", shown(hard));
+    let found = format!("up to {} descriptors, one a connection", format_limit(hard));
     match hard {
-        0..1_024 => Finding::fail("nofile", found, FIX),
-        1_024..PLENTY_OF_FILES => Finding::warn("nofile", found, FIX),
-        _ => Finding::ok("nofile", found),
+        0..1_024 => DoctorFinding::fail("nofile", found, FIX),
+        1_024..RECOMMENDED_NOFILE => DoctorFinding::warn("nofile", found, FIX),
+        _ => DoctorFinding::ok("nofile", found),
     }
 }
 
-fn locked(hard: u64, shards: usize) -> Finding {
-    let found = format!("up to {} bytes of locked memory, {} needed", shown(hard), locked_bytes_needed(shards));
+fn locked(hard: u64, shards: usize) -> DoctorFinding {
+    let found = format!("up to {} bytes of locked memory, {} needed", format_limit(hard), locked_bytes_needed(shards));
     const FIX: &str = "LimitMEMLOCK=64M in the systemd unit, or ulimit -l 65536";
     if hard < locked_bytes_needed(1) {
-        Finding::fail("memlock", found, FIX)
+        DoctorFinding::fail("memlock", found, FIX)
     } else if hard < locked_bytes_needed(shards) {
-        // A privileged process may lock more.
-        Finding::warn("memlock", found, FIX)
+        // Only a warning: a process with `CAP_IPC_LOCK` may exceed the limit.
+        DoctorFinding::warn("memlock", found, FIX)
     } else {
-        Finding::ok("memlock", found)
+        DoctorFinding::ok("memlock", found)
     }
 }
 
-fn shown(limit: u64) -> String {
+fn format_limit(limit: u64) -> String {
     if limit == libc::RLIM_INFINITY { "unlimited".to_owned() } else { limit.to_string() }
 }
 
@@ -83,28 +83,38 @@ fn hard_limit(resource: Resource) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::Level;
+    use super::super::report::FindingSeverity;
     use super::*;
 
     #[test]
-    fn limits_are_judged() {
-        for (hard, level) in
-            [(256, Level::Fail), (4_096, Level::Warn), (1 << 20, Level::Ok), (libc::RLIM_INFINITY, Level::Ok)]
-        {
+    fn limit_findings_follow_thresholds() {
+        for (hard, level) in [
+            (256, FindingSeverity::Fail),
+            (4_096, FindingSeverity::Warn),
+            (1 << 20, FindingSeverity::Ok),
+            (libc::RLIM_INFINITY, FindingSeverity::Ok),
+        ] {
             assert_eq!(files(hard).level, level, "{hard}");
         }
         for (hard, shards, level) in [
-            (64 << 10, 1, Level::Fail),
-            (512 << 10, 1, Level::Ok),
-            (512 << 10, 2, Level::Warn),
-            (libc::RLIM_INFINITY, 256, Level::Ok),
+            (64 << 10, 1, FindingSeverity::Fail),
+            (512 << 10, 1, FindingSeverity::Ok),
+            (512 << 10, 2, FindingSeverity::Warn),
+            (libc::RLIM_INFINITY, 256, FindingSeverity::Ok),
         ] {
             assert_eq!(locked(hard, shards).level, level, "{hard} {shards}");
         }
-        for (bytes, level) in [(None, Level::Ok), (Some(256 << 20), Level::Ok), (Some(128 << 20), Level::Warn)] {
-            let group = bytes.map(|bytes| MemoryLimit { bytes, file: "/memory.max".into() });
-            assert_eq!(memory(&Memory::default(), group, 1).level, level);
-            assert_eq!(memory(&Memory { max_memory_bytes: bytes, ..Memory::default() }, None, 1).level, level);
+        for (bytes, level) in [
+            (None, FindingSeverity::Ok),
+            (Some(256 << 20), FindingSeverity::Ok),
+            (Some(128 << 20), FindingSeverity::Warn),
+        ] {
+            let cgroup = bytes.map(|bytes| CgroupMemoryLimit { bytes, file: "/memory.max".into() });
+            assert_eq!(memory(&MemoryConfig::default(), cgroup, 1).level, level);
+            assert_eq!(
+                memory(&MemoryConfig { max_memory_bytes: bytes, ..MemoryConfig::default() }, None, 1).level,
+                level
+            );
         }
         let soft = getrlimit(Resource::Nofile).current.expect("descriptors have a limit");
         assert!(soft > 0 && soft <= hard_limit(Resource::Nofile));

@@ -1,19 +1,19 @@
-//! What was found, for people and for programs.
+//! Findings of `doctor`, and their text and JSON output.
 
 use serde_json::{Value, json};
 
-/// How bad a finding is.
+/// Severity of a `doctor` finding, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    /// As it should be.
+pub enum FindingSeverity {
+    /// No action is needed.
     Ok,
-    /// The broker runs, but slower or with less room than it could.
+    /// The broker runs, but slower or with less capacity than it could.
     Warn,
-    /// The broker does not run here, or cannot keep what it promises.
+    /// The broker cannot run on this host, or cannot guarantee durability.
     Fail,
 }
 
-impl Level {
+impl FindingSeverity {
     fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -23,46 +23,46 @@ impl Level {
     }
 }
 
-/// One thing that was looked at.
+/// Result of one `doctor` check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// What was looked at.
+pub struct DoctorFinding {
+    /// Name of the check, such as `memlock`.
     pub name: &'static str,
-    /// How bad it is.
-    pub level: Level,
-    /// What was found.
+    /// Severity of the result.
+    pub level: FindingSeverity,
+    /// Description of the observed state.
     pub found: String,
-    /// What to do about it; empty when nothing is.
+    /// Suggested fix; empty if the check passed.
     pub fix: String,
 }
 
-impl Finding {
-    /// As it should be.
+impl DoctorFinding {
+    /// A check that passed.
     pub fn ok(name: &'static str, found: impl Into<String>) -> Self {
-        Self { name, level: Level::Ok, found: found.into(), fix: String::new() }
+        Self { name, level: FindingSeverity::Ok, found: found.into(), fix: String::new() }
     }
 
-    /// Could be better.
+    /// A warning, with its suggested fix.
     pub fn warn(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { name, level: Level::Warn, found: found.into(), fix: fix.into() }
+        Self { name, level: FindingSeverity::Warn, found: found.into(), fix: fix.into() }
     }
 
-    /// Must be mended.
+    /// A failed check, with its suggested fix.
     pub fn fail(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { name, level: Level::Fail, found: found.into(), fix: fix.into() }
+        Self { name, level: FindingSeverity::Fail, found: found.into(), fix: fix.into() }
     }
 }
 
-/// The worst level among the findings.
-pub fn worst(findings: &[Finding]) -> Level {
-    findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok)
+/// The highest severity among the findings; `Ok` if there are none.
+pub fn worst(findings: &[DoctorFinding]) -> FindingSeverity {
+    findings.iter().map(|finding| finding.level).max().unwrap_or(FindingSeverity::Ok)
 }
 
-/// A line a finding, and one for its fix.
-pub fn as_text(findings: &[Finding]) -> String {
+/// Formats the findings as aligned text: one line each, plus a `fix:` line where there is a fix.
+pub fn as_text(findings: &[DoctorFinding]) -> String {
     let width = findings.iter().map(|finding| finding.name.len()).max().unwrap_or(0);
     let mut text = String::new();
-    for Finding { name, level, found, fix } in findings {
+    for DoctorFinding { name, level, found, fix } in findings {
         text.push_str(&format!("{:<5} {name:<width$}  {found}\n", level.as_str()));
         if !fix.is_empty() {
             text.push_str(&format!("{:<5} {:<width$}  fix: {fix}\n", "", ""));
@@ -71,9 +71,9 @@ pub fn as_text(findings: &[Finding]) -> String {
     text
 }
 
-/// One document with every finding.
-pub fn as_json(findings: &[Finding]) -> Value {
-    let entry = |finding: &Finding| {
+/// Formats the findings as the JSON document of `doctor --json`.
+pub fn as_json(findings: &[DoctorFinding]) -> Value {
+    let entry = |finding: &DoctorFinding| {
         let fix = if finding.fix.is_empty() { Value::Null } else { finding.fix.clone().into() };
         json!({ "name": finding.name, "level": finding.level.as_str(), "found": finding.found, "fix": fix })
     };
@@ -85,9 +85,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_finding_decides() {
-        let findings = [Finding::ok("a", "fine"), Finding::warn("bcd", "so so", "do this")];
-        assert_eq!((worst(&findings), worst(&findings[..1]), worst(&[])), (Level::Warn, Level::Ok, Level::Ok));
+    fn report_level_is_the_worst_finding() {
+        let findings = [DoctorFinding::ok("a", "fine"), DoctorFinding::warn("bcd", "so so", "do this")];
+        assert_eq!(
+            (worst(&findings), worst(&findings[..1]), worst(&[])),
+            (FindingSeverity::Warn, FindingSeverity::Ok, FindingSeverity::Ok)
+        );
         assert_eq!(as_text(&findings), "ok    a    fine\nwarn  bcd  so so\n           fix: do this\n");
         let json = r#"{"level":"warn","checks":[{"name":"a","level":"ok","found":"fine","fix":null},{"name":"bcd","level":"warn","found":"so so","fix":"do this"}]}"#;
         assert_eq!(as_json(&findings).to_string(), json);

@@ -1,11 +1,11 @@
-//! The row between two readings.
+//! Computes a `host` row from two samples.
 
 use serde_json::{Value, json};
 
-use super::reading::{CoreTime, Reading, RunQueue};
+use super::reading::{CpuTicks, HostSample, RunQueueStats};
 
-/// The row of stream `host` for the time between two readings `elapsed_s` apart.
-pub fn row(event_us: i64, elapsed_s: f64, before: &Reading, after: &Reading) -> Value {
+/// The `host` row for the interval between two samples taken `elapsed_s` seconds apart.
+pub fn row(event_us: i64, elapsed_s: f64, before: &HostSample, after: &HostSample) -> Value {
     let elapsed_s = elapsed_s.max(1e-3);
     let per_s = |before: u64, after: u64| rounded(after.saturating_sub(before) as f64 / elapsed_s, 1);
     let (run_queue_us, waiting_tasks) = waits(elapsed_s, before.run_queue, after.run_queue);
@@ -39,20 +39,20 @@ pub fn row(event_us: i64, elapsed_s: f64, before: &Reading, after: &Reading) -> 
     })
 }
 
-/// The share of its time that a core was not idle.
-fn busy(before: CoreTime, after: CoreTime) -> f64 {
-    let all = after.all.saturating_sub(before.all);
-    // The kernel's idle time can go back by a tick.
+/// The fraction of the interval in which a core was not idle.
+fn busy(before: CpuTicks, after: CpuTicks) -> f64 {
+    let all = after.total.saturating_sub(before.total);
+    // The kernel's idle counter can go backwards by a tick.
     let idle = after.idle.saturating_sub(before.idle).min(all);
     if all == 0 { 0.0 } else { (all - idle) as f64 / all as f64 }
 }
 
-/// How long a task waited for its turn on average, in microseconds, and how many waited at a time.
-fn waits(elapsed_s: f64, before: Option<RunQueue>, after: Option<RunQueue>) -> (Option<f64>, Option<f64>) {
+/// Returns the mean run-queue wait per timeslice in microseconds, and the mean number of waiting tasks.
+fn waits(elapsed_s: f64, before: Option<RunQueueStats>, after: Option<RunQueueStats>) -> (Option<f64>, Option<f64>) {
     let (Some(before), Some(after)) = (before, after) else { return (None, None) };
     let waited_ns = after.waited_ns.saturating_sub(before.waited_ns) as f64;
-    let turns = after.turns.saturating_sub(before.turns);
-    let each_us = (turns > 0).then(|| rounded(waited_ns / 1e3 / turns as f64, 2));
+    let timeslices = after.timeslices.saturating_sub(before.timeslices);
+    let each_us = (timeslices > 0).then(|| rounded(waited_ns / 1e3 / timeslices as f64, 2));
     (each_us, Some(rounded(waited_ns / 1e9 / elapsed_s, 4)))
 }
 
@@ -63,23 +63,23 @@ fn rounded(value: f64, decimals: i32) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::reading::Traffic;
+    use super::super::reading::NetworkCounters;
     use super::*;
 
     #[test]
     fn counters_become_rates_and_shares() {
-        let before = Reading {
-            cores: vec![CoreTime { idle: 0, all: 0 }, CoreTime { idle: 50, all: 100 }],
-            run_queue: Some(RunQueue { waited_ns: 0, turns: 0 }),
+        let before = HostSample {
+            cores: vec![CpuTicks { idle: 0, total: 0 }, CpuTicks { idle: 50, total: 100 }],
+            run_queue: Some(RunQueueStats { waited_ns: 0, timeslices: 0 }),
             pressure_us: [Some(0), None, Some(10)],
-            ..Reading::default()
+            ..HostSample::default()
         };
-        let after = Reading {
-            cores: vec![CoreTime { idle: 25, all: 100 }, CoreTime { idle: 49, all: 200 }],
+        let after = HostSample {
+            cores: vec![CpuTicks { idle: 25, total: 100 }, CpuTicks { idle: 49, total: 200 }],
             switches: 1_000,
-            run_queue: Some(RunQueue { waited_ns: 1_000_000_000, turns: 4_000 }),
-            network: Traffic { rx_bytes: 500, rx_packets: 5, tx_bytes: 50, tx_packets: 1 },
-            loopback: Traffic { tx_bytes: 1_000_000, ..Traffic::default() },
+            run_queue: Some(RunQueueStats { waited_ns: 1_000_000_000, timeslices: 4_000 }),
+            network: NetworkCounters { rx_bytes: 500, rx_packets: 5, tx_bytes: 50, tx_packets: 1 },
+            loopback: NetworkCounters { tx_bytes: 1_000_000, ..NetworkCounters::default() },
             memory_used_bytes: 77,
             pressure_us: [Some(250_000), Some(1), Some(10)],
         };
@@ -106,8 +106,8 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_these_counters_has_nulls() {
-        let nothing = row(1, 0.0, &Reading::default(), &Reading::default());
+    fn missing_counters_become_null() {
+        let nothing = row(1, 0.0, &HostSample::default(), &HostSample::default());
         assert_eq!((&nothing["run_queue_us"], &nothing["busy"]), (&Value::Null, &json!(0.0)));
         assert_eq!(nothing["pressure_cpu"], Value::Null);
     }

@@ -1,90 +1,90 @@
-//! When trades happen: a self-exciting point process whose base rate breathes and is shaken by news.
+//! Trade arrival times: a self-exciting (Hawkes) point process with a varying base rate.
 //!
-//! The rate at a moment is `base * (mood + news) + excitement`. The mood is the exponential of an Ornstein-Uhlenbeck
-//! process, news are shots that die away, and every trade adds to the excitement (a Hawkes process). The base is
-//! chosen so that the mean over time is the rate that was asked for.
+//! The rate is `base * (activity + news) + excitement`. Activity is the exponential of an Ornstein-Uhlenbeck process,
+//! news is decaying shot noise, and every trade adds to the excitement. `base` is chosen so that the long-run mean
+//! equals the requested rate.
 
-use super::random::Random;
+use super::random::MarketRng;
 
-/// Between two steps of mood and news; in between they stand still.
+/// Time step, in seconds, within which activity and news are constant.
 const STEP_S: f64 = 0.05;
-/// Standard deviation of the logarithm of the mood, and how long a mood lasts.
-const MOOD_DEVIATION: f64 = 0.45;
-const MOOD_LASTS_S: f64 = 30.0;
-/// News a second, how much one adds to the mood on average, and how long it lasts.
+/// Standard deviation of the logarithm of the activity level.
+const ACTIVITY_STDDEV: f64 = 0.45;
+const ACTIVITY_DECAY_S: f64 = 30.0;
+/// Mean number of news events per second.
 const NEWS_PER_S: f64 = 0.08;
 const NEWS_SIZE: f64 = 5.0;
-const NEWS_LASTS_S: f64 = 1.2;
-/// Trades that follow from one trade.
-const FOLLOWERS: f64 = 0.45;
+const NEWS_DECAY_S: f64 = 1.2;
+/// Mean number of further trades that one trade triggers.
+const BRANCHING_RATIO: f64 = 0.45;
 
-/// The process, at the moment of its last trade.
-pub struct Arrivals {
+/// State of the arrival process at the time of the last trade.
+pub struct TradeArrivalProcess {
     base_per_s: f64,
     now_s: f64,
     step_ends_s: f64,
-    log_mood: f64,
+    log_activity: f64,
     news: f64,
     excitement_per_s: f64,
     decay_per_s: f64,
 }
 
-impl Arrivals {
-    /// A process with a mean of `rate_per_s`.
+impl TradeArrivalProcess {
+    /// Creates a process with a mean of `rate_per_s` trades per second.
     pub fn new(rate_per_s: f64) -> Self {
-        let mean_news = NEWS_PER_S * NEWS_SIZE * NEWS_LASTS_S;
+        let mean_news = NEWS_PER_S * NEWS_SIZE * NEWS_DECAY_S;
         Self {
-            base_per_s: rate_per_s * (1.0 - FOLLOWERS) / (1.0 + mean_news),
+            base_per_s: rate_per_s * (1.0 - BRANCHING_RATIO) / (1.0 + mean_news),
             now_s: 0.0,
             step_ends_s: STEP_S,
-            log_mood: 0.0,
+            log_activity: 0.0,
             news: 0.0,
             excitement_per_s: 0.0,
-            // Followers come within about three usual gaps, but within a time a person can see.
+            // Triggered trades follow within about three mean gaps, clamped so that bursts are visible on a chart.
             decay_per_s: (rate_per_s / 3.0).clamp(0.5, 50.0),
         }
     }
 
-    /// The time of the next trade, in seconds since the start.
-    pub fn next(&mut self, random: &mut Random) -> f64 {
+    /// Advances to the next trade and returns its time, in seconds since the start.
+    pub fn next(&mut self, random: &mut MarketRng) -> f64 {
         loop {
-            // Until the end of the step the rate only falls, so the rate now bounds it: thin a faster process.
+            // Sample by thinning: the rate only decays within a step, so the current rate is an upper bound.
             let bound_per_s = self.steady_per_s() + self.excitement_per_s;
             let wait_s = random.exponential() / bound_per_s;
             if self.now_s + wait_s >= self.step_ends_s {
-                self.pass(self.step_ends_s - self.now_s);
+                self.advance(self.step_ends_s - self.now_s);
                 self.step(random);
                 continue;
             }
-            self.pass(wait_s);
+            self.advance(wait_s);
             if random.uniform() * bound_per_s <= self.steady_per_s() + self.excitement_per_s {
-                self.excitement_per_s += FOLLOWERS * self.decay_per_s;
+                self.excitement_per_s += BRANCHING_RATIO * self.decay_per_s;
                 return self.now_s;
             }
         }
     }
 
-    /// How far the news lift the market out of its usual state; 0 in quiet times.
+    /// Current intensity of news events; near 0 in a quiet market.
     pub fn stress(&self) -> f64 {
         self.news
     }
 
     fn steady_per_s(&self) -> f64 {
-        let mood = (self.log_mood - MOOD_DEVIATION * MOOD_DEVIATION / 2.0).exp();
-        self.base_per_s * (mood + self.news)
+        let activity = (self.log_activity - ACTIVITY_STDDEV * ACTIVITY_STDDEV / 2.0).exp();
+        self.base_per_s * (activity + self.news)
     }
 
-    fn pass(&mut self, seconds: f64) {
+    fn advance(&mut self, seconds: f64) {
         self.now_s += seconds;
         self.excitement_per_s *= (-seconds * self.decay_per_s).exp();
     }
 
-    fn step(&mut self, random: &mut Random) {
+    fn step(&mut self, random: &mut MarketRng) {
         self.now_s = self.step_ends_s;
         self.step_ends_s += STEP_S;
-        let kept = (-STEP_S / MOOD_LASTS_S).exp();
-        self.log_mood = self.log_mood * kept + MOOD_DEVIATION * (1.0 - kept * kept).sqrt() * random.normal();
-        self.news *= (-STEP_S / NEWS_LASTS_S).exp();
+        let kept = (-STEP_S / ACTIVITY_DECAY_S).exp();
+        self.log_activity = self.log_activity * kept + ACTIVITY_STDDEV * (1.0 - kept * kept).sqrt() * random.normal();
+        self.news *= (-STEP_S / NEWS_DECAY_S).exp();
         if random.uniform() < NEWS_PER_S * STEP_S {
             self.news += NEWS_SIZE * random.exponential();
         }

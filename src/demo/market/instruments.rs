@@ -1,48 +1,48 @@
-//! What is traded and where.
+//! The instruments and venues of the simulated market.
 
-/// The venues. They do not exist.
+/// Names of fictional exchanges.
 pub const VENUES: [&str; 4] = ["NORTH", "HARBOR", "MERIDIAN", "DELTA"];
 
-/// An instrument and its habits.
+/// Simulation parameters of one traded instrument.
 pub struct Instrument {
     pub symbol: &'static str,
-    /// Price at the opening.
+    /// Opening price.
     pub price: f64,
-    /// Smallest step of the price, in units of the last of its decimals.
+    /// Tick size, in units of the price's last decimal place.
     pub tick_units: i64,
     pub price_decimals: i32,
     pub amount_decimals: i32,
     pub median_amount: f64,
-    /// Standard deviation of a day's return.
+    /// Standard deviation of the daily return.
     pub daily_volatility: f64,
-    /// How much of it comes from the market as a whole, from 0 to 1.
+    /// Correlation with the market-wide factor, from 0 to 1.
     pub common_share: f64,
-    /// How often it is traded, against the others.
+    /// Relative trading frequency.
     pub weight: f64,
     pub venue_weights: [f64; VENUES.len()],
 }
 
 impl Instrument {
-    /// The step of the price.
+    /// The tick size: the smallest price increment.
     pub fn tick(&self) -> f64 {
         self.tick_units as f64 / 10f64.powi(self.price_decimals)
     }
 
-    /// The nearest price that can be quoted, at least one tick.
+    /// Rounds a price to the nearest tick, and to at least one tick.
     pub fn to_tick(&self, price: f64) -> f64 {
         let ticks = (price / self.tick()).round().max(1.0);
-        // One division of whole numbers: the double nearest to the decimal, which prints as that decimal.
+        // A single division of integers yields the float nearest to the decimal value, which prints as that decimal.
         ticks * self.tick_units as f64 / 10f64.powi(self.price_decimals)
     }
 
-    /// The nearest amount that can be traded, at least one lot.
+    /// Rounds a quantity to the nearest lot, and to at least one lot.
     pub fn to_lot(&self, amount: f64) -> f64 {
         let scale = 10f64.powi(self.amount_decimals);
         (amount * scale).round().max(1.0) / scale
     }
 }
 
-/// Columns in the order of the struct's fields.
+/// The simulated instruments. Arguments follow the order of the fields of [`Instrument`].
 #[rustfmt::skip]
 pub const INSTRUMENTS: [Instrument; 8] = [
     instrument("BTC-USD", 64_250.0,  (5, 1), (4, 0.05),     0.030,  0.75, 30.0, [5.0, 3.0, 2.0, 1.0]),

@@ -1,13 +1,13 @@
-//! A small deterministic source of random numbers: xoshiro256++, seeded by splitmix64.
+//! Seeded random numbers and the distributions that the market simulation needs.
 
-/// The same seed gives the same numbers on every machine.
-pub struct Random {
+/// Deterministic random number generator for the market simulation.
+pub struct MarketRng {
     state: [u64; 4],
     spare_normal: Option<f64>,
 }
 
-impl Random {
-    /// A source for a seed; any seed is as good as another.
+impl MarketRng {
+    /// Creates a generator from any seed.
     pub fn new(seed: u64) -> Self {
         let mut mixed = seed;
         let state = std::array::from_fn(|_| {
@@ -28,27 +28,27 @@ impl Random {
         result
     }
 
-    /// From 0 to below 1.
+    /// Samples uniformly from `[0, 1)`.
     pub fn uniform(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// A whole number below `bound`.
+    /// Samples an integer uniformly from `0..bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         ((self.uniform() * bound as f64) as usize).min(bound.saturating_sub(1))
     }
 
-    /// 1 or -1.
+    /// Returns 1 or -1 with equal probability.
     pub fn sign(&mut self) -> i32 {
         if self.next() >> 63 == 0 { 1 } else { -1 }
     }
 
-    /// Of mean 1.
+    /// Samples the exponential distribution with mean 1.
     pub fn exponential(&mut self) -> f64 {
         -(1.0 - self.uniform()).ln()
     }
 
-    /// Of mean 0 and variance 1, by the polar method.
+    /// Samples the standard normal distribution by the Marsaglia polar method.
     pub fn normal(&mut self) -> f64 {
         if let Some(spare) = self.spare_normal.take() {
             return spare;
@@ -64,7 +64,7 @@ impl Random {
         }
     }
 
-    /// One of `items` (not empty), each as often as its weight says.
+    /// Picks one of `items`, which must not be empty, with probability proportional to its weight.
     pub fn weighted<'a, T>(&mut self, items: &'a mut [T], weight: impl Fn(&T) -> f64) -> &'a mut T {
         let total: f64 = items.iter().map(&weight).sum();
         let mut left = self.uniform() * total;
@@ -76,7 +76,7 @@ impl Random {
         &mut items[chosen.unwrap_or(last)]
     }
 
-    /// The index of one of the weights, each as often as it says; `None` without any.
+    /// Picks an index with probability proportional to its weight; `None` if there are no weights.
     pub fn weighted_index(&mut self, weights: &[f64]) -> Option<usize> {
         let mut left = self.uniform() * weights.iter().sum::<f64>();
         weights.iter().position(|weight| {
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn numbers_follow_their_distributions_and_their_seed() {
-        let mut random = Random::new(7);
+        let mut random = MarketRng::new(7);
         let count = 100_000;
         let normals: Vec<f64> = (0..count).map(|_| random.normal()).collect();
         let mean = normals.iter().sum::<f64>() / f64::from(count);
@@ -102,7 +102,7 @@ mod tests {
         assert!((waited / f64::from(count) - 1.0).abs() < 0.02);
         let thirds = (0..count).filter(|_| random.weighted_index(&[1.0, 2.0]) == Some(0)).count();
         assert!((thirds as f64 / f64::from(count) - 1.0 / 3.0).abs() < 0.01);
-        let first = |seed| Random::new(seed).next();
+        let first = |seed| MarketRng::new(seed).next();
         assert_eq!(first(1), first(1));
         assert_ne!(first(1), first(2));
     }

@@ -1,4 +1,4 @@
-//! The habits of the market, on fixed seeds.
+//! Statistical tests of the simulated market, with fixed seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,17 +6,17 @@ use super::*;
 
 const START_US: i64 = 1_795_000_000_000_000;
 
-fn trades(seed: u64, rate: f64, count: usize) -> Vec<Trade> {
-    let mut market = Market::new(seed, START_US, rate);
+fn trades(seed: u64, rate: f64, count: usize) -> Vec<SimulatedTrade> {
+    let mut market = MarketSimulator::new(seed, START_US, rate);
     (0..count).map(|_| market.next_trade()).collect()
 }
 
 #[test]
-fn seed_and_start_decide_everything() {
+fn seed_and_start_time_determine_the_trades() {
     let first = trades(3, 500.0, 5_000);
     assert_eq!(first, trades(3, 500.0, 5_000));
     assert_ne!(first, trades(4, 500.0, 5_000));
-    let mut later = Market::new(3, START_US + 1, 500.0);
+    let mut later = MarketSimulator::new(3, START_US + 1, 500.0);
     assert_ne!(first[0].price, later.next_trade().price);
 }
 
@@ -42,10 +42,10 @@ fn trades_are_well_formed_and_in_order() {
 }
 
 #[test]
-fn the_rate_is_the_one_asked_for() {
-    // Bursts and moods average out over an hour; at the highest rate a test can only afford seconds of one mood.
+fn mean_rate_matches_the_requested_rate() {
+    // Bursts average out over an hour. At the highest rate the test simulates only seconds, so the tolerance is wide.
     for (rate, seconds, within) in [(1.0, 8_000, 0.12), (50.0, 4_000, 0.12), (100_000.0, 4, 0.7)] {
-        let mut market = Market::new(11, START_US, rate);
+        let mut market = MarketSimulator::new(11, START_US, rate);
         let mut count = 0;
         while market.next_at_us() < START_US + seconds * 1_000_000 {
             market.next_trade();
@@ -58,7 +58,7 @@ fn the_rate_is_the_one_asked_for() {
 
 #[test]
 fn trades_come_in_bursts() {
-    let mut market = Market::new(2, START_US, 50.0);
+    let mut market = MarketSimulator::new(2, START_US, 50.0);
     let mut per_second: BTreeMap<i64, u32> = BTreeMap::new();
     while market.next_at_us() < START_US + 1_000 * 1_000_000 {
         *per_second.entry((market.next_at_us() - START_US) / 1_000_000).or_default() += 1;
@@ -74,7 +74,7 @@ fn trades_come_in_bursts() {
 
 #[test]
 fn volatility_clusters_and_returns_have_a_heavy_tail() {
-    let mut market = Market::new(9, START_US, 20.0);
+    let mut market = MarketSimulator::new(9, START_US, 20.0);
     let mut closes = Vec::new();
     let mut last = 0.0;
     while closes.len() < 6_000 {
@@ -115,8 +115,8 @@ fn sizes_have_a_heavy_tail_and_signs_persist() {
 
 #[test]
 fn a_row_is_json_in_the_order_of_the_columns() {
-    let mut market = Market::new(1, START_US, 10.0);
-    let expected = Market::new(1, START_US, 10.0).next_trade();
+    let mut market = MarketSimulator::new(1, START_US, 10.0);
+    let expected = MarketSimulator::new(1, START_US, 10.0).next_trade();
     let mut row = String::new();
     market.write_row(&mut row);
     let value: serde_json::Value = serde_json::from_str(&row).expect("json");
@@ -127,8 +127,8 @@ fn a_row_is_json_in_the_order_of_the_columns() {
 }
 
 #[test]
-fn who_is_late_leaves_rows_out_and_goes_on_from_now() {
-    let mut market = Market::new(1, START_US, 10.0);
+fn skip_to_drops_overdue_rows() {
+    let mut market = MarketSimulator::new(1, START_US, 10.0);
     let now_us = START_US + 60_000_000;
     market.skip_to(now_us);
     assert_eq!(market.next_at_us(), now_us);

@@ -1,8 +1,7 @@
-//! A disk that fails on demand, and one that forgets what was not synced: the calls by which SQLite writes
-//! and syncs, interposed in the test binary.
+//! Disk fault injection and power-loss simulation for unit tests.
 //!
-//! The linker prefers these definitions to the C library's. They pass everything through but what a test
-//! has asked for, by the path of the file.
+//! This crate defines the libc functions through which SQLite writes and syncs, and the linker prefers these
+//! definitions to libc's. Calls pass through unchanged unless a test has registered the file's path.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -10,67 +9,67 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
+pub enum FaultyCall {
     Write,
     Sync,
-    /// Waiting for what is on its way to the disk.
-    Wait,
-    /// Sending something on its way.
-    Send,
+    /// `sync_file_range` with `SYNC_FILE_RANGE_WAIT_BEFORE`.
+    WaitWriteback,
+    /// `sync_file_range` with `SYNC_FILE_RANGE_WRITE`.
+    StartWriteback,
 }
 
-struct Fault {
-    call: Call,
+struct InjectedFault {
+    call: FaultyCall,
     path: PathBuf,
     errno: i32,
-    /// Calls that still succeed before.
-    spared: usize,
-    /// Calls that still fail.
+    /// Matching calls that succeed before the first failure.
+    skip: usize,
+    /// Remaining number of calls to fail.
     times: usize,
 }
 
-static ARMED: AtomicUsize = AtomicUsize::new(0);
-static FAULTS: Mutex<Vec<Fault>> = Mutex::new(Vec::new());
+static ACTIVE_GUARDS: AtomicUsize = AtomicUsize::new(0);
+static FAULTS: Mutex<Vec<InjectedFault>> = Mutex::new(Vec::new());
 
-/// A fault that is in force until it is dropped.
-pub struct Armed(PathBuf, Call);
+/// Guard that keeps an injected fault active until dropped.
+pub struct FaultGuard(PathBuf, FaultyCall);
 
-/// Makes the next `times` calls of this kind on `path` fail with `errno`.
-pub fn arm(call: Call, path: &Path, errno: i32, times: usize) -> Armed {
-    arm_after(0, call, path, errno, times)
+/// Makes the next `times` calls of kind `call` on `path` fail with `errno`. The file must exist.
+pub fn inject_fault(call: FaultyCall, path: &Path, errno: i32, times: usize) -> FaultGuard {
+    inject_fault_after(0, call, path, errno, times)
 }
 
-/// The same after `spared` calls that succeed.
-pub fn arm_after(spared: usize, call: Call, path: &Path, errno: i32, times: usize) -> Armed {
-    ARMED.fetch_add(1, Ordering::SeqCst);
+/// Like [`inject_fault`], but lets the first `skip` matching calls succeed.
+pub fn inject_fault_after(skip: usize, call: FaultyCall, path: &Path, errno: i32, times: usize) -> FaultGuard {
+    ACTIVE_GUARDS.fetch_add(1, Ordering::SeqCst);
     let path = std::fs::canonicalize(path).expect("the file exists");
-    FAULTS.lock().expect("no panic").push(Fault { call, path: path.clone(), errno, spared, times });
-    Armed(path, call)
+    FAULTS.lock().expect("no panic").push(InjectedFault { call, path: path.clone(), errno, skip, times });
+    FaultGuard(path, call)
 }
 
-impl Armed {
-    /// Whether every call has failed that was to.
-    pub fn has_struck(&self) -> bool {
-        self.left() == 0
+impl FaultGuard {
+    /// Whether all requested failures have been injected.
+    pub fn is_exhausted(&self) -> bool {
+        self.remaining() == 0
     }
 
-    /// How many calls have not failed that are to.
-    pub fn left(&self) -> usize {
+    /// Number of failures not yet injected.
+    pub fn remaining(&self) -> usize {
         let faults = FAULTS.lock().expect("no panic");
         faults.iter().filter(|fault| fault.path == self.0 && fault.call == self.1).map(|fault| fault.times).sum()
     }
 }
 
-impl Drop for Armed {
+impl Drop for FaultGuard {
     fn drop(&mut self) {
         FAULTS.lock().expect("no panic").retain(|fault| fault.path != self.0 || fault.call != self.1);
-        ARMED.fetch_sub(1, Ordering::SeqCst);
+        ACTIVE_GUARDS.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-/// Whether the call on `fd` is to fail.
-fn fails(call: Call, fd: libc::c_int) -> bool {
-    if ARMED.load(Ordering::SeqCst) == 0 {
+/// Whether a fault applies to this call on `fd`. If so, consumes one failure and sets `errno`.
+fn should_fail(call: FaultyCall, fd: libc::c_int) -> bool {
+    if ACTIVE_GUARDS.load(Ordering::SeqCst) == 0 {
         return false;
     }
     let Ok(path) = std::fs::read_link(format!("/proc/self/fd/{fd}")) else { return false };
@@ -79,23 +78,27 @@ fn fails(call: Call, fd: libc::c_int) -> bool {
         fault.call == call && fault.times > 0 && fault.path.as_os_str().as_bytes() == path.as_os_str().as_bytes()
     });
     let Some(fault) = hit else { return false };
-    // A fault of the log is meant for commits. A pass syncs it as well, and begins whenever the writer has been idle for a while.
+    // WAL faults target commits. The checkpoint thread also syncs the WAL, at unpredictable times, so it is exempt.
     if path.ends_with("journal.db-wal") && std::thread::current().name() == Some("sc-checkpoint") {
         return false;
     }
-    if fault.spared > 0 {
-        fault.spared -= 1;
+    if fault.skip > 0 {
+        fault.skip -= 1;
         return false;
     }
     fault.times -= 1;
-    // SAFETY: errno is the calling thread's own.
+    // SAFETY: `errno` is thread-local, and its location is always valid.
     unsafe { *libc::__errno_location() = fault.errno };
     true
 }
 
-/// The path behind a descriptor, if any test wants to know.
+/// Path of the file behind `fd`; `None` while no fault or simulator is active.
 fn path_of(fd: libc::c_int) -> Option<PathBuf> {
-    if ARMED.load(Ordering::SeqCst) == 0 { None } else { std::fs::read_link(format!("/proc/self/fd/{fd}")).ok() }
+    if ACTIVE_GUARDS.load(Ordering::SeqCst) == 0 {
+        None
+    } else {
+        std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()
+    }
 }
 
 #[unsafe(no_mangle)]
@@ -109,72 +112,72 @@ extern "C" fn fsync(fd: libc::c_int) -> libc::c_int {
 }
 
 fn sync(call: libc::c_long, fd: libc::c_int) -> libc::c_int {
-    if fails(Call::Sync, fd) {
+    if should_fail(FaultyCall::Sync, fd) {
         return -1;
     }
     let path = path_of(fd);
-    // What is written while the call runs need not be covered by it.
-    let covered = path.as_deref().map_or(0, power::pending);
-    // SAFETY: the kernel checks the descriptor.
+    // A sync need not cover writes made while it runs, so count the changes beforehand.
+    let covered = path.as_deref().map_or(0, power::unsynced_count);
+    // SAFETY: the system call takes only a descriptor, which the kernel validates.
     let code = unsafe { libc::syscall(call, fd) as libc::c_int };
     if let (Some(path), 0) = (path, code) {
-        power::synced(&path, covered);
+        power::record_sync(&path, covered);
     }
     code
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn sync_file_range(fd: libc::c_int, offset: i64, count: i64, how: libc::c_uint) -> libc::c_int {
-    if (how == libc::SYNC_FILE_RANGE_WAIT_BEFORE && fails(Call::Wait, fd))
-        || (how == libc::SYNC_FILE_RANGE_WRITE && fails(Call::Send, fd))
+extern "C" fn sync_file_range(fd: libc::c_int, offset: i64, count: i64, flags: libc::c_uint) -> libc::c_int {
+    if (flags == libc::SYNC_FILE_RANGE_WAIT_BEFORE && should_fail(FaultyCall::WaitWriteback, fd))
+        || (flags == libc::SYNC_FILE_RANGE_WRITE && should_fail(FaultyCall::StartWriteback, fd))
     {
         return -1;
     }
-    // SAFETY: the kernel checks the descriptor and the numbers.
-    unsafe { libc::syscall(libc::SYS_sync_file_range, fd, offset, count, how) as libc::c_int }
+    // SAFETY: the system call takes only a descriptor and integers, which the kernel validates.
+    unsafe { libc::syscall(libc::SYS_sync_file_range, fd, offset, count, flags) as libc::c_int }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pwrite64(fd: libc::c_int, bytes: *const libc::c_void, count: usize, offset: i64) -> isize {
-    if fails(Call::Write, fd) {
+    if should_fail(FaultyCall::Write, fd) {
         return -1;
     }
-    // SAFETY: the caller vouches for `count` bytes at `bytes`, as for the C library's function.
+    // SAFETY: as with libc's `pwrite64`, the caller guarantees `count` readable bytes at `bytes`.
     let written = unsafe { libc::syscall(libc::SYS_pwrite64, fd, bytes, count, offset) as isize };
     if let (Some(path), 1..) = (path_of(fd), written) {
-        // SAFETY: the kernel has just read that many bytes there.
+        // SAFETY: the kernel has just read `written` bytes from this buffer.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), written as usize) };
-        power::wrote(&path, offset as usize, bytes);
+        power::record_write(&path, offset as usize, bytes);
     }
     written
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn write(fd: libc::c_int, bytes: *const libc::c_void, count: usize) -> isize {
-    if fails(Call::Write, fd) {
+    if should_fail(FaultyCall::Write, fd) {
         return -1;
     }
     let path = path_of(fd);
-    // SAFETY: the caller vouches for `count` bytes at `bytes`, as for the C library's function.
+    // SAFETY: as with libc's `write`, the caller guarantees `count` readable bytes at `bytes`.
     let written = unsafe { libc::syscall(libc::SYS_write, fd, bytes, count) as isize };
-    // Asked afterwards: where a descriptor appends, the position before says nothing.
+    // Query the position after the write, because with `O_APPEND` the earlier position is meaningless.
     if let (Some(path), 1..) = (path, written)
-        // SAFETY: only asks for the position.
+        // SAFETY: `lseek` with `SEEK_CUR` and offset 0 only reads the position.
         && let offset @ 0.. = unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) } - written as i64
     {
-        // SAFETY: the kernel has just read that many bytes there.
+        // SAFETY: the kernel has just read `written` bytes from this buffer.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), written as usize) };
-        power::wrote(&path, offset as usize, bytes);
+        power::record_write(&path, offset as usize, bytes);
     }
     written
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(fd: libc::c_int, length: i64) -> libc::c_int {
-    // SAFETY: the kernel checks the descriptor and the length.
+    // SAFETY: the system call takes only a descriptor and a length, which the kernel validates.
     let code = unsafe { libc::syscall(libc::SYS_ftruncate, fd, length) as libc::c_int };
     if let (Some(path), 0) = (path_of(fd), code) {
-        power::truncated(&path, length as usize);
+        power::record_truncate(&path, length as usize);
     }
     code
 }
@@ -184,86 +187,87 @@ extern "C" fn ftruncate(fd: libc::c_int, length: i64) -> libc::c_int {
     ftruncate64(fd, length)
 }
 
-/// A log is emptied by opening it. The C library's function is variadic, which Linux calls no differently.
+/// Interposed because the journal empties a WAL with `O_TRUNC`. libc's `open64` is variadic, which uses the same
+/// calling convention on Linux.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn open64(path: *const libc::c_char, flags: libc::c_int, mode: libc::mode_t) -> libc::c_int {
-    // SAFETY: the caller vouches for the text, as for the C library's function. The mode counts only where one was given.
+    // SAFETY: the caller passes a NUL-terminated path. The kernel ignores `mode` unless `flags` requires it.
     let fd = unsafe { libc::openat(libc::AT_FDCWD, path, flags, mode) };
     if fd >= 0
         && flags & libc::O_TRUNC != 0
         && let Some(path) = path_of(fd)
     {
-        power::truncated(&path, 0);
+        power::record_truncate(&path, 0);
     }
     fd
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const libc::c_char) -> libc::c_int {
-    // SAFETY: the caller vouches for the text, as for the C library's function.
+    // SAFETY: as with libc's `unlink`, the caller passes a NUL-terminated path.
     let (code, name) = unsafe { (libc::unlinkat(libc::AT_FDCWD, path, 0), std::ffi::CStr::from_ptr(path)) };
-    if code == 0 && ARMED.load(Ordering::SeqCst) > 0 {
-        power::removed(Path::new(std::ffi::OsStr::from_bytes(name.to_bytes())));
+    if code == 0 && ACTIVE_GUARDS.load(Ordering::SeqCst) > 0 {
+        power::record_unlink(Path::new(std::ffi::OsStr::from_bytes(name.to_bytes())));
     }
     code
 }
 
-/// A disk whose power can be cut: it keeps what was synced, and of the rest whatever it likes.
+/// Power-loss simulation: synced data survives, and the test chooses which unsynced changes survive.
 pub mod power {
     use std::collections::BTreeMap;
     use std::path::{Path, PathBuf};
     use std::sync::Mutex;
     use std::sync::atomic::Ordering;
 
-    enum Change {
+    enum UnsyncedChange {
         Write(usize, Vec<u8>),
         Truncate(usize),
     }
 
     #[derive(Default)]
-    struct File {
-        synced: Vec<u8>,
-        changes: Vec<Change>,
+    struct TrackedFile {
+        record_sync: Vec<u8>,
+        changes: Vec<UnsyncedChange>,
     }
 
-    struct Disk {
+    struct TrackedDirectory {
         root: PathBuf,
-        files: BTreeMap<PathBuf, File>,
+        files: BTreeMap<PathBuf, TrackedFile>,
     }
 
-    static DISKS: Mutex<Vec<Disk>> = Mutex::new(Vec::new());
+    static DIRECTORIES: Mutex<Vec<TrackedDirectory>> = Mutex::new(Vec::new());
 
-    /// A directory whose files are followed until this is dropped. It must be empty at first.
-    pub struct Followed(PathBuf);
+    /// Records all writes and syncs in a directory until dropped. The directory must be empty at the start.
+    pub struct PowerLossSimulator(PathBuf);
 
-    pub fn follow(root: &Path) -> Followed {
+    pub fn track_directory(root: &Path) -> PowerLossSimulator {
         let root = std::fs::canonicalize(root).expect("it exists");
-        DISKS.lock().expect("no panic").push(Disk { root: root.clone(), files: BTreeMap::new() });
-        super::ARMED.fetch_add(1, Ordering::SeqCst);
-        Followed(root)
+        DIRECTORIES.lock().expect("no panic").push(TrackedDirectory { root: root.clone(), files: BTreeMap::new() });
+        super::ACTIVE_GUARDS.fetch_add(1, Ordering::SeqCst);
+        PowerLossSimulator(root)
     }
 
-    impl Drop for Followed {
+    impl Drop for PowerLossSimulator {
         fn drop(&mut self) {
-            super::ARMED.fetch_sub(1, Ordering::SeqCst);
-            DISKS.lock().expect("no panic").retain(|disk| disk.root != self.0);
+            super::ACTIVE_GUARDS.fetch_sub(1, Ordering::SeqCst);
+            DIRECTORIES.lock().expect("no panic").retain(|directory| directory.root != self.0);
         }
     }
 
-    impl Followed {
-        /// Writes to `target` what is left of the journal's files when the power fails now. `keeps` says which
-        /// changes that were not synced are on disk all the same.
-        pub fn cut(&self, target: &Path, mut keeps: impl FnMut() -> bool) {
+    impl PowerLossSimulator {
+        /// Writes the journal's files to `target` as a power loss now would leave them. `persists` is called for each
+        /// unsynced change and decides whether that change survives.
+        pub fn write_crash_image(&self, target: &Path, mut persists: impl FnMut() -> bool) {
             let mut images = Vec::new();
-            let disks = DISKS.lock().expect("no panic");
-            let disk = disks.iter().find(|disk| disk.root == self.0).expect("it is followed");
-            for (path, file) in &disk.files {
-                let mut bytes = file.synced.clone();
-                file.changes.iter().filter(|_| keeps()).for_each(|change| apply(&mut bytes, change));
+            let directories = DIRECTORIES.lock().expect("no panic");
+            let directory = directories.iter().find(|directory| directory.root == self.0).expect("it is followed");
+            for (path, file) in &directory.files {
+                let mut bytes = file.record_sync.clone();
+                file.changes.iter().filter(|_| persists()).for_each(|change| apply(&mut bytes, change));
                 images.push((path.clone(), bytes));
             }
-            // Writing comes back here to be followed.
-            drop(disks);
+            // Unlock first, because the writes below re-enter the interposed functions.
+            drop(directories);
             for (path, bytes) in images {
                 let name = path.file_name().expect("a file has a name");
                 if name.to_string_lossy().starts_with("journal.db") && name != "journal.db-shm" {
@@ -273,10 +277,10 @@ pub mod power {
         }
     }
 
-    fn apply(bytes: &mut Vec<u8>, change: &Change) {
+    fn apply(bytes: &mut Vec<u8>, change: &UnsyncedChange) {
         match change {
-            Change::Truncate(length) => bytes.resize(*length, 0),
-            Change::Write(offset, written) => {
+            UnsyncedChange::Truncate(length) => bytes.resize(*length, 0),
+            UnsyncedChange::Write(offset, written) => {
                 let end = offset + written.len();
                 if bytes.len() < end {
                     bytes.resize(end, 0);
@@ -286,39 +290,39 @@ pub mod power {
         }
     }
 
-    fn with<T: Default>(path: &Path, act: impl FnOnce(&mut File) -> T) -> T {
-        let mut disks = DISKS.lock().expect("no panic");
-        match disks.iter_mut().find(|disk| path.starts_with(&disk.root)) {
-            Some(disk) => act(disk.files.entry(path.to_owned()).or_default()),
+    fn with_file<T: Default>(path: &Path, action: impl FnOnce(&mut TrackedFile) -> T) -> T {
+        let mut directories = DIRECTORIES.lock().expect("no panic");
+        match directories.iter_mut().find(|directory| path.starts_with(&directory.root)) {
+            Some(directory) => action(directory.files.entry(path.to_owned()).or_default()),
             None => T::default(),
         }
     }
 
-    pub(super) fn wrote(path: &Path, offset: usize, bytes: &[u8]) {
-        with(path, |file| file.changes.push(Change::Write(offset, bytes.to_vec())));
+    pub(super) fn record_write(path: &Path, offset: usize, bytes: &[u8]) {
+        with_file(path, |file| file.changes.push(UnsyncedChange::Write(offset, bytes.to_vec())));
     }
 
-    pub(super) fn truncated(path: &Path, length: usize) {
-        with(path, |file| file.changes.push(Change::Truncate(length)));
+    pub(super) fn record_truncate(path: &Path, length: usize) {
+        with_file(path, |file| file.changes.push(UnsyncedChange::Truncate(length)));
     }
 
-    /// Counts as synced: the journal syncs the directory before it commits anything.
-    pub(super) fn removed(path: &Path) {
-        let mut disks = DISKS.lock().expect("no panic");
-        for disk in disks.iter_mut() {
-            disk.files.remove(path);
+    /// Treats an unlink as durable, because the journal syncs the directory before its first commit.
+    pub(super) fn record_unlink(path: &Path) {
+        let mut directories = DIRECTORIES.lock().expect("no panic");
+        for directory in directories.iter_mut() {
+            directory.files.remove(path);
         }
     }
 
-    pub(super) fn pending(path: &Path) -> usize {
-        with(path, |file| file.changes.len())
+    pub(super) fn unsynced_count(path: &Path) -> usize {
+        with_file(path, |file| file.changes.len())
     }
 
-    pub(super) fn synced(path: &Path, count: usize) {
-        with(path, |file| {
+    pub(super) fn record_sync(path: &Path, count: usize) {
+        with_file(path, |file| {
             let rest = file.changes.split_off(count.min(file.changes.len()));
             let covered = std::mem::replace(&mut file.changes, rest);
-            covered.iter().for_each(|change| apply(&mut file.synced, change));
+            covered.iter().for_each(|change| apply(&mut file.record_sync, change));
         });
     }
 }

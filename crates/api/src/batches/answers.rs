@@ -1,181 +1,183 @@
-//! From the writer back to the requests that wait: outcomes by ticket, and the news that a stream has more rows.
+//! Routes commit results from the writer thread to waiting HTTP requests: insert outcomes by token, and wake-ups for
+//! long polls.
 //!
-//! A transaction sends one message however many requests it answers, so that the writer pays for one wake-up.
+//! Each transaction sends at most one message, however many requests it completes, so the writer pays for one wake-up.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use streamcast_journal::{GroupCommit, Outcome};
+use streamcast_journal::{AppendOutcome, GroupCommitResult};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// The shard number in the tokens of requests; no shard has it.
-pub const HTTP_SHARD: u64 = 255;
+/// Reserved shard number in the top byte of an append token that marks the append as an HTTP insert. No real shard uses
+/// it.
+pub const HTTP_SHARD_ID: u64 = 255;
 
 const SHARD_SHIFT: u32 = 56;
 
-/// What one transaction did that concerns requests.
+/// The parts of one committed transaction that HTTP requests wait for.
 #[derive(Debug, Default)]
-pub struct News {
-    outcomes: Vec<(u64, Outcome)>,
-    /// Streams that have more rows and sleepers, by their number in the journal.
-    pub grown: Vec<u32>,
-    /// Whether the writer has ended, and nothing more comes.
+pub struct CommitEvent {
+    outcomes: Vec<(u64, AppendOutcome)>,
+    /// Journal ids of the streams that gained rows while a reader was waiting on them.
+    pub advanced_streams: Vec<u32>,
+    /// True for the final event, sent when the writer has stopped.
     is_last: bool,
 }
 
-/// Where requests wait for the writer. Clones are the same one.
+/// Registry of HTTP requests that wait for an insert to commit or for new rows. Clones share the same state.
 #[derive(Clone)]
-pub struct Answers(Arc<Inner>);
+pub struct CommitWaiters(Arc<CommitWaitersState>);
 
-struct Inner {
-    news: mpsc::UnboundedSender<News>,
-    arrivals: Mutex<Option<mpsc::UnboundedReceiver<News>>>,
-    tickets: AtomicU64,
-    waiting: Mutex<HashMap<u64, oneshot::Sender<Outcome>>>,
-    /// How many requests wait for rows.
+struct CommitWaitersState {
+    sender: mpsc::UnboundedSender<CommitEvent>,
+    receiver: Mutex<Option<mpsc::UnboundedReceiver<CommitEvent>>>,
+    next_token: AtomicU64,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<AppendOutcome>>>,
+    /// Number of requests currently waiting for new rows, across all streams.
     watchers: AtomicUsize,
-    watched: Mutex<HashMap<u32, Watched>>,
-    /// Whether nobody is to wait for rows any more.
-    stops: AtomicBool,
+    watched: Mutex<HashMap<u32, StreamWatchers>>,
+    /// Set at shutdown, after which no request may wait for new rows.
+    is_stopping: AtomicBool,
 }
 
-struct Watched {
-    grown: Arc<Notify>,
+struct StreamWatchers {
+    advanced: Arc<Notify>,
     watchers: usize,
 }
 
-impl std::fmt::Debug for Answers {
+impl std::fmt::Debug for CommitWaiters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Answers").field("watchers", &self.0.watchers).finish_non_exhaustive()
     }
 }
 
-impl Default for Answers {
+impl Default for CommitWaiters {
     fn default() -> Self {
-        let (news, arrivals) = mpsc::unbounded_channel();
-        Self(Arc::new(Inner {
-            news,
-            arrivals: Mutex::new(Some(arrivals)),
-            tickets: AtomicU64::new(0),
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self(Arc::new(CommitWaitersState {
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+            next_token: AtomicU64::new(0),
             waiting: Mutex::default(),
             watchers: AtomicUsize::new(0),
             watched: Mutex::default(),
-            stops: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         }))
     }
 }
 
-impl Answers {
-    /// Takes what a transaction has for requests out of `commit`.
+impl CommitWaiters {
+    /// Removes the outcomes of HTTP inserts from `commit`, leaving those that belong to shards.
     #[must_use]
-    pub fn take(&self, commit: &mut GroupCommit) -> News {
-        let ours = |token: u64| token >> SHARD_SHIFT == HTTP_SHARD;
-        let mut news = News::default();
-        if commit.outcomes.iter().any(|(token, ..)| ours(*token)) {
-            let (answers, rest) =
-                std::mem::take(&mut commit.outcomes).into_iter().partition(|(token, ..)| ours(*token));
+    pub fn extract(&self, commit: &mut GroupCommitResult) -> CommitEvent {
+        let is_http = |token: u64| token >> SHARD_SHIFT == HTTP_SHARD_ID;
+        let mut event = CommitEvent::default();
+        if commit.outcomes.iter().any(|(token, ..)| is_http(*token)) {
+            let (http_outcomes, rest) =
+                std::mem::take(&mut commit.outcomes).into_iter().partition(|(token, ..)| is_http(*token));
             commit.outcomes = rest;
-            let answers: Vec<(u64, u32, Outcome)> = answers;
-            news.outcomes = answers.into_iter().map(|(token, _, outcome)| (token, outcome)).collect();
+            let http_outcomes: Vec<(u64, u32, AppendOutcome)> = http_outcomes;
+            event.outcomes = http_outcomes.into_iter().map(|(token, _, outcome)| (token, outcome)).collect();
         }
-        news
+        event
     }
 
-    /// Sends on what was taken. On the writer's thread; does not wait.
-    pub fn deliver(&self, news: News) {
-        if !(news.outcomes.is_empty() && news.grown.is_empty()) {
-            // The other end is there as long as this one.
-            let _ = self.0.news.send(news);
+    /// Sends a commit event to the HTTP thread. Called on the writer thread; never blocks.
+    pub fn deliver(&self, event: CommitEvent) {
+        if !(event.outcomes.is_empty() && event.advanced_streams.is_empty()) {
+            // A send fails only after the HTTP runtime has shut down, when no request is waiting.
+            let _ = self.0.sender.send(event);
         }
     }
 
-    /// The writer has ended: whoever still waits for an outcome hears that there is none, after all those that there are.
-    pub fn end(&self) {
-        let _ = self.0.news.send(News { is_last: true, ..News::default() });
+    /// Signals that the writer has stopped. Outcomes sent earlier are delivered first, then all remaining waiters fail.
+    pub fn close(&self) {
+        let _ = self.0.sender.send(CommitEvent { is_last: true, ..CommitEvent::default() });
     }
 
-    /// Hands on what the writer delivers, for ever. To be run once, where requests are served.
-    pub async fn run(self) {
-        let arrivals = self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(mut arrivals) = arrivals else { return };
-        while let Some(news) = arrivals.recv().await {
-            if !news.outcomes.is_empty() {
+    /// Dispatches commit events to the waiting requests, forever. Spawn this once on the HTTP runtime.
+    pub(crate) async fn run(self) {
+        let receiver = self.0.receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(mut receiver) = receiver else { return };
+        while let Some(event) = receiver.recv().await {
+            if !event.outcomes.is_empty() {
                 let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                for (ticket, outcome) in news.outcomes {
-                    if let Some(waiter) = waiting.remove(&ticket) {
-                        // Whoever has gone does not want to know.
+                for (token, outcome) in event.outcomes {
+                    if let Some(waiter) = waiting.remove(&token) {
+                        // The request may have been cancelled.
                         let _ = waiter.send(outcome);
                     }
                 }
             }
-            news.grown.into_iter().for_each(|stream| self.wake(stream));
-            if news.is_last {
+            event.advanced_streams.into_iter().for_each(|stream| self.wake(stream));
+            if event.is_last {
                 self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).clear();
             }
         }
     }
 
-    /// Wakes who watches a stream.
+    /// Wakes every request that waits for new rows of the stream with this journal id.
     pub fn wake(&self, stream: u32) {
         let watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(watched) = watched.get(&stream) {
-            watched.grown.notify_waiters();
+            watched.advanced.notify_waiters();
         }
     }
 
-    /// The broker stops: wakes everybody who watches a stream, for the last time.
-    pub fn end_watches(&self) {
-        self.0.stops.store(true, SeqCst);
+    /// Starts shutdown: wakes all long polls and event streams so that they end.
+    pub fn stop_watches(&self) {
+        self.0.is_stopping.store(true, SeqCst);
         let watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        watched.values().for_each(|watched| watched.grown.notify_waiters());
+        watched.values().for_each(|watched| watched.advanced.notify_waiters());
     }
 
-    /// Whether the broker stops.
+    /// Returns true once [`CommitWaiters::stop_watches`] has been called.
     pub(super) fn is_stopping(&self) -> bool {
-        self.0.stops.load(SeqCst)
+        self.0.is_stopping.load(SeqCst)
     }
 
-    /// A token for one job, and where its outcome will come.
-    pub(super) fn ticket(&self) -> (u64, oneshot::Receiver<Outcome>) {
-        let number = self.0.tickets.fetch_add(1, Relaxed) & ((1 << SHARD_SHIFT) - 1);
-        let ticket = HTTP_SHARD << SHARD_SHIFT | number;
+    /// Allocates a token for one append and returns it with the channel that receives the append's outcome.
+    pub(super) fn register(&self) -> (u64, oneshot::Receiver<AppendOutcome>) {
+        let number = self.0.next_token.fetch_add(1, Relaxed) & ((1 << SHARD_SHIFT) - 1);
+        let token = HTTP_SHARD_ID << SHARD_SHIFT | number;
         let (waiter, outcome) = oneshot::channel();
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(ticket, waiter);
-        (ticket, outcome)
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(token, waiter);
+        (token, outcome)
     }
 
-    /// The job of a ticket was not taken.
-    pub(super) fn forget(&self, ticket: u64) {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&ticket);
+    /// Releases a token whose append was never queued.
+    pub(super) fn unregister(&self, token: u64) {
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&token);
     }
 
-    /// Watches a stream: from now on [`Watch::grown`] is told when it has more rows.
-    pub(super) fn watch(&self, stream: u32) -> Watch {
+    /// Registers interest in a stream: [`StreamWatch::advanced`] is notified whenever the stream gains rows.
+    pub(super) fn watch(&self, stream: u32) -> StreamWatch {
         let mut watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = watched.entry(stream).or_insert_with(|| Watched { grown: Arc::default(), watchers: 0 });
+        let entry = watched.entry(stream).or_insert_with(|| StreamWatchers { advanced: Arc::default(), watchers: 0 });
         entry.watchers += 1;
         self.0.watchers.fetch_add(1, Relaxed);
-        Watch { answers: self.clone(), stream, grown: Arc::clone(&entry.grown) }
+        StreamWatch { waiters: self.clone(), stream, advanced: Arc::clone(&entry.advanced) }
     }
 
-    /// How many requests watch a stream.
+    /// Number of requests currently waiting for new rows, across all streams.
     pub(super) fn watchers(&self) -> usize {
         self.0.watchers.load(Relaxed)
     }
 }
 
-/// A request that waits for rows of a stream.
-pub(super) struct Watch {
-    pub(super) answers: Answers,
+/// One request's subscription to new-row notifications of a stream. Unregisters on drop.
+pub(super) struct StreamWatch {
+    pub(super) waiters: CommitWaiters,
     stream: u32,
-    pub(super) grown: Arc<Notify>,
+    pub(super) advanced: Arc<Notify>,
 }
 
-impl Drop for Watch {
+impl Drop for StreamWatch {
     fn drop(&mut self) {
-        let inner = &self.answers.0;
+        let inner = &self.waiters.0;
         inner.watchers.fetch_sub(1, Relaxed);
         let mut watched = inner.watched.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = watched.get_mut(&self.stream) {
@@ -192,13 +194,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_when_the_writer_has_ended_hears_so_after_all_outcomes() {
-        let answers = Answers::default();
-        let ((first, committed), (_, left)) = (answers.ticket(), answers.ticket());
-        answers.deliver(News { outcomes: vec![(first, Outcome::Stale)], ..News::default() });
-        answers.end();
-        tokio::spawn(answers.clone().run());
-        assert_eq!(committed.await, Ok(Outcome::Stale));
+    async fn close_fails_waiters_only_after_pending_outcomes_are_delivered() {
+        let waiters = CommitWaiters::default();
+        let ((first, committed), (_, left)) = (waiters.register(), waiters.register());
+        waiters
+            .deliver(CommitEvent { outcomes: vec![(first, AppendOutcome::StaleValidator)], ..CommitEvent::default() });
+        waiters.close();
+        tokio::spawn(waiters.clone().run());
+        assert_eq!(committed.await, Ok(AppendOutcome::StaleValidator));
         assert!(left.await.is_err());
     }
 }

@@ -1,252 +1,269 @@
-//! The body of an insert: from its bytes to canonical rows, in pieces that stay in the cache.
+//! Parses the body of an insert into canonical rows, in chunks small enough to stay in the CPU cache.
 //!
-//! The scanner finds the entries; runs of them are read by the parser that reads publish frames, so that a row is
-//! checked and written the same way through both doors. Only a piece that does not pass is looked at entry by entry.
+//! The scanner locates the entries. Runs of entries then go through the parser for WebSocket publish frames, so both
+//! APIs validate and encode rows identically. Only a chunk that fails is parsed again entry by entry.
 
 use std::collections::HashSet;
 
 use serde_json::Value;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 use streamcast_proto::schema::{Schema, json};
-use streamcast_proto::wire::reply::shortened;
-use streamcast_proto::wire::{FrameParser, Numbering, Refusal, RowBatch};
+use streamcast_proto::wire::reply::truncate_detail;
+use streamcast_proto::wire::{PublishFrameError, PublishFrameParser, PublishMode, RowBatch};
 
-use super::error::ApiError;
+use super::error::BatchApiError;
 use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES, MAX_KEY_CHARS, MAX_STORED_BYTES};
-use super::scan::{Broken, Scanner, Span};
+use super::scan::{JsonScanner, JsonSpan, JsonSyntaxError};
 
-/// Bytes of entries that are read at once.
-const PIECE_BYTES: usize = 48 << 10;
+/// Approximate size of the run of entries that is parsed in one call.
+const CHUNK_BYTES: usize = 48 << 10;
 
-/// An insert that can be committed.
+/// A parsed and schema-checked insert request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct InsertBody {
-    /// The idempotency key.
+    /// The `idempotencyKey` member, if given.
     pub key: Option<String>,
-    /// Whether the answer lists every entry.
+    /// Whether the response lists the id, cursor and offset of every entry.
     pub return_entry_ids: bool,
-    /// The entries as they will be stored.
+    /// The entries as canonical rows, ready for the writer.
     pub rows: RowBatch,
 }
 
-/// Entries that do not fit, by their place, and why.
-pub type Misfits = Vec<(usize, String)>;
+/// Entries that failed validation, as pairs of zero-based index in the batch and reason.
+pub type InvalidEntries = Vec<(usize, String)>;
 
-/// Reads the body of an insert into a stream with these columns.
+/// Parses the body of an insert and checks its entries against `schema`.
 ///
 /// # Errors
-/// 400 for what is no insert, 413 for one that is too large, 422 with the entries that do not fit.
-pub fn parse(body: &[u8], schema: Option<&Schema>, parser: &mut FrameParser) -> Result<InsertBody, ApiError> {
-    match read_insert(body, schema, parser)? {
-        (insert, misfits) if misfits.is_empty() => Ok(insert),
-        (_, misfits) => Err(ApiError::failures(&misfits, false)),
+/// 400 for a malformed body, 413 if a size limit is exceeded, 422 listing the invalid entries.
+pub fn parse_insert(
+    body: &[u8],
+    schema: Option<&Schema>,
+    parser: &mut PublishFrameParser,
+) -> Result<InsertBody, BatchApiError> {
+    match parse_insert_partial(body, schema, parser)? {
+        (insert, invalid) if invalid.is_empty() => Ok(insert),
+        (_, invalid) => Err(BatchApiError::validation_failed(&invalid, false)),
     }
 }
 
-/// The same, with entries that do not fit beside the rows of those that do, for who has more to say of these. Nothing may be
-/// inserted if there are any.
+/// Parses the body of an insert and returns the valid rows together with the invalid entries, so that the caller can
+/// also run the validator on the valid rows. Nothing may be inserted if any entry is invalid.
 ///
 /// # Errors
-/// As [`parse`], with 422 only if there are more than a refusal names.
-pub fn read_insert(
+/// As [`parse_insert`], except that 422 is returned only once [`MAX_FAILURES`] entries are invalid.
+pub fn parse_insert_partial(
     body: &[u8],
     schema: Option<&Schema>,
-    parser: &mut FrameParser,
-) -> Result<(InsertBody, Misfits), ApiError> {
-    let mut scanner = Scanner::new(body);
+    parser: &mut PublishFrameParser,
+) -> Result<(InsertBody, InvalidEntries), BatchApiError> {
+    let mut scanner = JsonScanner::new(body);
     let mut insert = InsertBody { key: None, return_entry_ids: true, rows: RowBatch::default() };
     let mut entries = None;
-    members(body, &mut scanner, |key, scanner| {
+    for_each_member(body, &mut scanner, |key, scanner| {
         match key {
-            "idempotencyKey" => insert.key = read_key(body, scanner)?,
+            "idempotencyKey" => insert.key = parse_idempotency_key(body, scanner)?,
             "returnEntryIds" => {
-                insert.return_entry_ids = match read(body, scanner.value().map_err(broken)?)? {
-                    Json::Bool(value) => value,
-                    _ => return Err(ApiError::invalid("returnEntryIds has to be true or false")),
+                insert.return_entry_ids = match parse_span(body, scanner.value().map_err(syntax_error)?)? {
+                    JsonValue::Bool(value) => value,
+                    _ => return Err(BatchApiError::invalid("returnEntryIds has to be true or false")),
                 }
             }
             "entries" => {
                 if scanner.peek() != Some(b'[') {
-                    return Err(ApiError::invalid("entries has to be an array"));
+                    return Err(BatchApiError::invalid("entries has to be an array"));
                 }
-                let mut pieces = Pieces::new(body, schema, parser);
-                pieces.read(scanner)?;
-                entries = Some(pieces.finish()?);
+                let mut entry_parser = EntryParser::new(body, schema, parser);
+                entry_parser.parse_array(scanner)?;
+                entries = Some(entry_parser.finish()?);
             }
-            _ => return Err(ApiError::invalid(format!("unknown member {key:?}; rows go into {{\"entries\":[…]}}"))),
+            _ => {
+                return Err(BatchApiError::invalid(format!(
+                    "unknown member {key:?}; rows go into {{\"entries\":[…]}}"
+                )));
+            }
         }
         Ok(())
     })?;
-    let (rows, misfits) = entries.ok_or_else(|| ApiError::invalid("entries is missing"))?;
+    let (rows, invalid) = entries.ok_or_else(|| BatchApiError::invalid("entries is missing"))?;
     insert.rows = rows;
-    Ok((insert, misfits))
+    Ok((insert, invalid))
 }
 
-/// Calls `each` with the key of every member of the object that fills `body`; it has to take the value. A key that is
-/// there twice is refused: it does not say which of the two is meant.
-pub(super) fn members<'a>(
+/// Calls `visit` with the key of each member of the JSON object in `body`. `visit` must consume the member's value.
+/// Duplicate keys are rejected as ambiguous.
+pub(super) fn for_each_member<'a>(
     body: &[u8],
-    scanner: &mut Scanner<'a>,
-    mut each: impl FnMut(&str, &mut Scanner<'a>) -> Result<(), ApiError>,
-) -> Result<(), ApiError> {
+    scanner: &mut JsonScanner<'a>,
+    mut visit: impl FnMut(&str, &mut JsonScanner<'a>) -> Result<(), BatchApiError>,
+) -> Result<(), BatchApiError> {
     if scanner.peek() != Some(b'{') {
-        // Whether it is another value or none at all.
-        read(body, Span { start: 0, end: body.len(), levels: 0 })?;
-        return Err(ApiError::invalid("the body has to be an object"));
+        // Parse the body only to distinguish invalid JSON from a value that is not an object.
+        parse_span(body, JsonSpan { start: 0, end: body.len(), depth: 0 })?;
+        return Err(BatchApiError::invalid("the body has to be an object"));
     }
     scanner.eat(b'{');
     let mut seen = HashSet::new();
     if !scanner.eat(b'}') {
         loop {
-            let key = read(body, scanner.string().map_err(broken)?)?;
-            scanner.need(b':', "a colon has to be here").map_err(broken)?;
-            if let Json::String(key) = key {
+            let key = parse_span(body, scanner.string().map_err(syntax_error)?)?;
+            scanner.require(b':', "a colon has to be here").map_err(syntax_error)?;
+            if let JsonValue::String(key) = key {
                 if seen.contains(&key) {
-                    return Err(ApiError::invalid(format!("the member {key:?} is given twice")));
+                    return Err(BatchApiError::invalid(format!("the member {key:?} is given twice")));
                 }
-                each(&key, scanner)?;
+                visit(&key, scanner)?;
                 seen.insert(key);
             }
             if scanner.eat(b'}') {
                 break;
             }
-            scanner.need(b',', "a comma or } has to be here").map_err(broken)?;
+            scanner.require(b',', "a comma or } has to be here").map_err(syntax_error)?;
         }
     }
-    scanner.end().map_err(broken)
+    scanner.end().map_err(syntax_error)
 }
 
-/// Reads an idempotency key, or null for none.
-pub(super) fn read_key(body: &[u8], scanner: &mut Scanner<'_>) -> Result<Option<String>, ApiError> {
-    match read(body, scanner.value().map_err(broken)?)? {
-        Json::Null => Ok(None),
-        Json::String(key) if (1..=MAX_KEY_CHARS).contains(&key.chars().count()) => Ok(Some(key)),
-        _ => Err(ApiError::invalid(format!("idempotencyKey has to be a string of 1 to {MAX_KEY_CHARS} characters"))),
+/// Parses the value of `idempotencyKey`: a string of 1 to [`MAX_KEY_CHARS`] characters, or null for no key.
+pub(super) fn parse_idempotency_key(
+    body: &[u8],
+    scanner: &mut JsonScanner<'_>,
+) -> Result<Option<String>, BatchApiError> {
+    match parse_span(body, scanner.value().map_err(syntax_error)?)? {
+        JsonValue::Null => Ok(None),
+        JsonValue::String(key) if (1..=MAX_KEY_CHARS).contains(&key.chars().count()) => Ok(Some(key)),
+        _ => {
+            Err(BatchApiError::invalid(format!("idempotencyKey has to be a string of 1 to {MAX_KEY_CHARS} characters")))
+        }
     }
 }
 
-/// Reads a value that the scanner has found.
-pub(super) fn read(body: &[u8], span: Span) -> Result<Json, ApiError> {
+/// Parses the JSON value at `span`. Error positions are byte offsets in `body`.
+pub(super) fn parse_span(body: &[u8], span: JsonSpan) -> Result<JsonValue, BatchApiError> {
     json::parse(&body[span.start..span.end])
-        .map_err(|error| ApiError::not_json(format!("byte {}: {}", span.start + error.at, error.what)))
+        .map_err(|error| BatchApiError::invalid_json(format!("byte {}: {}", span.start + error.position, error.reason)))
 }
 
-pub(super) fn broken(broken: Broken) -> ApiError {
-    ApiError::not_json(format!("byte {}: {}", broken.at, broken.what))
+pub(super) fn syntax_error(error: JsonSyntaxError) -> BatchApiError {
+    BatchApiError::invalid_json(format!("byte {}: {}", error.at, error.message))
 }
 
-/// The entries on their way to rows.
-struct Pieces<'a> {
+/// Incremental parser that turns the `entries` array of an insert into canonical rows.
+struct EntryParser<'a> {
     body: &'a [u8],
     schema: Option<&'a Schema>,
-    parser: &'a mut FrameParser,
+    parser: &'a mut PublishFrameParser,
     rows: RowBatch,
-    /// Entries that were found and not read yet, and the index of the first.
-    found: Vec<Span>,
+    /// Entries located but not yet parsed. `first` is the batch index of the first one.
+    pending: Vec<JsonSpan>,
     first: usize,
-    piece: Vec<u8>,
-    failures: Misfits,
+    chunk: Vec<u8>,
+    failures: InvalidEntries,
 }
 
-impl<'a> Pieces<'a> {
-    fn new(body: &'a [u8], schema: Option<&'a Schema>, parser: &'a mut FrameParser) -> Self {
+impl<'a> EntryParser<'a> {
+    fn new(body: &'a [u8], schema: Option<&'a Schema>, parser: &'a mut PublishFrameParser) -> Self {
         Self {
             body,
             schema,
             parser,
             rows: RowBatch::default(),
-            found: Vec::new(),
+            pending: Vec::new(),
             first: 0,
-            piece: Vec::new(),
+            chunk: Vec::new(),
             failures: Vec::new(),
         }
     }
 
-    /// Takes the array that the scanner stands before.
-    fn read(&mut self, scanner: &mut Scanner<'_>) -> Result<(), ApiError> {
+    /// Parses the JSON array at the scanner's position.
+    fn parse_array(&mut self, scanner: &mut JsonScanner<'_>) -> Result<(), BatchApiError> {
         scanner.eat(b'[');
         if scanner.eat(b']') {
-            return Err(ApiError::invalid("entries is empty; a batch has at least one"));
+            return Err(BatchApiError::invalid("entries is empty; a batch has at least one"));
         }
         loop {
-            let span = scanner.value().map_err(broken)?;
-            let index = self.first + self.found.len();
+            let span = scanner.value().map_err(syntax_error)?;
+            let index = self.first + self.pending.len();
             if index == MAX_ENTRIES {
-                return Err(ApiError::too_large(format!("a batch has at most {MAX_ENTRIES} entries; send several")));
+                return Err(BatchApiError::too_large(format!(
+                    "a batch has at most {MAX_ENTRIES} entries; send several"
+                )));
             }
             if span.end - span.start > MAX_ENTRY_BYTES {
-                return Err(ApiError::too_large(format!(
+                return Err(BatchApiError::too_large(format!(
                     "entry {index} has over {MAX_ENTRY_BYTES} bytes, which is the most that one may have"
                 )));
             }
-            self.found.push(span);
-            if span.end - self.found[0].start >= PIECE_BYTES || span.levels > MAX_ENTRY_LEVELS {
-                self.take()?;
+            self.pending.push(span);
+            if span.end - self.pending[0].start >= CHUNK_BYTES || span.depth > MAX_ENTRY_LEVELS {
+                self.parse_chunk()?;
             }
             if scanner.eat(b']') {
                 break;
             }
-            scanner.need(b',', "a comma or ] has to be here").map_err(broken)?;
+            scanner.require(b',', "a comma or ] has to be here").map_err(syntax_error)?;
         }
-        self.take()
+        self.parse_chunk()
     }
 
-    /// Reads what was found.
-    fn take(&mut self) -> Result<(), ApiError> {
-        let (Some(first), Some(last)) = (self.found.first(), self.found.last()) else { return Ok(()) };
-        let deep = self.found.iter().any(|span| span.levels > MAX_ENTRY_LEVELS);
-        self.piece.clear();
-        self.piece.push(b'[');
-        self.piece.extend_from_slice(&self.body[first.start..last.end]);
-        self.piece.push(b']');
-        let parsed = if deep { None } else { self.parser.parse(self.schema, Numbering::Plain, &self.piece).ok() };
+    /// Parses the pending entries as one publish frame, falling back to one entry at a time if that fails.
+    fn parse_chunk(&mut self) -> Result<(), BatchApiError> {
+        let (Some(first), Some(last)) = (self.pending.first(), self.pending.last()) else { return Ok(()) };
+        let deep = self.pending.iter().any(|span| span.depth > MAX_ENTRY_LEVELS);
+        self.chunk.clear();
+        self.chunk.push(b'[');
+        self.chunk.extend_from_slice(&self.body[first.start..last.end]);
+        self.chunk.push(b']');
+        let parsed = if deep { None } else { self.parser.parse(self.schema, PublishMode::Plain, &self.chunk).ok() };
         match parsed {
-            Some(frame) if frame.rows.count() == self.found.len() => append(&mut self.rows, &frame.rows),
-            _ => self.one_by_one()?,
+            Some(frame) if frame.rows.count() == self.pending.len() => append(&mut self.rows, &frame.rows),
+            _ => self.parse_individually()?,
         }
         if self.rows.body.len() > MAX_STORED_BYTES {
-            return Err(ApiError::too_large(format!(
+            return Err(BatchApiError::too_large(format!(
                 "the entries take over {MAX_STORED_BYTES} bytes with all their columns written out; send fewer"
             )));
         }
-        self.first += self.found.len();
-        self.found.clear();
+        self.first += self.pending.len();
+        self.pending.clear();
         if self.failures.len() >= MAX_FAILURES {
-            return Err(ApiError::failures(&self.failures[..MAX_FAILURES], true));
+            return Err(BatchApiError::validation_failed(&self.failures[..MAX_FAILURES], true));
         }
         Ok(())
     }
 
-    /// Finds the entries that do not fit, until the batch is over one of its limits.
-    fn one_by_one(&mut self) -> Result<(), ApiError> {
-        for (place, span) in self.found.iter().enumerate() {
+    /// Parses each pending entry on its own to find the invalid ones. Stops early at the batch's size or failure limit.
+    fn parse_individually(&mut self) -> Result<(), BatchApiError> {
+        for (index, span) in self.pending.iter().enumerate() {
             if self.rows.body.len() > MAX_STORED_BYTES || self.failures.len() >= MAX_FAILURES {
                 break;
             }
             let text = &self.body[span.start..span.end];
-            let reason = if span.levels > MAX_ENTRY_LEVELS {
+            let reason = if span.depth > MAX_ENTRY_LEVELS {
                 format!("is nested over {MAX_ENTRY_LEVELS} levels deep")
             } else {
-                match read(self.body, *span)? {
-                    Json::Object(_) => match self.parser.parse(self.schema, Numbering::Plain, text) {
+                match parse_span(self.body, *span)? {
+                    JsonValue::Object(_) => match self.parser.parse(self.schema, PublishMode::Plain, text) {
                         Ok(frame) => {
                             append(&mut self.rows, &frame.rows);
                             continue;
                         }
-                        Err(Refusal::BadFrame(why) | Refusal::Rejected(why)) => shortened(&why).into_owned(),
+                        Err(PublishFrameError::BadFrame(detail) | PublishFrameError::Rejected(detail)) => {
+                            truncate_detail(&detail).into_owned()
+                        }
                     },
                     other => format!("is {} and no object", other.kind()),
                 }
             };
-            self.failures.push((self.first + place, reason));
+            self.failures.push((self.first + index, reason));
         }
         Ok(())
     }
 
-    fn finish(self) -> Result<(RowBatch, Misfits), ApiError> {
+    fn finish(self) -> Result<(RowBatch, InvalidEntries), BatchApiError> {
         if self.rows.count() + self.failures.len() != self.first {
-            // A piece that is no array of so many objects, whose entries nevertheless are: cannot be by construction.
-            return Err(ApiError::not_json("the entries are not separated as they seem to be"));
+            // Unreachable by construction: every scanned entry yields exactly one row or one failure.
+            return Err(BatchApiError::invalid_json("the entries are not separated as they seem to be"));
         }
         Ok((self.rows, self.failures))
     }
@@ -258,18 +275,18 @@ fn append(rows: &mut RowBatch, more: &RowBatch) {
     rows.ends.extend(more.ends.iter().map(|end| end + base));
 }
 
-/// A document that is small enough to be read at once, as a tree.
+/// Parses a small request body into a JSON object.
 ///
 /// # Errors
-/// 400 if it is no JSON object or has a key twice.
-pub fn object(body: &[u8]) -> Result<serde_json::Map<String, Value>, ApiError> {
-    let parsed = json::parse(body).map_err(|error| ApiError::not_json(error.to_string()))?;
-    members(body, &mut Scanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(broken))?;
-    // Read twice, because the first reader knows what JSON is and the second has the tree that others want.
+/// 400 if the body is not a JSON object or has a duplicate top-level key.
+pub fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, BatchApiError> {
+    let parsed = json::parse(body).map_err(|error| BatchApiError::invalid_json(error.to_string()))?;
+    for_each_member(body, &mut JsonScanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(syntax_error))?;
+    // Parsed twice: the strict parser decides what is valid JSON, and serde builds the tree that callers need.
     match (parsed, json::deserialize(body)) {
-        (Json::Object(_), Ok(Value::Object(members))) => Ok(members),
-        (Json::Object(_), Err(error)) => Err(ApiError::invalid(error.to_string())),
-        _ => Err(ApiError::invalid("the body has to be an object")),
+        (JsonValue::Object(_), Ok(Value::Object(members))) => Ok(members),
+        (JsonValue::Object(_), Err(error)) => Err(BatchApiError::invalid(error.to_string())),
+        _ => Err(BatchApiError::invalid("the body has to be an object")),
     }
 }
 
@@ -287,8 +304,8 @@ mod tests {
         .expect("a schema")
     }
 
-    fn insert(body: &str) -> Result<InsertBody, ApiError> {
-        parse(body.as_bytes(), Some(&schema()), &mut FrameParser::new())
+    fn insert(body: &str) -> Result<InsertBody, BatchApiError> {
+        parse_insert(body.as_bytes(), Some(&schema()), &mut PublishFrameParser::new())
     }
 
     fn code(body: &str) -> (u16, &'static str) {
@@ -309,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_insert_is_told_so() {
+    fn malformed_bodies_get_the_right_status_and_code() {
         for (body, answer) in [
             ("", (400, "invalid_json")),
             ("{", (400, "invalid_json")),
@@ -339,36 +356,39 @@ mod tests {
     }
 
     #[test]
-    fn every_failing_entry_is_named_up_to_the_bound() {
+    fn invalid_entries_are_listed_up_to_the_limit() {
         let entries: Vec<String> =
             (0..5000).map(|index| format!(r#"{{"id":{}}}"#, if index % 40 == 7 { "\"x\"" } else { "1" })).collect();
         let error = insert(&format!(r#"{{"entries":[{}]}}"#, entries.join(","))).expect_err("refused");
         let details = error.details.expect("details");
         let failures = details["failures"].as_array().expect("a list");
         assert_eq!((failures.len(), &details["truncated"]), (100, &Value::Bool(true)));
-        assert!(failures.iter().zip(0..).all(|(failure, place)| failure["index"] == 7 + 40 * place), "{failures:?}");
+        assert!(
+            failures.iter().zip(0..).all(|(failure, position)| failure["index"] == 7 + 40 * position),
+            "{failures:?}"
+        );
         let deep = format!(r#"{{"entries":[{{"id":1}},{}1{}]}}"#, r#"{"a":"#.repeat(33), "}".repeat(33));
-        let error = parse(deep.as_bytes(), None, &mut FrameParser::new()).expect_err("refused");
+        let error = parse_insert(deep.as_bytes(), None, &mut PublishFrameParser::new()).expect_err("refused");
         assert_eq!(error.details.expect("details")["failures"][0]["index"], 1);
         let fits = format!(r#"{{"entries":[{}1{}]}}"#, r#"{"a":"#.repeat(32), "}".repeat(32));
-        assert!(parse(fits.as_bytes(), None, &mut FrameParser::new()).is_ok());
+        assert!(parse_insert(fits.as_bytes(), None, &mut PublishFrameParser::new()).is_ok());
     }
 
     #[test]
-    fn more_than_the_limits_is_too_large() {
+    fn bodies_over_the_limits_get_413() {
         let many = format!(r#"{{"entries":[{}{{}}]}}"#, "{},".repeat(MAX_ENTRIES));
         let long = format!(r#"{{"entries":[{{"a":"{}"}}]}}"#, "x".repeat(MAX_ENTRY_BYTES));
         for body in [&many, &long] {
-            let error = parse(body.as_bytes(), None, &mut FrameParser::new()).expect_err("refused");
+            let error = parse_insert(body.as_bytes(), None, &mut PublishFrameParser::new()).expect_err("refused");
             assert_eq!((error.status, error.code), (413, "request_too_large"));
         }
         let just = format!(r#"{{"entries":[{}{{}}]}}"#, "{},".repeat(MAX_ENTRIES - 1));
-        let insert = parse(just.as_bytes(), None, &mut FrameParser::new()).expect("fits");
+        let insert = parse_insert(just.as_bytes(), None, &mut PublishFrameParser::new()).expect("fits");
         assert_eq!(insert.rows.count(), MAX_ENTRIES);
     }
 
     #[test]
-    fn a_member_that_is_given_twice_is_refused() {
+    fn duplicate_members_are_rejected() {
         for (body, answer) in [
             (r#"{"name":"a","validator":null}"#, None),
             (r#"{"schema":{"a":1,"a":2}}"#, None),
@@ -376,32 +396,32 @@ mod tests {
             (r#"["validator"]"#, Some("invalid_request")),
             (r#"{"validator":nul}"#, Some("invalid_json")),
         ] {
-            assert_eq!(object(body.as_bytes()).err().map(|error| error.code), answer, "{body}");
+            assert_eq!(parse_json_object(body.as_bytes()).err().map(|error| error.code), answer, "{body}");
         }
     }
 
     proptest! {
         #[test]
-        fn pieces_give_what_one_frame_gives(lengths in prop::collection::vec(0_usize..30_000, 1..12)) {
+        fn chunked_parsing_matches_parsing_one_frame(lengths in prop::collection::vec(0_usize..30_000, 1..12)) {
             let entries: Vec<String> = lengths
                 .iter()
                 .enumerate()
                 .map(|(id, length)| format!(r#"{{"id":{id},"name":"{}"}}"#, "é\\n".repeat(*length / 4)))
                 .collect();
             let frame = format!("[{}]", entries.join(","));
-            let whole = FrameParser::new().parse(Some(&schema()), Numbering::Plain, frame.as_bytes()).expect("valid");
+            let whole = PublishFrameParser::new().parse(Some(&schema()), PublishMode::Plain, frame.as_bytes()).expect("valid");
             let body = format!(r#"{{"entries":{frame}}}"#);
             prop_assert_eq!(insert(&body).expect("valid").rows, whole.rows);
         }
 
         #[test]
-        fn no_bytes_are_a_problem(body in prop::collection::vec(prop::sample::select(
+        fn arbitrary_bytes_never_panic(body in prop::collection::vec(prop::sample::select(
             &b"{}[]\",:\\ 1aentriesidnull"[..]), 0..60)) {
-            let _ = parse(&body, None, &mut FrameParser::new());
+            let _ = parse_insert(&body, None, &mut PublishFrameParser::new());
             let mut inside = b"{\"entries\":[".to_vec();
             inside.extend(&body);
             inside.extend(b"]}");
-            let _ = parse(&inside, None, &mut FrameParser::new());
+            let _ = parse_insert(&inside, None, &mut PublishFrameParser::new());
         }
     }
 }

@@ -1,39 +1,39 @@
-//! Creating streams, changing their validators, deleting them.
+//! Stream management in the batch API: create, set the validator, delete.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_journal::Deleted;
+use streamcast_journal::DeletedStream;
 use streamcast_sys::telemetry::now_us;
 use tokio::sync::oneshot;
 
-use super::directory::{Created, FirstValidator};
-use super::error::ApiError;
+use super::directory::{InitialValidator, StreamCreation};
+use super::error::BatchApiError;
 use super::name;
-use super::service::{Check, Service, Stream};
-use super::validator::Validator;
+use super::service::{BatchService, BatchStream, VersionedValidator};
+use super::validator::CelValidator;
 
-/// How long a step of background work that failed is left alone.
-pub(super) const TRY_AGAIN: Duration = Duration::from_secs(30);
+/// Delay before a failed background step (reopen, purge) is retried.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long the answer to a deletion that failed waits for the stream to be back.
-const SERVED_AGAIN: Duration = Duration::from_secs(5);
+/// How long the response to a failed deletion waits for the stream to be served again.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Service {
-    /// Creates a stream and serves it.
+impl BatchService {
+    /// Creates a stream and starts serving it.
     ///
     /// # Errors
-    /// 400 for a name or validator that is none, 409 if the name is taken, 422 if the schema is none.
-    pub async fn create(
+    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema.
+    pub(crate) async fn create(
         self: &Arc<Self>,
         name: &str,
         validator: Option<String>,
         schema: Option<Value>,
-    ) -> Result<Arc<Stream>, ApiError> {
-        if !name::is_name(name) {
-            return Err(ApiError::new(
+    ) -> Result<Arc<BatchStream>, BatchApiError> {
+        if !name::is_valid_stream_name(name) {
+            return Err(BatchApiError::new(
                 400,
                 "invalid_name",
                 "a name begins with a letter or digit and goes on with letters, digits, _, . and -, 128 in all; str_ and 32 \
@@ -44,7 +44,7 @@ impl Service {
             self.compile(source).await?;
         }
         let (service, owned) = (Arc::clone(self), name.to_owned());
-        Self::to_the_end(async move {
+        Self::run_detached(async move {
             let directory = service.directory();
             let validator = validator.map(|source| {
                 let (service, known) = (Arc::clone(&service), source.clone());
@@ -52,24 +52,24 @@ impl Service {
                     let mut recorded = service.recorded.lock().unwrap_or_else(PoisonError::into_inner);
                     recorded.validators.insert(id, (1, Some(known)));
                 };
-                FirstValidator { source, recorded: Box::new(recorded) }
+                InitialValidator { source, on_recorded: Box::new(recorded) }
             });
             let name = owned.clone();
             let create = move || directory.create(&owned, schema.as_ref(), validator);
-            let served = match service.changing.run(create).await? {
-                Created::Served(served) => served,
-                Created::Half(error) => {
+            let served = match service.create_pool.run(create).await? {
+                StreamCreation::Served(served) => served,
+                StreamCreation::NotServed(error) => {
                     tokio::spawn(async move {
-                        // Until then it is left to whoever repeats the call.
-                        tokio::time::sleep(TRY_AGAIN).await;
-                        service.serve_again(name).await;
+                        // Wait first, so that a client retrying the request can complete the creation itself.
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                        service.reopen_with_retry(name).await;
                     });
                     return Err(error);
                 }
             };
-            // Not by its name: it may have been deleted at once.
+            // Use the returned handle instead of a lookup by name: the stream may already have been deleted.
             let stream = service.stream(&served)?;
-            if service.gone(&stream.id).is_some() {
+            if service.deleted_error(&stream.id).is_some() {
                 service.forget(&stream);
             }
             Ok(stream)
@@ -77,110 +77,112 @@ impl Service {
         .await
     }
 
-    /// Gives a stream another validator, or none. Returns what was recorded, which somebody else may have changed again.
+    /// Replaces or removes a stream's validator. Returns the version that this call stored, which a concurrent call may
+    /// already have superseded.
     ///
     /// # Errors
-    /// 400 for one that does not compile.
-    pub async fn set_validator(
+    /// 400 if the expression does not compile.
+    pub(crate) async fn set_validator(
         self: &Arc<Self>,
-        stream: &Arc<Stream>,
+        stream: &Arc<BatchStream>,
         source: Option<String>,
-    ) -> Result<Arc<Check>, ApiError> {
+    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
         let validator = match source.clone() {
             Some(source) => Some(self.compile(source).await?),
             None => None,
         };
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
-        Self::to_the_end(async move { service.record_validator(&stream, source, validator).await }).await
+        Self::run_detached(async move { service.record_validator(&stream, source, validator).await }).await
     }
 
     async fn record_validator(
         &self,
-        stream: &Stream,
+        stream: &BatchStream,
         source: Option<String>,
-        validator: Option<Validator>,
-    ) -> Result<Arc<Check>, ApiError> {
-        self.still_served(stream)?;
+        validator: Option<CelValidator>,
+    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
+        self.check_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
-        // It waits for no turn, in which a deletion could pass it.
-        let version = self.errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
-        let check = Arc::new(Check::new(version, source, validator));
-        stream.set_check(&check);
+        // Queue the command directly. Waiting for the write permit would let a deletion overtake it.
+        let version = self.run_command(move |office| office.set_validator(id, recorded.as_deref())).await?;
+        let check = Arc::new(VersionedValidator::new(version, source, validator));
+        stream.update_validator(&check);
         Ok(check)
     }
 
-    /// The parser of expressions recurses, so it runs where there is a stack for it.
-    async fn compile(&self, source: String) -> Result<Validator, ApiError> {
-        self.compiling.run(move || Validator::accept(&source)).await
+    /// Compiles a new validator on a blocking thread, whose stack is large enough for the recursive CEL parser.
+    async fn compile(&self, source: String) -> Result<CelValidator, BatchApiError> {
+        self.compile_pool.run(move || CelValidator::compile_new(&source)).await
     }
 
-    /// Deletes a stream: out of service at once, its storage later.
+    /// Deletes a stream. Returns once the deletion is durable; the stream's storage is removed in the background.
     ///
     /// # Errors
-    /// 409 if others decide about the stream, 410 if somebody else has deleted it.
-    pub async fn delete(self: &Arc<Self>, stream: &Arc<Stream>) -> Result<(), ApiError> {
+    /// 409 if the stream is owned by the configuration or the registry, 410 if it was deleted concurrently.
+    pub(crate) async fn delete(self: &Arc<Self>, stream: &Arc<BatchStream>) -> Result<(), BatchApiError> {
         let (done, recorded) = oneshot::channel();
-        let deletion = Self::to_the_end(Arc::clone(self).carry_out_deletion(Arc::clone(stream), done));
+        let deletion = Self::run_detached(Arc::clone(self).run_deletion(Arc::clone(stream), done));
         tokio::select! {
-            // The rest is nobody's to wait for.
+            // Respond as soon as the deletion is durable; the remaining steps continue in the background.
             Ok(()) = recorded => Ok(()),
             ended = deletion => ended,
         }
     }
 
-    async fn carry_out_deletion(
+    async fn run_deletion(
         self: Arc<Self>,
-        stream: Arc<Stream>,
+        stream: Arc<BatchStream>,
         done: oneshot::Sender<()>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), BatchApiError> {
         let (service, known) = (Arc::clone(&self), Arc::clone(&stream));
-        let recorded = move |deleted: &Deleted| {
+        let recorded = move |deleted: &DeletedStream| {
             service.recorded.lock().unwrap_or_else(PoisonError::into_inner).deleted.push(deleted.clone());
             service.forget(&known);
-            // Only now: whoever is woken is told that it is deleted.
-            service.end_reads(&known);
-            // Whoever asked may have gone.
+            // Wake readers only after the deletion is recorded, so that they get 410 rather than 503.
+            service.wake_readers(&known);
+            // The request may have been cancelled.
             let _ = done.send(());
         };
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        match self.deleting.run(move || directory.delete(&served, Box::new(recorded))).await {
+        match self.delete_pool.run(move || directory.delete(&served, Box::new(recorded))).await {
             Ok(deleted) => {
-                tokio::spawn(self.clear(deleted));
+                tokio::spawn(self.purge_deleted(deleted));
                 Ok(())
             }
             Err(error) => {
-                if self.still_served(&stream).is_err() {
-                    // It went out of service and no further.
-                    self.end_reads(&stream);
+                if self.check_served(&stream).is_err() {
+                    // The stream was stopped but not deleted.
+                    self.wake_readers(&stream);
                 }
-                // Whoever asks again finds it, unless the disk still refuses.
-                let again = tokio::spawn(Arc::clone(&self).serve_again(stream.served.name.clone()));
-                let _ = tokio::time::timeout(SERVED_AGAIN, again).await;
-                Err(self.gone(&stream.id).unwrap_or(error))
+                // Reopen the stream before responding, so that a retry finds it unless the disk is still failing.
+                let reopen = tokio::spawn(Arc::clone(&self).reopen_with_retry(stream.served.name.clone()));
+                let _ = tokio::time::timeout(REOPEN_TIMEOUT, reopen).await;
+                Err(self.deleted_error(&stream.id).unwrap_or(error))
             }
         }
     }
 
-    /// Wakes who waits for rows of a stream that is out of service.
-    fn end_reads(&self, stream: &Stream) {
-        stream.served.is_over.store(true, SeqCst);
-        self.answers.wake(stream.journal_id);
+    /// Marks a stream as stopped and wakes the requests that wait for its rows.
+    fn wake_readers(&self, stream: &BatchStream) {
+        stream.served.is_stopped.store(true, SeqCst);
+        self.waiters.wake(stream.journal_id);
     }
 
-    /// Takes a recorded stream into service that a failed creation or deletion, or a start without room, has left out of it.
-    async fn serve_again(self: Arc<Self>, name: String) {
-        let _vital = self.telemetry.vitals.of("the task that serves a stream again");
+    /// Retries until a stream that exists in the journal is served. A failed creation or deletion, or a start on a full
+    /// disk, can leave a stream unserved.
+    async fn reopen_with_retry(self: Arc<Self>, name: String) {
+        let _vital = self.telemetry.panic_monitor.guard("the task that serves a stream again");
         loop {
             let (directory, owned) = (self.directory(), name.clone());
-            let outcome = self.changing.run(move || directory.serve_again(&owned)).await;
-            self.note_served(&name, outcome.is_ok());
+            let outcome = self.create_pool.run(move || directory.reopen(&owned)).await;
+            self.record_reopen_result(&name, outcome.is_ok());
             let Err(error) = outcome else { return };
             tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn note_served(&self, name: &str, is_served: bool) {
+    fn record_reopen_result(&self, name: &str, is_served: bool) {
         let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         recorded.unserved.retain(|other| other != name);
         if !is_served {
@@ -188,37 +190,38 @@ impl Service {
         }
     }
 
-    /// How many recorded streams could not be taken into service when that was last tried.
+    /// Number of streams in the journal whose last attempt to open failed.
     #[must_use]
-    pub fn unserved(&self) -> usize {
+    pub(crate) fn unserved_count(&self) -> usize {
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner).unserved.len()
     }
 
-    /// Goes on with what an earlier process has left to do. To be called once, where requests are served.
-    pub fn resume(self: &Arc<Self>) {
-        let (unpurged, unserved, deleted) = {
+    /// Resumes the purges, deletions and stream openings that were unfinished at startup. Call once on the HTTP
+    /// runtime.
+    pub(crate) fn resume(self: &Arc<Self>) {
+        let (unpurged, unserved_count, deleted) = {
             let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let unfinished = recorded.deleted.iter().filter(|deleted| deleted.purged_us.is_none()).cloned();
-            let unfinished: Vec<Deleted> = unfinished.collect();
+            let unfinished: Vec<DeletedStream> = unfinished.collect();
             (std::mem::take(&mut recorded.unpurged), recorded.unserved.clone(), unfinished)
         };
         for deleted in deleted {
-            tokio::spawn(Arc::clone(self).clear(deleted));
+            tokio::spawn(Arc::clone(self).purge_deleted(deleted));
         }
-        for name in unserved {
-            tokio::spawn(Arc::clone(self).serve_again(name));
+        for name in unserved_count {
+            tokio::spawn(Arc::clone(self).reopen_with_retry(name));
         }
         for stream in unpurged {
             self.purge(stream);
         }
     }
 
-    /// Takes the storage of a deleted stream away, until it is gone.
-    async fn clear(self: Arc<Self>, deleted: Deleted) {
-        let _vital = self.telemetry.vitals.of("the task that clears a deleted stream");
-        while let Err(error) = self.try_clear(&deleted).await {
+    /// Removes all storage of a deleted stream, retrying until that succeeds.
+    async fn purge_deleted(self: Arc<Self>, deleted: DeletedStream) {
+        let _vital = self.telemetry.panic_monitor.guard("the task that clears a deleted stream");
+        while let Err(error) = self.try_purge_deleted(&deleted).await {
             tracing::warn!(%error, stream = deleted.name, "a deleted stream cannot be cleared yet");
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         for known in recorded.deleted.iter_mut().filter(|known| known.stream_id == deleted.stream_id) {
@@ -226,21 +229,21 @@ impl Service {
         }
     }
 
-    async fn try_clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
+    async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
         let stream = deleted.stream;
         let purged = loop {
-            match self.writing_errand(move |office| office.purge_deleted(stream)).await {
-                // Others have their turn.
+            match self.run_write_command(move |office| office.purge_deleted(stream)).await {
+                // Yield so that other tasks can run between purge steps.
                 Ok(true) => tokio::task::yield_now().await,
                 ended => break ended,
             }
         };
-        // Whatever the journal has said: on a full disk it needs the room of the files.
+        // Remove the files even if the journal purge failed: on a full disk the journal needs the space they free.
         let (directory, owned) = (self.directory(), deleted.clone());
-        self.clearing.run(move || directory.clear(&owned)).await?;
+        self.removal_pool.run(move || directory.remove_storage(&owned)).await?;
         purged?;
-        self.scrub_away().await?;
+        self.scrub_until_done().await?;
         let stream_id = deleted.stream_id.clone();
-        self.writing_errand(move |office| office.note_deleted(&stream_id, now_us())).await
+        self.run_write_command(move |office| office.mark_deletion_purged(&stream_id, now_us())).await
     }
 }

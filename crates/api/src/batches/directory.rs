@@ -1,107 +1,120 @@
-//! What the batch API asks of the broker about its streams.
+//! The interface through which the batch API manages the broker's streams.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use streamcast_journal::Deleted;
-use streamcast_proto::schema::Predicate;
-use streamcast_session::{Catalog, ServedStream};
+use streamcast_journal::DeletedStream;
+use streamcast_proto::schema::CompiledFilter;
+use streamcast_session::{ServedStream, StreamTable};
 
-use super::error::ApiError;
-use super::retention::Retention;
+use super::error::BatchApiError;
+use super::retention::RetentionStatus;
 
-/// The validator that a stream is created with.
-pub struct FirstValidator {
-    /// The expression, which compiles.
+/// Validator that is stored together with a new stream.
+pub struct InitialValidator {
+    /// CEL source of the validator, already known to compile.
     pub source: String,
-    /// Is told the stream's number once both are recorded, before the stream can be found. Its version is the first, 1.
-    pub recorded: Box<dyn FnOnce(u32) + Send>,
+    /// Called with the stream's journal id once stream and validator are durable, before the stream becomes visible.
+    /// The validator has version 1.
+    pub on_recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
-/// What came of a creation that has changed something.
-pub enum Created {
-    /// The stream is in service.
+/// Result of a stream creation that reached the journal.
+pub enum StreamCreation {
+    /// The stream was created and is being served.
     Served(Arc<ServedStream>),
-    /// It is recorded and could not be served, for this reason. The same request or [`Directory::serve_again`] completes it.
-    Half(ApiError),
+    /// The stream is in the journal but could not be opened. Repeating the request or calling
+    /// [`StreamDirectory::reopen`] completes the creation.
+    NotServed(BatchApiError),
 }
 
-/// The streams of a broker, as the batch API needs them.
-pub trait Directory: Send + Sync {
-    /// Whether only this host can reach the broker and no policy says who may do what.
-    fn open_to_this_host(&self) -> bool;
+/// Operations on the broker's streams that the batch API needs. Implemented by the broker.
+pub trait StreamDirectory: Send + Sync {
+    /// Returns true if the broker is reachable only from this host and has no policy, so local callers may manage
+    /// streams.
+    fn allows_local_admin(&self) -> bool;
 
-    /// The streams in service.
-    fn catalog(&self) -> Arc<Catalog>;
+    /// Returns a snapshot of the streams being served.
+    fn catalog(&self) -> Arc<StreamTable>;
 
-    /// Creates a stream and takes it into service, where its validator is the first thing that anybody meets; of any objects if
-    /// it has no schema. Waits for the disk.
+    /// Creates a stream and serves it, with its validator in force from the first insert. Without a schema the stream
+    /// accepts any JSON object. Blocks on disk I/O.
     ///
     /// # Errors
-    /// 409 if the name is taken, 422 if the schema is none.
+    /// 409 if the name is taken, 422 for an invalid schema.
     fn create(
         &self,
         name: &str,
         schema: Option<&Value>,
-        validator: Option<FirstValidator>,
-    ) -> Result<Created, ApiError>;
+        validator: Option<InitialValidator>,
+    ) -> Result<StreamCreation, BatchApiError>;
 
-    /// Takes a stream out of service for ever, and calls `recorded` as soon as nothing can bring it back. Then waits for what
-    /// still works on its files, and frees its name.
+    /// Deletes a stream and calls `on_recorded` as soon as the deletion is durable. Then waits for running work on the
+    /// stream's files and frees its name.
     ///
     /// # Errors
-    /// 404 if it is deleted already, 503 if it is out of service, 409 if others than the batch API decide about it.
-    fn delete(&self, stream: &ServedStream, recorded: Box<dyn FnOnce(&Deleted) + Send>) -> Result<Deleted, ApiError>;
+    /// 404 if the stream is already deleted, 503 if it is not being served, 409 if the batch API does not own it.
+    fn delete(
+        &self,
+        stream: &ServedStream,
+        recorded: Box<dyn FnOnce(&DeletedStream) + Send>,
+    ) -> Result<DeletedStream, BatchApiError>;
 
-    /// Checks that the configuration does not guard a stream's whole history.
+    /// Checks that the configuration has no history guard for the stream.
     ///
     /// # Errors
     /// 409 `history_is_guarded`.
-    fn check_unguarded(&self, name: &str) -> Result<(), ApiError>;
+    fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError>;
 
-    /// Takes a recorded stream into service that a creation, a deletion or a start has left out of it.
+    /// Opens a stream that is in the journal but was left unserved by a failed creation, deletion or start.
     ///
     /// # Errors
-    /// When the disk refuses.
-    fn serve_again(&self, name: &str) -> Result<(), ApiError>;
+    /// Fails on a disk error.
+    fn reopen(&self, name: &str) -> Result<(), BatchApiError>;
 
-    /// The offsets of matching rows of a stream that no replay gives, because they are in logs that are over or only in
-    /// the table; no more than `most` of them. Waits for the disk, and for the table's store.
+    /// Returns up to `limit` offsets of rows that match `filter` and are out of reach of replays, because they are in
+    /// an earlier log or only in the Iceberg table. Blocks on the disk and the object store.
     ///
     /// # Errors
-    /// 503 when they cannot be read.
-    fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, ApiError>;
+    /// 503 if the rows cannot be read.
+    fn find_in_tables(&self, stream: u32, filter: Arc<CompiledFilter>, limit: usize)
+    -> Result<Vec<i64>, BatchApiError>;
 
-    /// Waits until the rows of a stream below `end` are in its published table, `until` at the latest; `None` if nobody here
-    /// publishes them.
+    /// Returns a future that resolves once all rows below offset `end` are in the stream's Iceberg table, or `None` if
+    /// this broker is not publishing the stream.
     ///
     /// # Errors
-    /// 503 if they are not there after a while: they stay in the log.
-    fn published(&self, stream: u32, end: i64, until: Instant) -> Option<BoxFuture<'static, Result<(), ApiError>>>;
+    /// The future fails with 503 if the rows are not published by `deadline`. They stay in the log.
+    fn wait_published(
+        &self,
+        stream: u32,
+        end: i64,
+        deadline: Instant,
+    ) -> Option<BoxFuture<'static, Result<(), BatchApiError>>>;
 
-    /// Rows of a stream were erased: its files and its table are to be purged of them.
-    fn purge_soon(&self, stream: u32);
+    /// Asks maintenance to purge erased rows from the stream's Parquet files and Iceberg table.
+    fn request_purge(&self, stream: u32);
 
-    /// The latest erasure of a stream of whose rows, and of those of all erasures before it, no file has any.
+    /// Returns the marker offset of the latest erasure up to which all erased rows are gone from the stream's files.
     fn purged_through(&self, stream: u32) -> Option<i64>;
 
-    /// How long the rows of a stream with a log are kept. Waits for the disk.
+    /// Reads the retention settings of a durable stream. Blocks on I/O.
     ///
     /// # Errors
-    /// 503 when its documents cannot be read.
-    fn retention(&self, stream: &ServedStream) -> Result<Retention, ApiError>;
+    /// 503 if the stream metadata cannot be read.
+    fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError>;
 
-    /// Sets how long they are kept, in microseconds; for ever with `None`. Waits for the disk.
+    /// Sets the maximum age of a stream's rows in microseconds; `None` keeps rows forever. Blocks on I/O.
     ///
     /// # Errors
-    /// 409 for a stream whose whole history is guarded, 503 when its documents cannot be written.
-    fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), ApiError>;
+    /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
+    fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), BatchApiError>;
 
-    /// Takes away what a deleted stream has left outside of the journal. Waits for the disk.
+    /// Removes everything that a deleted stream has stored outside the journal. Blocks on I/O.
     ///
     /// # Errors
-    /// When the disk refuses; to be tried again.
-    fn clear(&self, deleted: &Deleted) -> Result<(), ApiError>;
+    /// Fails on an I/O error; the call can be retried.
+    fn remove_storage(&self, deleted: &DeletedStream) -> Result<(), BatchApiError>;
 }

@@ -1,43 +1,46 @@
-//! Durations of validators. The interpreter reads a text as far as it understands it, so that `1h999d` would be one hour.
+//! Strict parsing for CEL's `duration()`. The interpreter ignores trailing text, so it would read `1h999d` as one hour.
 
 use cel::common::types::{CelDuration, CelString};
 use cel::{Env, ExecutionError};
 
-use super::nesting::nested;
+use super::nesting::nested_call_macro;
 
-/// A function that no expression can name itself. Errors may.
-pub(super) const WHOLE: &str = "@duration";
+/// Name of the internal syntax-check function. The `@` keeps expressions from calling it, but it can appear in errors.
+pub(super) const CHECK_DURATION: &str = "@duration";
 
-/// What a duration is.
-pub(super) const FORM: &str = "write numbers with the units h, m, s, ms, us or ns, as in 1h30m, in 128 bytes at most";
+/// Description of the duration syntax, for error messages.
+pub(super) const SYNTAX_HINT: &str =
+    "write numbers with the units h, m, s, ms, us or ns, as in 1h30m, in 128 bytes at most";
 
-/// Bytes of the text of one. Of a longer one nothing is read.
+/// Maximum length of a duration string in bytes. Longer strings are rejected unparsed.
 pub(super) const MAX_BYTES: usize = 128;
 
-/// The longer ones first.
+/// Duration units. Two-letter units come first so that `ms` is not read as `m`.
 const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
 
-/// Lets `duration` have only texts that it reads to their end.
-pub(super) fn declare(env: &mut Env) {
-    // panics: the interpreter has none of the three, and a test compiles expressions with all.
-    env.add_macro(nested("duration", "duration", WHOLE)).expect("its first");
-    cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = WHOLE, id = "text").expect("its first");
-    cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = WHOLE, id = "same").expect("its first");
+/// Wraps the argument of every `duration()` call in a check that the whole string is a valid duration.
+pub(super) fn register(env: &mut Env) {
+    // panics: only on a duplicate registration. The standard library defines none of the three, and tests use them all.
+    env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("its first");
+    cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
+        .expect("its first");
+    cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
+        .expect("its first");
 }
 
 fn whole<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {
-    if is_whole(text.inner()) {
+    if is_valid_duration(text.inner()) {
         return Ok(text.clone());
     }
-    Err(ExecutionError::function_error("duration", FORM))
+    Err(ExecutionError::function_error("duration", SYNTAX_HINT))
 }
 
 fn same(duration: &CelDuration) -> CelDuration {
     *duration
 }
 
-/// Whether it is a zero, or nothing but numbers with units; either may have a sign.
-pub(super) fn is_whole(text: &str) -> bool {
+/// Returns true if `text` is an optional sign followed by `0` or by a sequence of numbers with units.
+pub(super) fn is_valid_duration(text: &str) -> bool {
     if text.len() > MAX_BYTES {
         return false;
     }
@@ -46,8 +49,9 @@ pub(super) fn is_whole(text: &str) -> bool {
         return true;
     }
     loop {
-        let (number, behind) = rest.split_at(rest.find(|sign| !matches!(sign, '0'..='9' | '.')).unwrap_or(rest.len()));
-        match UNITS.iter().find_map(|unit| behind.strip_prefix(unit)).filter(|_| number.parse::<f64>().is_ok()) {
+        let (number, tail) =
+            rest.split_at(rest.find(|character| !matches!(character, '0'..='9' | '.')).unwrap_or(rest.len()));
+        match UNITS.iter().find_map(|unit| tail.strip_prefix(unit)).filter(|_| number.parse::<f64>().is_ok()) {
             Some("") => return true,
             Some(more) => rest = more,
             None => return false,
@@ -61,12 +65,12 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn nothing_may_follow_the_last_unit(
+        fn trailing_text_is_rejected(
             text in "[-+]?([0-9]{1,20}([.][0-9]{0,3})?(h|m|s|ms|us|ns)){1,4}",
             more in "[-0-9.hmsué ]{0,4}[-0-9.dµ ]",
         ) {
-            assert!(is_whole(&text));
-            assert!(!is_whole(&format!("{text}{more}")));
+            assert!(is_valid_duration(&text));
+            assert!(!is_valid_duration(&format!("{text}{more}")));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Erasing entries, by their ids or by a filter.
+//! Erasure of entries, selected by id or by filter.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,95 +6,99 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::reader::RowFilter;
-use streamcast_journal::{Erased, Keyed, Marker, Operation};
-use streamcast_proto::schema::Predicate;
-use streamcast_proto::schema::json::{Json, parse_unique};
+use streamcast_journal::reader::ReplayFilter;
+use streamcast_journal::{ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation};
+use streamcast_proto::schema::CompiledFilter;
+use streamcast_proto::schema::json::{JsonValue, parse_unique};
 use streamcast_sys::telemetry::now_us;
 
-use super::body::{broken, members, read, read_key};
-use super::error::ApiError;
-use super::follow::Follower;
-use super::limits::{INLINE_BODY_BYTES, MAX_ERASED, MAX_PAGE_ROWS};
-use super::read::Wanted;
+use super::body::{for_each_member, parse_idempotency_key, parse_span, syntax_error};
+use super::error::BatchApiError;
+use super::follow::StreamingRead;
+use super::limits::{INLINE_BODY_BYTES, MAX_ERASED_ENTRIES, MAX_PAGE_ROWS};
+use super::read::ReadRequest;
 use super::render;
-use super::scan::{Scanner, Span};
-use super::service::{Service, Stream};
-use super::signature::Signature;
-use super::time::iso_millis;
+use super::scan::{JsonScanner, JsonSpan};
+use super::service::{BatchService, BatchStream};
+use super::signature::RequestFingerprint;
+use super::time::rfc3339_millis;
 
-/// What is to be erased.
-enum Erasure {
-    /// The entries with these offsets, ascending.
+/// Selects the entries that an erasure removes.
+enum ErasureTarget {
+    /// The entries at these offsets, in ascending order.
     Entries(Vec<i64>),
-    /// Every entry that matches.
-    Matching(Arc<Predicate>),
+    /// All entries that match the filter.
+    Matching(Arc<CompiledFilter>),
 }
 
-/// A request for an erasure.
-struct ErasureBody {
+/// Parsed body of `POST /v1/streams/{stream}/erasures`.
+struct ErasureRequest {
     key: Option<String>,
-    erasure: Erasure,
+    target: ErasureTarget,
 }
 
-impl ErasureBody {
-    /// Reads a request: 400 for what is none, 413 for too many entries.
-    fn read(stream: &Stream, body: &[u8]) -> Result<Self, ApiError> {
-        let (mut key, mut erasure) = (None, None);
-        members(body, &mut Scanner::new(body), |member, scanner| {
-            let found = match member {
+impl ErasureRequest {
+    /// Parses an erasure request. Fails with 400 if it is malformed and with 413 if it names too many entries.
+    fn parse(stream: &BatchStream, body: &[u8]) -> Result<Self, BatchApiError> {
+        let (mut key, mut target) = (None, None);
+        for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
+            let parsed = match member {
                 "idempotencyKey" => {
-                    key = read_key(body, scanner)?;
+                    key = parse_idempotency_key(body, scanner)?;
                     return Ok(());
                 }
-                "entryIds" => Erasure::Entries(offsets(stream, &read(body, scanner.value().map_err(broken)?)?)?),
-                "where" => Erasure::Matching(matching(stream, body, scanner.value().map_err(broken)?)?),
-                _ => return Err(ApiError::invalid(format!("unknown member {member:?}"))),
+                "entryIds" => ErasureTarget::Entries(parse_entry_ids(
+                    stream,
+                    &parse_span(body, scanner.value().map_err(syntax_error)?)?,
+                )?),
+                "where" => ErasureTarget::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
+                _ => return Err(BatchApiError::invalid(format!("unknown member {member:?}"))),
             };
-            match erasure.replace(found) {
+            match target.replace(parsed) {
                 None => Ok(()),
-                Some(_) => Err(ApiError::invalid("give either entryIds or where, once")),
+                Some(_) => Err(BatchApiError::invalid("give either entryIds or where, once")),
             }
         })?;
-        let erasure = erasure.ok_or_else(|| ApiError::invalid("entryIds or where is missing"))?;
-        Ok(Self { key, erasure })
+        let target = target.ok_or_else(|| BatchApiError::invalid("entryIds or where is missing"))?;
+        Ok(Self { key, target })
     }
 }
 
-/// The filter of an erasure. An empty one is what an encoder leaves of a value that is not defined, and matches every entry.
-fn matching(stream: &Stream, body: &[u8], span: Span) -> Result<Arc<Predicate>, ApiError> {
+/// Parses the `where` member of an erasure. An empty filter is rejected: JSON encoders produce one from undefined
+/// values, and it would match every entry.
+fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc<CompiledFilter>, BatchApiError> {
     let message = match parse_unique(&body[span.start..span.end]) {
-        Ok(Json::Object(terms)) if terms.is_empty() => {
+        Ok(JsonValue::Object(terms)) if terms.is_empty() => {
             "where is empty, and would erase every entry; name at least one column"
         }
         Ok(filter) => return stream.predicate(&filter.to_text()),
         Err(_) => {
-            // It may be no JSON at all.
-            read(body, span)?;
+            // Report invalid JSON as such; any other failure is a duplicate key.
+            parse_span(body, span)?;
             "where has a key twice, and only the last would count; name a column once, with a list of values"
         }
     };
-    Err(ApiError::new(400, "invalid_where", message))
+    Err(BatchApiError::new(400, "invalid_where", message))
 }
 
-/// The offsets of entries, ascending.
-fn offsets(stream: &Stream, ids: &Json) -> Result<Vec<i64>, ApiError> {
-    let Json::Array(ids) = ids else { return Err(ApiError::invalid("entryIds has to be an array")) };
+/// Decodes entry ids into sorted, deduplicated offsets.
+fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
+    let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds has to be an array")) };
     if ids.is_empty() {
-        return Err(ApiError::invalid("entryIds is empty; name at least one entry"));
+        return Err(BatchApiError::invalid("entryIds is empty; name at least one entry"));
     }
-    if ids.len() > MAX_ERASED {
-        return Err(too_many());
+    if ids.len() > MAX_ERASED_ENTRIES {
+        return Err(too_many_entries());
     }
     let end = stream.end();
-    let offset = |(index, id): (usize, &Json)| {
+    let offset = |(index, id): (usize, &JsonValue)| {
         match id {
-            Json::String(id) => stream.tokens.read_entry(id).filter(|offset| *offset < end),
+            JsonValue::String(id) => stream.tokens.decode_entry_id(id).filter(|offset| *offset < end),
             _ => None,
         }
         .ok_or_else(|| {
-            ApiError::new(400, "invalid_entry_id", "this is not the id of an entry of this stream")
-                .with(json!({"index": index}))
+            BatchApiError::new(400, "invalid_entry_id", "this is not the id of an entry of this stream")
+                .with_details(json!({"index": index}))
         })
     };
     let mut offsets = ids.iter().enumerate().map(offset).collect::<Result<Vec<_>, _>>()?;
@@ -103,59 +107,66 @@ fn offsets(stream: &Stream, ids: &Json) -> Result<Vec<i64>, ApiError> {
     Ok(offsets)
 }
 
-fn too_many() -> ApiError {
-    ApiError::too_large(format!("one erasure takes at most {MAX_ERASED} entries; erase them in several"))
+fn too_many_entries() -> BatchApiError {
+    BatchApiError::too_large(format!("one erasure takes at most {MAX_ERASED_ENTRIES} entries; erase them in several"))
 }
 
-impl Service {
-    /// Erases entries. From the answer on nobody reads them; their bytes go in the background.
+impl BatchService {
+    /// Erases entries. Once this returns no read sees them; their bytes are purged in the background.
     ///
     /// # Errors
-    /// 409 for a key that was used for another body and for a stream whose history is guarded, 413 for too many entries, 429
-    /// for a long filter that finds no room; and that of `still_may`, which is asked when its turn has come.
-    pub async fn erase(
+    /// 409 if the idempotency key was used with another body or the stream has a history guard, 413 for too many
+    /// entries, 429 if there is no memory for a large filter. Also any error of `reauthorize`, which is called just
+    /// before the erasure starts.
+    pub(crate) async fn erase(
         self: &Arc<Self>,
-        stream: &Arc<Stream>,
+        stream: &Arc<BatchStream>,
         body: Bytes,
-        still_may: impl FnOnce() -> Result<(), ApiError>,
-    ) -> Result<Marker, ApiError> {
+        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
+    ) -> Result<ErasureMarker, BatchApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
         let (of, text) = (Arc::clone(stream), body.clone());
-        let parse = move || ErasureBody::read(&of, &text);
+        let parse = move || ErasureRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;
-        let parsed = if is_long { self.long_erasures.run(parse).await } else { self.apart(parse).await };
-        let ErasureBody { key, erasure } = match parsed {
+        let parsed = if is_long { self.erasure_pool.run(parse).await } else { self.run_blocking(parse).await };
+        let ErasureRequest { key, target } = match parsed {
             Ok(read) => read,
-            Err(refusal) => return self.erased_before(stream, body, refusal).await,
+            Err(error) => return self.replay_receipt_or(stream, body, error).await,
         };
-        let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
-        let (mut turn, mut room) = (None, None);
-        if let Erasure::Matching(predicate) = &erasure {
-            room = match self.room_for_filter(predicate) {
-                Ok(room) => room,
-                Err(refusal) => return self.earlier(stream, keyed).await?.ok_or(refusal),
+        let keyed = key.map(|key| IdempotencyKey {
+            operation: IdempotentOperation::Erase,
+            key,
+            body_hash: Sha256::digest(&body).into(),
+        });
+        let (mut search_lock, mut permit) = (None, None);
+        if let ErasureTarget::Matching(predicate) = &target {
+            permit = match self.reserve_filter_memory(predicate) {
+                Ok(permit) => permit,
+                Err(error) => return self.find_receipt(stream, keyed).await?.ok_or(error),
             };
-            turn = Arc::clone(&stream.searching).try_lock_owned().ok();
+            search_lock = Arc::clone(&stream.search_lock).try_lock_owned().ok();
             loop {
-                // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
-                if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
+                // A filter search can take minutes, so check for a receipt first: a retry should get the earlier result
+                // without searching.
+                if let Some(marker) = self.find_receipt(stream, keyed.clone()).await? {
                     return Ok(marker);
                 }
-                if turn.is_some() {
+                if search_lock.is_some() {
                     break;
                 }
-                // Waited for by the request, so that one which is answered 503 here leaves nothing behind, however often it comes.
-                turn = Some(Arc::clone(&stream.searching).lock_owned().await);
+                // Wait for the lock in the request's own task, so that requests that time out here leave no queued work
+                // behind.
+                search_lock = Some(Arc::clone(&stream.search_lock).lock_owned().await);
             }
         }
-        still_may()?;
+        reauthorize()?;
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
-        Self::to_the_end(async move {
-            let outcome = service.carry_out_erasure(&stream, erasure, keyed).await;
-            drop(room);
-            // After a search its request may have been answered long ago.
-            if let (Some(_turn), Err(refusal)) = (turn, &outcome) {
-                let (stream, code) = (&stream.served.name, refusal.code);
+        Self::run_detached(async move {
+            let outcome = service.run_erasure(&stream, target, keyed).await;
+            drop(permit);
+            // The request may have timed out during the search, so the audit log is the only record of the failure.
+            if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {
+                let (stream, code) = (&stream.served.name, error.code);
                 tracing::warn!(target: "audit", stream, code, "an erasure that had begun has failed");
             }
             outcome
@@ -163,118 +174,135 @@ impl Service {
         .await
     }
 
-    /// What the same erasure did that is refused now: the stream may have lost a column of its filter since then.
-    async fn erased_before(&self, stream: &Stream, body: Bytes, refusal: ApiError) -> Result<Marker, ApiError> {
-        if refusal.code != "invalid_where" {
-            return Err(refusal);
+    /// Returns the result of an earlier identical erasure, or else `error`. A filter that was valid then is rejected
+    /// now if a migration removed one of its columns.
+    async fn replay_receipt_or(
+        &self,
+        stream: &BatchStream,
+        body: Bytes,
+        error: BatchApiError,
+    ) -> Result<ErasureMarker, BatchApiError> {
+        if error.code != "invalid_where" {
+            return Err(error);
         }
-        let Some(Signature { keyed, .. }) = self.sign(Operation::Erase, body).await? else { return Err(refusal) };
-        self.earlier(stream, Some(keyed)).await?.ok_or(refusal)
+        let Some(RequestFingerprint { keyed, .. }) = self.fingerprint(IdempotentOperation::Erase, body).await? else {
+            return Err(error);
+        };
+        self.find_receipt(stream, Some(keyed)).await?.ok_or(error)
     }
 
-    /// What an earlier erasure with the same key and body did, if there was one.
-    async fn earlier(&self, stream: &Stream, keyed: Option<Keyed>) -> Result<Option<Marker>, ApiError> {
+    /// Returns the marker of an earlier erasure with the same idempotency key and body, if any.
+    async fn find_receipt(
+        &self,
+        stream: &BatchStream,
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<Option<ErasureMarker>, BatchApiError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
-        match self.errand(move |office| office.erased_before(id, &keyed, now_us())).await? {
-            Some(Erased::Marked(marker)) => Ok(Some(marker)),
-            Some(Erased::KeyReused) => Err(ApiError::key_reused()),
+        match self.run_command(move |office| office.find_earlier_erasure(id, &keyed, now_us())).await? {
+            Some(ErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
+            Some(ErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
             _ => Ok(None),
         }
     }
 
-    async fn carry_out_erasure(
+    async fn run_erasure(
         self: &Arc<Self>,
-        stream: &Arc<Stream>,
-        erasure: Erasure,
-        keyed: Option<Keyed>,
-    ) -> Result<Marker, ApiError> {
+        stream: &Arc<BatchStream>,
+        target: ErasureTarget,
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<ErasureMarker, BatchApiError> {
         let id = stream.journal_id;
-        let offsets = match erasure {
-            Erasure::Entries(offsets) => offsets,
-            Erasure::Matching(filter) => self.matching(stream, filter).await?,
+        let offsets = match target {
+            ErasureTarget::Entries(offsets) => offsets,
+            ErasureTarget::Matching(filter) => self.find_matching(stream, filter).await?,
         };
-        match self.writing_errand(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
-            Erased::Marked(marker) => {
+        match self.run_write_command(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
+            ErasureOutcome::Recorded(marker) => {
                 if !marker.duplicate {
-                    // The marker takes an offset as well.
-                    stream.leave_out(i64::from(marker.records) + 1);
+                    // The erasure marker takes an offset too.
+                    stream.add_skipped_offsets(i64::from(marker.records) + 1);
                     self.purge(id);
                 }
                 Ok(marker)
             }
-            Erased::KeyReused => Err(ApiError::key_reused()),
-            Erased::ReceiptsFull => Err(ApiError::too_many_keys()),
-            Erased::NotServed => self.still_served(stream).and_then(|()| Err(ApiError::out_of_service())),
-            Erased::Exhausted => Err(ApiError::unavailable("the stream has no offsets left")),
+            ErasureOutcome::KeyReused => Err(BatchApiError::key_reused()),
+            ErasureOutcome::ReceiptsFull => Err(BatchApiError::too_many_keys()),
+            ErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(BatchApiError::not_served())),
+            ErasureOutcome::OffsetsExhausted => Err(BatchApiError::unavailable("the stream has no offsets left")),
         }
     }
 
-    /// The offsets of all entries that match, up to the present head, wherever they are.
-    async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: Arc<Predicate>) -> Result<Vec<i64>, ApiError> {
-        self.still_served(stream)?;
+    /// Returns the offsets of all entries up to the current head that match `filter`, in the journal, files and tables.
+    async fn find_matching(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        filter: Arc<CompiledFilter>,
+    ) -> Result<Vec<i64>, BatchApiError> {
+        self.check_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
-        while let Err(error) = self.matching_replayed(stream, filter.clone(), &mut offsets).await {
-            // The rows that were next have left this machine. It goes on with those that are still here.
+        while let Err(error) = self.find_matching_by_replay(stream, filter.clone(), &mut offsets).await {
+            // Eviction overtook the scan. Continue with the rows that are still local.
             let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
             if earliest.ok_or(error)? >= end {
                 break;
             }
         }
-        // Afterwards: what leaves this machine meanwhile is then there.
+        // Search the tables last, so that rows evicted during the replay are found there.
         let (directory, id) = (self.directory(), stream.journal_id);
-        let others = self.in_store_of(stream, move || directory.find_unreplayed(id, filter, MAX_ERASED + 1)).await;
-        offsets.extend(self.still_served(stream).and(others)?);
+        let others =
+            self.run_store_io(stream, move || directory.find_in_tables(id, filter, MAX_ERASED_ENTRIES + 1)).await;
+        offsets.extend(self.check_served(stream).and(others)?);
         offsets.sort_unstable();
         offsets.dedup();
-        if offsets.len() > MAX_ERASED {
-            return Err(too_many());
+        if offsets.len() > MAX_ERASED_ENTRIES {
+            return Err(too_many_entries());
         }
         Ok(offsets)
     }
 
-    /// Adds those that replays give to `offsets`.
-    async fn matching_replayed(
+    /// Appends the offsets of the matching rows that a replay can reach to `offsets`.
+    async fn find_matching_by_replay(
         self: &Arc<Self>,
-        stream: &Arc<Stream>,
-        filter: RowFilter,
+        stream: &Arc<BatchStream>,
+        filter: ReplayFilter,
         offsets: &mut Vec<i64>,
-    ) -> Result<(), ApiError> {
-        let wanted = Wanted { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
-        let mut follower = Follower::to_head(Arc::clone(self), Arc::clone(stream), wanted).await?;
-        while let Some(found) = follower.next(Instant::now()).await? {
-            for frames in &found.frames {
-                render::rows(frames, |offset, _, _| {
+    ) -> Result<(), BatchApiError> {
+        let request = ReadRequest { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
+        let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
+        while let Some(page) = follower.next(Instant::now()).await? {
+            for frames in &page.frames {
+                render::for_each_row(frames, |offset, _, _| {
                     offsets.push(offset);
                     true
                 });
             }
-            if offsets.len() > MAX_ERASED {
-                return Err(too_many());
+            if offsets.len() > MAX_ERASED_ENTRIES {
+                return Err(too_many_entries());
             }
         }
         Ok(())
     }
 
-    /// The latest erasures of a stream, newest first.
+    /// Returns up to `limit` of the stream's most recent erasures as JSON, newest first.
     ///
     /// # Errors
-    /// 503 when the journal refuses.
-    pub async fn erasures(&self, stream: &Stream, limit: usize) -> Result<Vec<Value>, ApiError> {
+    /// 503 if the journal cannot be read.
+    pub(crate) async fn erasures(&self, stream: &BatchStream, limit: usize) -> Result<Vec<Value>, BatchApiError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
-        let markers = self.errand(move |office| office.erasures(id, limit)).await?;
-        Ok(markers.iter().map(|marker| view(stream, marker)).collect())
+        let markers = self.run_command(move |office| office.erasures(id, limit)).await?;
+        Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
     }
 }
 
-/// An erasure as it is shown.
+/// Renders an erasure marker as the JSON object that the API returns.
 #[must_use]
-pub fn view(stream: &Stream, marker: &Marker) -> Value {
+pub fn erasure_view(stream: &BatchStream, marker: &ErasureMarker) -> Value {
     json!({
-        "batchId": stream.tokens.batch(marker.ts_us, marker.offset),
-        "committedAt": iso_millis(marker.ts_us),
+        "batchId": stream.tokens.batch_id(marker.ts_us, marker.offset),
+        "committedAt": rfc3339_millis(marker.ts_us),
         "erased": marker.records,
         "duplicate": marker.duplicate,
         "cursor": stream.tokens.cursor(marker.offset + 1),
-        "purgedAt": marker.purged_us.map(iso_millis),
+        "purgedAt": marker.purged_us.map(rfc3339_millis),
     })
 }

@@ -1,65 +1,65 @@
-//! What the batch API answers instead of a result (docs/batches.md, "Errors").
+//! Error responses of the batch API (`docs/reference/http-api.md`, "Batch API errors").
 
 use serde_json::{Value, json};
-use streamcast_proto::wire::reply::shortened;
+use streamcast_proto::wire::reply::truncate_detail;
 
-/// A refusal with its status.
+/// An error response of the batch API: HTTP status, stable code, message and optional details.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{code}: {message}")]
-pub struct ApiError {
-    /// The HTTP status.
+pub struct BatchApiError {
+    /// HTTP status code.
     pub status: u16,
-    /// One word for programs.
+    /// Stable machine-readable error code, in snake case.
     pub code: &'static str,
-    /// A sentence for people.
+    /// Human-readable description of the error.
     pub message: String,
-    /// What else is to be known.
+    /// Additional JSON data whose shape depends on `code`.
     pub details: Option<Value>,
 }
 
-impl ApiError {
-    /// A refusal without details. The message may quote what was sent, and is cut to size.
+impl BatchApiError {
+    /// Creates an error without details. The message is truncated, because it may quote client input.
     pub fn new(status: u16, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, code, message: shortened(&message.into()).into_owned(), details: None }
+        Self { status, code, message: truncate_detail(&message.into()).into_owned(), details: None }
     }
 
-    /// The same with details.
+    /// Attaches a `details` object to the error.
     #[must_use]
-    pub fn with(self, details: Value) -> Self {
+    pub(crate) fn with_details(self, details: Value) -> Self {
         Self { details: Some(details), ..self }
     }
 
-    /// 400: the request is not what it has to be.
-    pub fn invalid(message: impl Into<String>) -> Self {
+    /// 400 `invalid_request`: a member, parameter or header is missing or invalid.
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(400, "invalid_request", message)
     }
 
-    /// 400: the body is not JSON.
-    pub fn not_json(message: impl Into<String>) -> Self {
+    /// 400 `invalid_json`: the body is not valid JSON.
+    pub(crate) fn invalid_json(message: impl Into<String>) -> Self {
         Self::new(400, "invalid_json", message)
     }
 
-    /// 400: a cursor of another stream, or none at all.
+    /// 400 `invalid_cursor`: the cursor is malformed or belongs to another stream.
     #[must_use]
-    pub fn cursor() -> Self {
+    pub(crate) fn invalid_cursor() -> Self {
         Self::new(400, "invalid_cursor", "this is not a cursor of this stream")
     }
 
-    /// 404: no such stream.
+    /// 404 `stream_not_found`: no stream has this name or id.
     #[must_use]
-    pub fn no_stream(name: &str) -> Self {
+    pub fn stream_not_found(name: &str) -> Self {
         Self::new(404, "stream_not_found", format!("there is no stream {name:?}"))
     }
 
-    /// 429: a new key while all receipts that there is room for are young.
+    /// 429 `too_many_requests`: the receipt table is full and no receipt is old enough to evict.
     #[must_use]
-    pub fn too_many_keys() -> Self {
+    pub(crate) fn too_many_keys() -> Self {
         Self::busy("too many idempotency keys are remembered; try without one, or later")
     }
 
-    /// 409: a key that was used for another body.
+    /// 409 `idempotency_key_reused`: the key was already used with a different body.
     #[must_use]
-    pub fn key_reused() -> Self {
+    pub(crate) fn key_reused() -> Self {
         Self::new(
             409,
             "idempotency_key_reused",
@@ -67,63 +67,64 @@ impl ApiError {
         )
     }
 
-    /// 409: a stream that is readable only.
+    /// 409 `stream_retired`: the stream is read-only.
     #[must_use]
-    pub fn retired() -> Self {
+    pub(crate) fn retired() -> Self {
         Self::new(409, "stream_retired", "the stream is retired: it can be read and takes no more entries")
     }
 
-    /// 410: there was such a stream.
+    /// 410 `stream_deleted`: the stream with this id has been deleted.
     #[must_use]
-    pub fn deleted(id: &str) -> Self {
+    pub(crate) fn deleted(id: &str) -> Self {
         Self::new(410, "stream_deleted", format!("the stream {id} has been deleted"))
     }
 
-    /// 413: more than one request may carry.
-    pub fn too_large(message: impl Into<String>) -> Self {
+    /// 413 `request_too_large`: the request exceeds a size limit.
+    pub(crate) fn too_large(message: impl Into<String>) -> Self {
         Self::new(413, "request_too_large", message)
     }
 
-    /// 415: a body in a coding that is not undone here.
+    /// 415 `identity_encoding_required`: the body has a `Content-Encoding` other than `identity`.
     #[must_use]
-    pub fn coded(codings: &str) -> Self {
+    pub(crate) fn unsupported_encoding(codings: &str) -> Self {
         let message =
             format!("a body with Content-Encoding {codings:?} is not read; send it as it is, without that field");
         Self::new(415, "identity_encoding_required", message)
     }
 
-    /// 422: entries that do not fit, by index and reason.
+    /// 422 `validation_failed`, listing the index and reason of each invalid entry. `is_truncated` means there may be
+    /// more.
     #[must_use]
-    pub fn failures(failures: &[(usize, String)], more: bool) -> Self {
+    pub(crate) fn validation_failed(failures: &[(usize, String)], is_truncated: bool) -> Self {
         let list: Vec<Value> =
             failures.iter().map(|(index, reason)| json!({"index": index, "reason": reason})).collect();
         let count = match list.len() {
-            1 if !more => "1 of the entries does".to_owned(),
-            count => format!("{}{count} of the entries do", if more { "at least " } else { "" }),
+            1 if !is_truncated => "1 of the entries does".to_owned(),
+            count => format!("{}{count} of the entries do", if is_truncated { "at least " } else { "" }),
         };
         let message = format!("{count} not fit the stream; nothing was inserted");
-        Self::new(422, "validation_failed", message).with(json!({"failures": list, "truncated": more}))
+        Self::new(422, "validation_failed", message).with_details(json!({"failures": list, "truncated": is_truncated}))
     }
 
-    /// 429: too much at once.
-    pub fn busy(message: impl Into<String>) -> Self {
+    /// 429 `too_many_requests`: a concurrency or memory limit is reached.
+    pub(crate) fn busy(message: impl Into<String>) -> Self {
         Self::new(429, "too_many_requests", message)
     }
 
-    /// 503: nothing that the client did.
+    /// 503 `unavailable`: a server-side failure; the client may retry.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(503, "unavailable", message)
     }
 
-    /// 503: a stream that is not served now.
+    /// 503 `unavailable`: the stream exists but is not being served.
     #[must_use]
-    pub fn out_of_service() -> Self {
+    pub fn not_served() -> Self {
         Self::unavailable("the stream is out of service; try again later")
     }
 
-    /// The body of the answer.
+    /// Serializes the error as the JSON response body.
     #[must_use]
-    pub fn body(&self) -> String {
+    pub(crate) fn body(&self) -> String {
         let mut error = json!({"code": self.code, "message": self.message});
         if let (Some(details), Value::Object(error)) = (&self.details, &mut error) {
             error.insert("details".to_owned(), details.clone());
@@ -137,12 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_envelope_has_details_only_where_there_are_some() {
+    fn envelope_omits_absent_details() {
         assert_eq!(
-            ApiError::cursor().body(),
+            BatchApiError::invalid_cursor().body(),
             r#"{"error":{"code":"invalid_cursor","message":"this is not a cursor of this stream"}}"#
         );
-        let failed = ApiError::failures(&[(3, "no".to_owned())], false);
+        let failed = BatchApiError::validation_failed(&[(3, "no".to_owned())], false);
         assert_eq!(failed.status, 422);
         assert!(failed.body().contains(r#""details":{"failures":[{"index":3,"reason":"no"}],"truncated":false}"#));
     }

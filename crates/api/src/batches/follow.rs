@@ -1,134 +1,147 @@
-//! Reading on and on: to the head of the moment and no further, or for as long as somebody reads.
+//! Streaming reads, chunk by chunk: either up to the current head, or following the stream until the client
+//! disconnects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::answers::Watch;
-use super::error::ApiError;
-use super::read::{NEAR_ITEMS, Wanted};
-use super::service::{Service, Stream};
-use super::shared::{MAX_READ_BYTES, Shared};
+use super::answers::StreamWatch;
+use super::error::BatchApiError;
+use super::read::{NEAR_HEAD_OFFSETS, ReadRequest};
+use super::service::{BatchService, BatchStream};
+use super::shared::{MAX_CACHED_READ_BYTES, SharedPage};
 
-/// Bytes of frames that are read at once.
-const PIECE_BYTES: usize = 512 << 10;
+/// Maximum bytes of row frames in one chunk.
+const CHUNK_BYTES: usize = 512 << 10;
 
-/// How long a row for which there was no room is not in memory either.
-const READ_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before a row that did not fit the memory budget is read again. The row is not held in memory meanwhile.
+const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A read in pieces.
-pub struct Follower {
-    service: Arc<Service>,
-    stream: Arc<Stream>,
-    wanted: Wanted,
-    /// What was read before anybody asked.
-    first: Option<Arc<Shared>>,
-    /// Where it ends; it does not if absent.
+/// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
+pub struct StreamingRead {
+    service: Arc<BatchService>,
+    stream: Arc<BatchStream>,
+    request: ReadRequest,
+    /// The first chunk, read by the constructor so that errors surface before the response starts.
+    first: Option<Arc<SharedPage>>,
+    /// Exclusive end offset, or `None` to follow the stream indefinitely.
     until: Option<i64>,
-    watch: Option<Watch>,
-    lacks_room: bool,
+    watch: Option<StreamWatch>,
+    is_out_of_memory: bool,
 }
 
-impl Follower {
-    /// A read up to the present head. The first piece is read already, so that what is wrong is known.
+impl StreamingRead {
+    /// Starts a read that ends at the current head. Reads the first chunk, so that errors surface before the response
+    /// starts.
     ///
     /// # Errors
-    /// As [`Service::read_until`].
-    pub async fn to_head(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
+    /// As [`BatchService::read_until`].
+    pub(crate) async fn to_head(
+        service: Arc<BatchService>,
+        stream: Arc<BatchStream>,
+        request: ReadRequest,
+    ) -> Result<Self, BatchApiError> {
         let until = Some(stream.end());
-        let mut follower = Self { service, stream, wanted, first: None, until, watch: None, lacks_room: false };
+        let mut follower = Self { service, stream, request, first: None, until, watch: None, is_out_of_memory: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
 
-    /// A read without end.
+    /// Starts a read that follows the stream indefinitely.
     ///
     /// # Errors
-    /// As [`Service::read_until`], and 429 when too many follow already.
-    pub async fn for_ever(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
-        let (watch, wanted) = (Some(service.watch(&stream)?), Wanted { is_following: true, ..wanted });
-        let mut follower = Self { service, stream, wanted, first: None, until: None, watch, lacks_room: false };
+    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting for rows.
+    pub(crate) async fn follow(
+        service: Arc<BatchService>,
+        stream: Arc<BatchStream>,
+        request: ReadRequest,
+    ) -> Result<Self, BatchApiError> {
+        let (watch, request) = (Some(service.watch(&stream)?), ReadRequest { is_following: true, ..request });
+        let mut follower = Self { service, stream, request, first: None, until: None, watch, is_out_of_memory: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
 
-    /// The stream.
+    /// The stream being read.
     #[must_use]
-    pub fn stream(&self) -> &Arc<Stream> {
+    pub(crate) fn stream(&self) -> &Arc<BatchStream> {
         &self.stream
     }
 
-    /// The boundary at which it ends.
+    /// Exclusive end offset of the read; `None` if the read is unbounded or the stream is empty.
     #[must_use]
-    pub fn until(&self) -> Option<i64> {
+    pub(crate) fn until(&self) -> Option<i64> {
         self.until.filter(|until| *until > self.stream.served.first_offset)
     }
 
-    /// Whether the last piece was empty because there was no room for its first row.
+    /// Returns true if the last chunk was empty because its first row did not fit the memory budget.
     #[must_use]
-    pub fn lacks_room(&self) -> bool {
-        self.lacks_room
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory
     }
 
-    /// The next piece; without rows once `deadline` has passed and none has come. `None` at the end.
+    /// Returns the next chunk, which is empty if no row arrived by `deadline`, or `None` at the end of the read.
     ///
     /// # Errors
-    /// As [`Service::read_until`].
-    pub async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<Shared>>, ApiError> {
+    /// As [`BatchService::read_until`].
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
         if let Some(first) = self.first.take()
             && first.rows > 0
         {
             return Ok(Some(first));
         }
         loop {
-            let found = match &self.watch {
-                None if self.wanted.after.is_none_or(|after| self.until.is_some_and(|until| after >= until)) => {
+            let page = match &self.watch {
+                None if self.request.after.is_none_or(|after| self.until.is_some_and(|until| after >= until)) => {
                     return Ok(None);
                 }
                 None => {
-                    self.service.still_served(&self.stream)?;
+                    self.service.check_served(&self.stream)?;
                     self.read().await
                 }
                 Some(watch) => {
-                    let (wanted, max_bytes) = self.piece();
-                    let next = self.service.read_next(&self.stream, &wanted, watch, max_bytes, deadline).await;
-                    next.inspect(|next| self.wanted.after = next.next)
+                    let (request, max_bytes) = self.next_request();
+                    let next = self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await;
+                    next.inspect(|next| self.request.after = next.next)
                 }
             };
-            // A long row that has found no room is read again: an answer that has begun cannot be refused.
-            self.lacks_room = found.as_ref().is_err_and(|error| error.status == 429);
-            let found = if self.lacks_room {
-                tokio::time::sleep(READ_AGAIN).await;
+            // Retry a large row that did not fit the memory budget: the response has started, so 429 can no longer be
+            // sent.
+            self.is_out_of_memory = page.as_ref().is_err_and(|error| error.status == 429);
+            let page = if self.is_out_of_memory {
+                tokio::time::sleep(BUDGET_RETRY_DELAY).await;
                 Arc::default()
             } else {
-                found?
+                page?
             };
-            if found.rows > 0 || Instant::now() >= deadline {
-                return Ok(Some(found));
+            if page.rows > 0 || Instant::now() >= deadline {
+                return Ok(Some(page));
             }
         }
     }
 
-    /// The next piece of a read without end, and its most bytes. Far from the head, pieces end at round offsets, where readers meet
-    /// unless holes carry them past, and are small enough to be remembered.
-    fn piece(&self) -> (Wanted, usize) {
-        let wanted = self.wanted.clone();
-        match wanted.behind(self.stream.end()).filter(|(_, items)| *items > NEAR_ITEMS) {
-            Some((after, _)) => {
-                (Wanted { limit: (NEAR_ITEMS - after % NEAR_ITEMS) as usize, ..wanted }, MAX_READ_BYTES)
-            }
-            None => (wanted, PIECE_BYTES),
+    /// Returns the request and byte limit for the next chunk of an unbounded read. Far behind the head, chunks end at
+    /// multiples of [`NEAR_HEAD_OFFSETS`] and are small enough to cache, so that catching-up readers align and share
+    /// reads (unless a hole shifts them).
+    fn next_request(&self) -> (ReadRequest, usize) {
+        let request = self.request.clone();
+        match request.lag(self.stream.end()).filter(|(_, items)| *items > NEAR_HEAD_OFFSETS) {
+            Some((after, _)) => (
+                ReadRequest { limit: (NEAR_HEAD_OFFSETS - after % NEAR_HEAD_OFFSETS) as usize, ..request },
+                MAX_CACHED_READ_BYTES,
+            ),
+            None => (request, CHUNK_BYTES),
         }
     }
 
-    async fn read(&mut self) -> Result<Arc<Shared>, ApiError> {
-        let found = match self.until {
+    async fn read(&mut self) -> Result<Arc<SharedPage>, BatchApiError> {
+        let page = match self.until {
             None => {
-                let (wanted, max_bytes) = self.piece();
-                self.service.read_shared(&self.stream, &wanted, max_bytes, None).await?
+                let (request, max_bytes) = self.next_request();
+                self.service.read_shared(&self.stream, &request, max_bytes, None).await?
             }
-            until => Shared::new(self.service.read_until(&self.stream, &self.wanted, until, PIECE_BYTES).await?),
+            until => SharedPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?),
         };
-        self.wanted.after = found.next;
-        Ok(found)
+        self.request.after = page.next;
+        Ok(page)
     }
 }

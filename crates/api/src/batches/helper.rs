@@ -1,71 +1,72 @@
-//! The threads that help that of HTTP with work that blocks.
+//! Runs blocking work off the HTTP thread, with a concurrency limit per kind of work.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use futures_util::TryFutureExt as _;
-use streamcast_sys::runtime::{Blocking, Parcel};
+use streamcast_sys::runtime::{ErasedBlockingTask, ErasedResult};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
-use super::error::ApiError;
+use super::error::BatchApiError;
 
-/// The helpers that one kind of work may have at once, so that it keeps no other kind waiting.
-pub(super) struct Helpers(Arc<Semaphore>);
+/// Concurrency limit for one kind of blocking work, so that it cannot starve the other kinds of threads.
+pub(super) struct BlockingPool(Arc<Semaphore>);
 
-impl Helpers {
-    pub(super) fn new(most: usize) -> Self {
-        Self(Arc::new(Semaphore::new(most)))
+impl BlockingPool {
+    pub(super) fn new(max_tasks: usize) -> Self {
+        Self(Arc::new(Semaphore::new(max_tasks)))
     }
 
-    /// Waits until one is free, and has it do `work`.
+    /// Waits for a permit, then runs `work` on a blocking thread.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
+        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
         let permit = Arc::clone(&self.0).acquire_owned().await;
-        let Ok(permit) = permit else { return Err(ApiError::unavailable("the broker stops")) };
+        let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker stops")) };
         let work = move || {
-            // Held until it is done, even if nobody waits for it any more.
+            // The permit is held until the work ends, even if the request is cancelled.
             let _permit = permit;
             work()
         };
-        let helper = with_helper(work).ok_or_else(|| ApiError::unavailable("the system gives the broker no thread"))?;
-        helper.await.unwrap_or_else(|error| Err(ended_by_panic(&error)))
+        let task = try_spawn_blocking(work)
+            .ok_or_else(|| BatchApiError::unavailable("the system gives the broker no thread"))?;
+        task.await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 }
 
-/// 500: work that ended by a panic.
-pub(super) fn ended_by_panic(error: &JoinError) -> ApiError {
+/// Logs a panicked task and returns the 500 error for its request.
+pub(super) fn panic_error(error: &JoinError) -> BatchApiError {
     tracing::error!(%error, "a request ended by a panic");
-    ApiError::new(500, "internal", "an error of the broker's own; see its log")
+    BatchApiError::new(500, "internal", "an error of the broker's own; see its log")
 }
 
-/// Has a helper do `work`. None if the system gives no thread for one: `work` is dropped then.
+/// Runs `work` on a blocking thread. Returns `None` and drops `work` if the OS refuses to create a thread.
 ///
-/// tokio panics there and keeps the task for its next thread, which may come hours later. So the task gets `work` only afterwards:
-/// what was refused is never done, and holds no permit.
-pub fn with_helper<T: Send + 'static>(
+/// In that case tokio panics but keeps the task queued for its next thread, which may start hours later. `work` is
+/// therefore sent to the task only after the spawn has succeeded, so rejected work never runs and holds no permit.
+pub fn try_spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<impl Future<Output = Result<T, JoinError>>> {
-    Some(hand_over(Box::new(move || Parcel::new(work())))?.map_ok(Parcel::open))
+    Some(spawn_erased(Box::new(move || ErasedResult::new(work())))?.map_ok(ErasedResult::downcast))
 }
 
-fn hand_over(work: Blocking) -> Option<JoinHandle<Parcel>> {
-    let (give, take) = sync_channel::<Blocking>(1);
+fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
+    let (sender, receiver) = sync_channel::<ErasedBlockingTask>(1);
     let task = move || {
-        // Nobody waits for a task that gets nothing.
-        let Ok(work) = take.recv() else { resume_unwind(Box::new(())) };
+        // No work arrives if the spawn failed, and then no caller awaits this task.
+        let Ok(work) = receiver.recv() else { resume_unwind(Box::new(())) };
         work()
     };
-    let Ok(helper) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
+    let Ok(handle) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
         tracing::error!(
             "a request is refused for want of a thread; raise the limit on processes (TasksMax, ulimit -u)"
         );
         return None;
     };
-    // A runtime that ends has dropped the task, and its handle says so.
-    let _ = give.send(work);
-    Some(helper)
+    // The send fails only if the runtime is shutting down, which the join handle reports.
+    let _ = sender.send(work);
+    Some(handle)
 }

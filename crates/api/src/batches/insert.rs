@@ -1,4 +1,4 @@
-//! Inserting: a body becomes rows, the writer commits them, and the answer says what it did.
+//! The insert path: parse and validate a body, queue its rows for the writer, and wait for the commit.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -7,270 +7,297 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::{Append, Insert, Job, Keyed, Operation, Outcome, Receipt};
+use streamcast_journal::{
+    AppendOutcome, AppendRequest, IdempotencyKey, IdempotencyReceipt, IdempotentOperation, InsertConditions, WriterJob,
+};
 use streamcast_proto::schema::Schema;
-use streamcast_proto::wire::{FrameParser, RowBatch};
+use streamcast_proto::wire::{PublishFrameParser, RowBatch};
 use streamcast_session::ServedStream;
 use streamcast_sys::telemetry::now_us;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::{self, InsertBody};
-use super::error::ApiError;
-use super::limits::{INLINE_BODY_BYTES, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_TABLE_WAIT, MAX_WAITING_INSERTS};
-use super::render::Inserted;
+use super::error::BatchApiError;
+use super::limits::{INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS};
+use super::render::CommittedBatch;
 use super::room;
-use super::service::{Check, Service, Stream};
-use super::signature::Signature;
-use super::validator::Validator;
+use super::service::{BatchService, BatchStream, VersionedValidator};
+use super::signature::RequestFingerprint;
+use super::validator::CelValidator;
 
-/// How long the validator may take for one batch.
-const VALIDATION: Duration = Duration::from_secs(10);
+/// Time limit for running the validator over one batch.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a batch waits for its turn at that. One that had it just before its request is given up would be checked in vain, and so
-/// would all behind it.
+/// How long a batch may wait for a validation slot. Well below the request timeout, so that no batch is validated for a
+/// request that is about to time out.
 const MAX_VALIDATOR_WAIT: Duration = Duration::from_secs(20);
 
-/// How often an insert whose validator has changed under way is checked again.
-const MAX_STALE: usize = 100;
+/// Maximum number of attempts for an insert whose validator keeps changing between validation and commit.
+const MAX_STALE_RETRIES: usize = 100;
 
 thread_local! {
-    static PARSER: RefCell<FrameParser> = RefCell::new(FrameParser::new());
+    static PARSER: RefCell<PublishFrameParser> = RefCell::new(PublishFrameParser::new());
 }
 
-/// A body that was read and fits.
-struct Parsed {
+/// An insert whose entries have passed the schema and the validator.
+struct ValidatedInsert {
     body: InsertBody,
-    keyed: Option<Keyed>,
-    /// Room for its rows, which may be far longer than it: columns that an entry leaves out are written out.
-    _room: Option<OwnedSemaphorePermit>,
+    keyed: Option<IdempotencyKey>,
+    /// Memory reserved for the canonical rows, which can be much larger than the body because omitted columns are
+    /// written out.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-fn changed_validator() -> ApiError {
-    ApiError::unavailable("the stream's validator changes too often; try again")
+fn validator_changed() -> BatchApiError {
+    BatchApiError::unavailable("the stream's validator changes too often; try again")
 }
 
-impl Service {
-    /// Inserts the entries of a body. Returns what it did and whether the answer lists the entries.
+impl BatchService {
+    /// Inserts the entries in `body`. Returns the committed batch and whether the response should list its entries.
     ///
     /// # Errors
-    /// Everything in docs/batches.md, "Inserting"; and that of `still_may`, which is asked after it has waited for the validator.
-    pub async fn insert(
+    /// Those in `docs/reference/http-api.md`, "Inserting", and any error of `reauthorize`, which is called after
+    /// waiting for the validator and before the commit.
+    pub(crate) async fn insert(
         &self,
-        stream: &Arc<Stream>,
+        stream: &Arc<BatchStream>,
         body: Bytes,
-        mut still_may: impl FnMut() -> Result<(), ApiError>,
-    ) -> Result<(Inserted, bool), ApiError> {
-        for _ in 0..MAX_STALE {
-            let check = stream.check();
+        mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
+    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        for _ in 0..MAX_STALE_RETRIES {
+            let current = stream.validator();
             let parsed = match stream.served.retired {
-                Some(_) => Err(ApiError::retired()),
-                None => self.parse(stream, &check, body.clone(), &mut still_may).await,
+                Some(_) => Err(BatchApiError::retired()),
+                None => self.parse(stream, &current, body.clone(), &mut reauthorize).await,
             };
-            let Parsed { body: InsertBody { return_entry_ids, rows, .. }, keyed, _room } = match parsed {
+            let ValidatedInsert { body: InsertBody { return_entry_ids, rows, .. }, keyed, _permit } = match parsed {
                 Ok(parsed) => parsed,
-                Err(refusal) if matches!(refusal.status, 422 | 503) && stream.check().version != check.version => {
+                Err(error) if matches!(error.status, 422 | 503) && stream.validator().version != current.version => {
                     continue;
                 }
-                Err(refusal) => return self.inserted_before(stream, body, refusal).await,
+                Err(error) => return self.replay_insert_or(stream, body, error).await,
             };
-            still_may()?;
-            match self.commit(stream, &check, rows, keyed).await? {
-                Outcome::Inserted { first, count, ts_us, duplicate } => {
-                    return Ok((Inserted { first, count, ts_us, duplicate }, return_entry_ids));
+            reauthorize()?;
+            match self.commit(stream, &current, rows, keyed).await? {
+                AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
+                    return Ok((CommittedBatch { first, count, ts_us, duplicate }, return_entry_ids));
                 }
-                Outcome::KeyReused => return Err(ApiError::key_reused()),
-                Outcome::ReceiptsFull => return Err(ApiError::too_many_keys()),
-                Outcome::CommitFailed(detail) => {
-                    self.still_served(stream)?;
-                    return Err(ApiError::unavailable(format!("nothing was inserted: {detail}")));
+                AppendOutcome::KeyReused => return Err(BatchApiError::key_reused()),
+                AppendOutcome::ReceiptsFull => return Err(BatchApiError::too_many_keys()),
+                AppendOutcome::CommitFailed(detail) => {
+                    self.check_served(stream)?;
+                    return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
                 }
-                // The writer knows a new validator first; here it is known a moment later.
-                Outcome::Stale => tokio::time::sleep(Duration::from_millis(2)).await,
-                Outcome::Ok { .. } | Outcome::Gap { .. } | Outcome::Lost => {
-                    return Err(ApiError::unavailable("the writer gave no answer to an insert"));
+                // The writer sees a new validator version slightly before the HTTP side does.
+                AppendOutcome::StaleValidator => tokio::time::sleep(Duration::from_millis(2)).await,
+                AppendOutcome::Ok { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
+                    return Err(BatchApiError::unavailable("the writer gave no answer to an insert"));
                 }
             }
         }
-        Err(changed_validator())
+        Err(validator_changed())
     }
 
-    /// A place among the inserts that wait for the published table; `None` where they do not.
+    /// Reserves a slot for an insert that waits until its rows are in the Iceberg table. Returns `None` if the stream's
+    /// inserts do not wait.
     ///
     /// # Errors
-    /// 429 when too many wait, before anything is inserted.
-    pub fn place_for_waiting(&self, stream: &Stream) -> Result<Option<[OwnedSemaphorePermit; 2]>, ApiError> {
+    /// 429 if too many inserts are waiting. Nothing has been inserted at that point.
+    pub(crate) fn reserve_publish_wait(
+        &self,
+        stream: &BatchStream,
+    ) -> Result<Option<[OwnedSemaphorePermit; 2]>, BatchApiError> {
         if !stream.served.settings.inserts_wait {
             return Ok(None);
         }
-        let busy = || ApiError::busy("too many inserts wait for the published table; try again");
-        let place = |of: &Arc<Semaphore>| Arc::clone(of).try_acquire_owned().map_err(|_| busy());
-        // As many as are free beside them, so that a bucket that is away does not keep the inserts of other streams out.
-        let its_own = MAX_WAITING_INSERTS - stream.waiting_inserts.available_permits();
-        if its_own >= self.waiting_inserts.available_permits() {
+        let busy = || BatchApiError::busy("too many inserts wait for the published table; try again");
+        let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_owned().map_err(|_| busy());
+        // A stream may hold only as many slots as remain free, so that one unreachable bucket cannot block inserts into
+        // other streams.
+        let held_by_stream = MAX_WAITING_INSERTS - stream.waiting_inserts.available_permits();
+        if held_by_stream >= self.waiting_inserts.available_permits() {
             return Err(busy());
         }
-        Ok(Some([place(&stream.waiting_inserts)?, place(&self.waiting_inserts)?]))
+        Ok(Some([acquire(&stream.waiting_inserts)?, acquire(&self.waiting_inserts)?]))
     }
 
-    /// Waits until what was inserted by a request that began at `began` is in the published table.
+    /// Waits until a committed batch is in the stream's Iceberg table. The timeout counts from `started`, the start of
+    /// the request.
     ///
     /// # Errors
-    /// 503 when it is not there in time.
-    pub async fn acknowledge(&self, stream: &Stream, inserted: &Inserted, began: Instant) -> Result<(), ApiError> {
-        match self.directory.published(stream.journal_id, inserted.end(), began + MAX_TABLE_WAIT) {
+    /// 503 if the batch is not published in time.
+    pub(crate) async fn wait_published(
+        &self,
+        stream: &BatchStream,
+        inserted: &CommittedBatch,
+        started: Instant,
+    ) -> Result<(), BatchApiError> {
+        match self.directory.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
-            // It was stopped meanwhile, and nobody publishes its rows until it is served again.
-            None => Err(ApiError::unavailable(
+            // The stream was stopped meanwhile, and its rows are not published until it is served again.
+            None => Err(BatchApiError::unavailable(
                 "the entries are stored on this machine, and the stream went out of service before they were in the published \
                  table; insert them again with the same idempotency key when it is back",
             )),
         }
     }
 
-    /// What the same insert did that is refused now: since then the stream may have got another validator or other columns,
-    /// or been retired.
-    async fn inserted_before(
+    /// Returns the result of an earlier identical insert, or else `error`. A retry can be rejected although the
+    /// original succeeded, if the validator or schema has changed or the stream was retired since.
+    async fn replay_insert_or(
         &self,
-        stream: &Stream,
+        stream: &BatchStream,
         body: Bytes,
-        refusal: ApiError,
-    ) -> Result<(Inserted, bool), ApiError> {
-        if !matches!(refusal.status, 409 | 413 | 422 | 503) {
-            return Err(refusal);
+        error: BatchApiError,
+    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        if !matches!(error.status, 409 | 413 | 422 | 503) {
+            return Err(error);
         }
-        let Some(Signature { keyed, return_entry_ids }) = self.sign(Operation::Insert, body).await? else {
-            return Err(refusal);
+        let Some(RequestFingerprint { keyed, return_entry_ids }) =
+            self.fingerprint(IdempotentOperation::Insert, body).await?
+        else {
+            return Err(error);
         };
         let (id, body_hash) = (stream.journal_id, keyed.body_hash);
-        match self.errand(move |office| office.receipt(id, &keyed, now_us())).await? {
-            Some(Receipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
-                Ok((Inserted { first, count, ts_us, duplicate: true }, return_entry_ids))
+        match self.run_command(move |office| office.receipt(id, &keyed, now_us())).await? {
+            Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
+                Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
             }
-            Some(_) => Err(ApiError::key_reused()),
-            None => Err(refusal),
+            Some(_) => Err(BatchApiError::key_reused()),
+            None => Err(error),
         }
     }
 
-    /// The compiled validator, if there is one. The first insert since the start compiles it, apart from all who do not need it.
+    /// Returns the stream's compiled validator, if it has one. The first insert after startup compiles it on a blocking
+    /// thread.
     ///
     /// # Errors
-    /// 503 if the expression was good for an earlier version of the broker and is not for this one: nothing can be checked.
-    async fn validator(&self, stream: &Stream, check: &Check) -> Result<Option<Arc<Validator>>, ApiError> {
-        let Some(source) = &check.source else { return Ok(None) };
+    /// 503 if a validator stored by an earlier broker version no longer compiles.
+    async fn validator(
+        &self,
+        stream: &BatchStream,
+        current: &VersionedValidator,
+    ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
+        let Some(source) = &current.source else { return Ok(None) };
         let compile = || {
             let (source, stream) = (source.clone(), stream.served.name.clone());
-            self.compiling.run(move || {
-                Ok(Validator::compile(&source).map(Arc::new).map_err(|error| {
+            self.compile_pool.run(move || {
+                Ok(CelValidator::compile_stored(&source).map(Arc::new).map_err(|error| {
                     tracing::error!(%error, stream, "a recorded validator does not compile any more");
                     error.message
                 }))
             })
         };
-        match check.compiled.get_or_try_init(compile).await? {
+        match current.compiled.get_or_try_init(compile).await? {
             Ok(validator) => Ok(Some(Arc::clone(validator))),
-            Err(why) => Err(ApiError::unavailable(format!(
-                "the stream's validator does not compile in this version of the broker; replace it, or take it away: {why}",
+            Err(reason) => Err(BatchApiError::unavailable(format!(
+                "the stream's validator does not compile in this version of the broker; replace it, or take it away: {reason}",
             ))),
         }
     }
 
-    /// Reads a body and checks its entries, on a thread of its own if that may take long.
+    /// Parses a body and validates its entries: inline if that is cheap, otherwise on a blocking thread.
     async fn parse(
         &self,
-        stream: &Arc<Stream>,
-        check: &Check,
+        stream: &Arc<BatchStream>,
+        current: &VersionedValidator,
         body: Bytes,
-        still_may: impl FnOnce() -> Result<(), ApiError>,
-    ) -> Result<Parsed, ApiError> {
-        let validator = self.validator(stream, check).await?;
-        let is_quick = validator.as_ref().is_none_or(|validator| validator.is_quick(body.len()));
-        let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::blank_bytes);
+        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
+    ) -> Result<ValidatedInsert, BatchApiError> {
+        let validator = self.validator(stream, current).await?;
+        let is_quick = validator.as_ref().is_none_or(|validator| validator.can_run_inline(body.len()));
+        let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::max_null_fill_bytes);
         let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
-        // Before any room is taken, and for as long as the work goes on.
-        let mut turn = None;
+        // The validation slots are acquired before any memory is reserved, and held until validation ends.
+        let mut validator_permits = None;
         if !is_quick {
-            let place = |of: &Arc<Semaphore>| Arc::clone(of).acquire_owned();
-            let places = async { (place(&stream.validating).await, place(&self.validating).await) };
-            let busy = |_| ApiError::busy("too many batches wait for a validator; try again");
-            turn = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, places).await.map_err(busy)?);
-            // It may have been a long wait, and others wait behind it.
-            still_may()?;
-            self.still_served(stream)?;
-            if stream.check().version != check.version {
-                return Err(changed_validator());
+            let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).acquire_owned();
+            let permits = async { (acquire(&stream.validation_slots).await, acquire(&self.validation_slots).await) };
+            let busy = |_| BatchApiError::busy("too many batches wait for a validator; try again");
+            validator_permits = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, permits).await.map_err(busy)?);
+            // The wait may have been long, so re-check the preconditions before spending a slot that others wait for.
+            reauthorize()?;
+            self.check_served(stream)?;
+            if stream.validator().version != current.version {
+                return Err(validator_changed());
             }
         }
         let (stream, body_bytes) = (Arc::clone(stream), body.len());
         let parse = move || {
-            let _turn = turn;
-            let (schema, until) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION);
-            let (parsed, misfits) = PARSER.with_borrow_mut(|parser| body::read_insert(&body, schema, parser))?;
-            if !misfits.is_empty() {
-                return Err(Validator::refusal(validator.as_deref(), &parsed.rows, misfits, until));
+            let _validator_permits = validator_permits;
+            let (schema, deadline) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION_TIMEOUT);
+            let (parsed, invalid) =
+                PARSER.with_borrow_mut(|parser| body::parse_insert_partial(&body, schema, parser))?;
+            if !invalid.is_empty() {
+                return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));
             }
-            let keyed = parsed.key.clone().map(|key| Keyed {
-                operation: Operation::Insert,
+            let keyed = parsed.key.clone().map(|key| IdempotencyKey {
+                operation: IdempotentOperation::Insert,
                 key,
                 body_hash: Sha256::digest(&body).into(),
             });
             if let Some(validator) = &validator {
-                validator.check(&parsed.rows, until)?;
+                validator.check(&parsed.rows, deadline)?;
             }
             Ok((parsed, keyed))
         };
-        // What is not needed is given back.
-        let most = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
-        let is_small = most <= INLINE_BODY_BYTES;
-        let room = if is_small { None } else { Some(self.rows.take(most).await?) };
-        let (body, keyed) = if is_small && is_quick { parse()? } else { self.apart(parse).await? };
-        Ok(Parsed { _room: room.and_then(|room| room::keep(room, body.rows.body.len())), body, keyed })
+        // Reserve the worst-case size of the rows; the excess is released after parsing.
+        let max_bytes = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
+        let is_small = max_bytes <= INLINE_BODY_BYTES;
+        let permit = if is_small { None } else { Some(self.row_budget.reserve(max_bytes).await?) };
+        let (body, keyed) = if is_small && is_quick { parse()? } else { self.run_blocking(parse).await? };
+        Ok(ValidatedInsert {
+            _permit: permit.and_then(|permit| room::shrink_to(permit, body.rows.body.len())),
+            body,
+            keyed,
+        })
     }
 
-    /// Brings rows to the writer and waits for what becomes of them.
+    /// Queues rows for the writer and waits for the outcome of their commit.
     async fn commit(
         &self,
-        stream: &Stream,
-        check: &Check,
+        stream: &BatchStream,
+        current: &VersionedValidator,
         rows: RowBatch,
-        keyed: Option<Keyed>,
-    ) -> Result<Outcome, ApiError> {
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<AppendOutcome, BatchApiError> {
         let (count, bytes) = (rows.count() as i64, rows.body.len());
         self.reserve(&stream.served, count, bytes).await?;
-        let (token, outcome) = self.answers.ticket();
-        let append = Append {
+        let (token, outcome) = self.waiters.register();
+        let append = AppendRequest {
             stream: stream.journal_id,
-            service: stream.served.counters.service,
+            generation: stream.served.counters.generation,
             token,
             claim: None,
             first_seq: None,
             rows,
             frames: 1,
             ts_us: now_us(),
-            insert: Some(Box::new(Insert { keyed, validator_version: check.version })),
+            insert: Some(Box::new(InsertConditions { idempotency_key: keyed, validator_version: current.version })),
         };
-        if self.jobs.send(Job::Append(append)).is_err() {
-            self.answers.forget(token);
+        if self.jobs.send(WriterJob::Append(append)).is_err() {
+            self.waiters.unregister(token);
             stream.served.counters.queued_rows.fetch_sub(count, Relaxed);
             self.telemetry.writer.queued_bytes.fetch_sub(bytes as i64, Relaxed);
-            return Err(ApiError::unavailable("the broker stops"));
+            return Err(BatchApiError::unavailable("the broker stops"));
         }
-        outcome.await.map_err(|_| ApiError::unavailable("the broker stops"))
+        outcome.await.map_err(|_| BatchApiError::unavailable("the broker stops"))
     }
 
-    /// Waits for room in the writer's queue.
-    async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), ApiError> {
-        let begun = Instant::now();
-        let mut pause = Duration::from_millis(1);
+    /// Reserves capacity in the writer's queue, polling with exponential backoff for up to [`MAX_QUEUE_WAIT`].
+    async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), BatchApiError> {
+        let started = Instant::now();
+        let mut backoff = Duration::from_millis(1);
         loop {
-            if self.directory.catalog().reserve(served, rows, bytes, begun.elapsed()) {
+            if self.directory.catalog().reserve(served, rows, bytes, started.elapsed()) {
                 self.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
                 return Ok(());
             }
-            if begun.elapsed() + pause > MAX_QUEUE_WAIT {
-                return Err(ApiError::busy("the stream's queue is full; try again"));
+            if started.elapsed() + backoff > MAX_QUEUE_WAIT {
+                return Err(BatchApiError::busy("the stream's queue is full; try again"));
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(50));
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_millis(50));
         }
     }
 }

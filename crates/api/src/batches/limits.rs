@@ -1,95 +1,98 @@
-//! Every bound of the batch API (docs/batches.md, "Limits").
+//! Limits of the batch API (`docs/reference/http-api.md`, "Batch limits").
 
 use std::time::Duration;
 
-/// Bytes of a request body.
+/// Maximum size of a request body in bytes.
 pub const MAX_BODY_BYTES: usize = 8 << 20;
 
-/// Entries of one batch.
+/// Maximum number of entries in one batch.
 pub const MAX_ENTRIES: usize = 100_000;
 
-/// Bytes of one entry as sent.
+/// Maximum size of one entry as sent, in bytes.
 pub const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// Arrays and objects inside each other in one entry, itself included.
+/// Maximum nesting depth of arrays and objects in an entry, counting the entry itself.
 pub const MAX_ENTRY_LEVELS: usize = 32;
 
-/// Bytes of a batch as it is stored: declared columns that an entry leaves out are written out.
+/// Maximum size of a batch as canonical rows, in bytes. Columns that an entry omits are written out and count.
 pub const MAX_STORED_BYTES: usize = 64 << 20;
 
-/// Characters of an idempotency key.
+/// Maximum length of an idempotency key in characters.
 pub const MAX_KEY_CHARS: usize = 256;
 
-/// Entries of one erasure.
-pub const MAX_ERASED: usize = 100_000;
+/// Maximum number of entries that one erasure removes.
+pub const MAX_ERASED_ENTRIES: usize = 100_000;
 
-/// Failing entries that an answer names.
+/// Maximum number of invalid entries listed in a 422 response.
 pub const MAX_FAILURES: usize = 100;
 
-/// Rows of one page of a read.
+/// Maximum number of rows in one page of a read.
 pub const MAX_PAGE_ROWS: usize = 10_000;
 
-/// Rows of a page that does not say how many.
+/// Number of rows in a page if the request has no `limit`.
 pub const DEFAULT_PAGE_ROWS: usize = 1_000;
 
-/// Bytes of one page of a read.
+/// Maximum size of one page of a read in bytes.
 pub const MAX_PAGE_BYTES: usize = 8 << 20;
 
-/// The longest wait of a long poll.
-pub const MAX_WAIT: Duration = Duration::from_secs(30);
+/// Maximum `wait` of a long poll.
+pub const MAX_POLL_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a read with a filter may look for rows before it answers with how far it came.
-pub const MAX_SCAN: Duration = Duration::from_secs(2);
+/// Time after which a filtered read stops scanning and responds with the cursor it has reached.
+pub const MAX_FILTERED_SCAN: Duration = Duration::from_secs(2);
 
-/// The same without a filter, where many share a slow bucket: what a request has read is lost when its time is over.
-pub const MAX_PLAIN_SCAN: Duration = Duration::from_secs(10);
+/// Time after which an unfiltered read responds with the rows it has. On a slow bucket, reading on until the request
+/// timeout would lose them all.
+pub const MAX_UNFILTERED_SCAN: Duration = Duration::from_secs(10);
 
-/// How long an insert waits for room in the writer's queue.
+/// How long a request waits for capacity in the writer's queue or in a memory budget.
 pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5);
 
-/// How long after its beginning an insert waits for the published table, where its stream wants that: less than a request may
-/// take.
-pub const MAX_TABLE_WAIT: Duration = Duration::from_secs(35);
+/// How long after its start an insert waits for its rows to reach the Iceberg table. Shorter than the request timeout.
+pub const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(35);
 
-/// Inserts that wait for it at the same time. With all [`MAX_WAITERS`] there are HTTP connections left for others.
+/// Maximum number of inserts waiting for an Iceberg commit. Together with [`MAX_WAITING_READS`] this leaves HTTP
+/// connections free for other requests.
 pub const MAX_WAITING_INSERTS: usize = 192;
 
-/// Requests that wait for rows, or follow a stream, at the same time: three quarters of the HTTP connections there may
-/// be, so that waiting readers never keep everybody else out.
-pub const MAX_WAITERS: usize = 768;
+/// Maximum number of concurrent long polls and event streams: three quarters of the default HTTP connection limit, so
+/// that waiting readers cannot lock out other clients.
+pub const MAX_WAITING_READS: usize = 768;
 
-/// Bytes that an answer has in any case.
-pub const FREE_ANSWER_BYTES: usize = 64 << 10;
+/// Responses up to this many bytes are not charged to the memory budget.
+pub const UNMETERED_RESPONSE_BYTES: usize = 64 << 10;
 
-/// How long a single row of more bytes than that waits for room: it is in memory meanwhile.
-pub const MAX_ANSWER_WAIT: Duration = Duration::from_millis(250);
+/// How long a single row larger than [`UNMETERED_RESPONSE_BYTES`] waits for memory budget. Short, because the row is
+/// already in memory.
+pub const MAX_RESPONSE_MEMORY_WAIT: Duration = Duration::from_millis(250);
 
-/// Bodies above this size are parsed on a thread of their own.
+/// Bodies larger than this many bytes are parsed on a blocking thread.
 pub const INLINE_BODY_BYTES: usize = 32 << 10;
 
-/// Such threads at the same time.
+/// Maximum number of bodies parsed on blocking threads at once.
 pub const MAX_PARSING: usize = 4;
 
-/// How many of them one stream's validator may have: it can keep each for seconds.
+/// Maximum number of parsing threads that one stream's validator may occupy, as a run can take seconds.
 pub const MAX_VALIDATING: usize = MAX_PARSING / 2;
 
-/// Bodies of erasures above [`INLINE_BODY_BYTES`] that are read at once; the others wait.
-pub const MAX_LONG_ERASURES: usize = 2;
+/// Maximum number of erasure bodies larger than [`INLINE_BODY_BYTES`] that are parsed at once.
+pub const MAX_LARGE_ERASURES: usize = 2;
 
-/// Validators that are compiled at once; the others wait.
+/// Maximum number of validators compiled at once.
 pub const MAX_COMPILING: usize = 4;
 
-/// Streams that are created at once; the others wait.
-pub const MAX_CHANGING: usize = 4;
+/// Maximum number of streams created or reopened at once.
+pub const MAX_CREATING: usize = 4;
 
-/// Streams that are deleted at once; the others wait.
+/// Maximum number of streams deleted at once.
 pub const MAX_DELETING: usize = 4;
 
-/// Requests that work on tables and documents in buckets at once, and as many on disks; the others of that kind wait.
-pub const MAX_IN_STORES: usize = 4;
+/// Maximum number of requests accessing tables and stream metadata at once. Applies separately to buckets and to local
+/// disks.
+pub const MAX_STORE_TASKS: usize = 4;
 
-/// Deleted streams whose files and tables are taken away at once; the others wait.
-pub const MAX_CLEARING: usize = 4;
+/// Maximum number of deleted streams whose files and tables are removed at once.
+pub const MAX_REMOVING: usize = 4;
 
-/// Streams on one page of the list.
+/// Maximum number of streams or erasures in one page of a listing.
 pub const MAX_LISTED: usize = 1_000;

@@ -1,9 +1,8 @@
-//! The batch API without its HTTP: positions and cursors, requests and answers, validators, inserts, reads and
-//! erasures (docs/batches.md).
+//! The transport-independent part of the batch API: cursors, inserts, validators, reads and erasures
+//! (`docs/reference/http-api.md`).
 //!
-//! What is a function of bytes is in files of its own ([`token`], [`body`], [`validator`], [`render`]); [`Service`]
-//! puts them together with the writer and the readers. Every row is an ordinary row of the log: an insert is a frame
-//! of one more kind of publisher, a read is a replay.
+//! [`BatchService`] connects the pure parsing and rendering modules to the journal's writer and readers. Entries are
+//! ordinary rows: an insert is appended like a publish frame, and a read is a replay.
 
 mod answers;
 pub mod body;
@@ -38,9 +37,9 @@ pub mod token;
 mod utc;
 pub mod validator;
 
-pub use answers::{Answers, HTTP_SHARD};
-pub use directory::{Created, Directory, FirstValidator};
-pub use erase::view as view_erasure;
-pub use error::ApiError;
-pub use helper::with_helper;
-pub use service::{Check, Service, Stream};
+pub use answers::{CommitWaiters, HTTP_SHARD_ID};
+pub use directory::{InitialValidator, StreamCreation, StreamDirectory};
+pub use erase::erasure_view as view_erasure;
+pub use error::BatchApiError;
+pub use helper::try_spawn_blocking;
+pub use service::{BatchService, BatchStream, VersionedValidator};

@@ -1,110 +1,110 @@
-//! Long answers, written piece by piece as they are taken. Nothing of them is in memory but what they are made from.
+//! Iterators that render large responses lazily, one chunk at a time, so that the whole response is never in memory.
 
 use std::sync::Arc;
 
-use super::error::ApiError;
-use super::render::{self, Inserted};
-use super::service::Stream;
-use super::shared::Shared;
-use super::table::Table;
+use super::error::BatchApiError;
+use super::render::{self, CommittedBatch};
+use super::service::BatchStream;
+use super::shared::SharedPage;
+use super::table::ArrowResponseEncoder;
 
-/// Bytes of a piece, or a little more.
-const PIECE_BYTES: usize = 64 << 10;
+/// Target size of a response chunk in bytes; the last row may exceed it.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Entries of a piece of the answer to an insert: about as much.
-const PIECE_ENTRIES: i64 = 500;
+/// Entries per chunk of an insert response, which comes to roughly [`CHUNK_BYTES`].
+const CHUNK_ENTRIES: i64 = 500;
 
-/// The answer to an insert, with every entry's id, cursor and offset.
-pub struct InsertedEntries {
-    stream: Arc<Stream>,
-    inserted: Inserted,
-    /// The next entry; `None` once the answer is complete.
+/// Renders an insert response that lists every entry's id, cursor and offset.
+pub struct InsertResponseChunks {
+    stream: Arc<BatchStream>,
+    inserted: CommittedBatch,
+    /// Offset of the next entry to render; `None` once the response is complete.
     next: Option<i64>,
 }
 
-impl InsertedEntries {
-    /// The answer to this insert.
+impl InsertResponseChunks {
+    /// Creates the response for a committed batch.
     #[must_use]
-    pub fn new(stream: Arc<Stream>, inserted: Inserted) -> Self {
+    pub(crate) fn new(stream: Arc<BatchStream>, inserted: CommittedBatch) -> Self {
         Self { stream, inserted, next: Some(inserted.first) }
     }
 }
 
-impl Iterator for InsertedEntries {
+impl Iterator for InsertResponseChunks {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
         let from = self.next?;
-        let until = self.inserted.end().min(from + PIECE_ENTRIES);
+        let until = self.inserted.end().min(from + CHUNK_ENTRIES);
         self.next = Some(until).filter(|until| *until < self.inserted.end());
-        Some(render::inserted_part(&self.stream.tokens, &self.inserted, from..until))
+        Some(render::insert_response_chunk(&self.stream.tokens, &self.inserted, from..until))
     }
 }
 
-/// The rows of a page as lines.
-pub struct Lines {
-    stream: Arc<Stream>,
-    page: Arc<Shared>,
-    /// Which of its runs of frames, and the byte in it.
-    at: (usize, usize),
+/// Renders a page of rows as newline-delimited JSON.
+pub struct NdjsonChunks {
+    stream: Arc<BatchStream>,
+    page: Arc<SharedPage>,
+    /// Index of the current buffer in the page's frames, and the byte position within that buffer.
+    position: (usize, usize),
 }
 
-impl Lines {
-    /// The lines of this page.
+impl NdjsonChunks {
+    /// Starts at the first row of `page`.
     #[must_use]
-    pub fn new(stream: Arc<Stream>, page: Arc<Shared>) -> Self {
-        Self { stream, page, at: (0, 0) }
+    pub(crate) fn new(stream: Arc<BatchStream>, page: Arc<SharedPage>) -> Self {
+        Self { stream, page, position: (0, 0) }
     }
 }
 
-impl Iterator for Lines {
+impl Iterator for NdjsonChunks {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        while let Some(frames) = self.page.frames.get(self.at.0) {
-            let taken = render::lines_until(&mut out, &self.stream.tokens, &frames[self.at.1..], PIECE_BYTES);
-            self.at.1 += taken;
-            if out.len() >= PIECE_BYTES {
+        while let Some(frames) = self.page.frames.get(self.position.0) {
+            let consumed = render::ndjson_until(&mut out, &self.stream.tokens, &frames[self.position.1..], CHUNK_BYTES);
+            self.position.1 += consumed;
+            if out.len() >= CHUNK_BYTES {
                 break;
             }
-            self.at = (self.at.0 + 1, 0);
+            self.position = (self.position.0 + 1, 0);
         }
         (!out.is_empty()).then_some(out)
     }
 }
 
-/// The rows of a page as an Arrow IPC stream.
-pub struct RecordBatches {
-    table: Option<Table>,
-    page: Arc<Shared>,
-    /// Which of its runs of frames.
+/// Renders a page of rows as an Arrow IPC stream.
+pub struct ArrowChunks {
+    encoder: Option<ArrowResponseEncoder>,
+    page: Arc<SharedPage>,
+    /// Index of the next buffer in the page's frames.
     next: usize,
 }
 
-impl RecordBatches {
-    /// The stream of this page, whose columns are those of `stream`'s table.
+impl ArrowChunks {
+    /// Starts an Arrow IPC stream for `page` with the schema of `stream`'s Iceberg table.
     ///
     /// # Errors
-    /// Those of [`Table::new`].
-    pub fn new(stream: &Stream, page: Arc<Shared>) -> Result<Self, ApiError> {
-        Ok(Self { table: Some(Table::new(stream)?), page, next: 0 })
+    /// As [`ArrowResponseEncoder::new`].
+    pub(crate) fn new(stream: &BatchStream, page: Arc<SharedPage>) -> Result<Self, BatchApiError> {
+        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream)?), page, next: 0 })
     }
 }
 
-impl Iterator for RecordBatches {
-    type Item = Result<Vec<u8>, ApiError>;
+impl Iterator for ArrowChunks {
+    type Item = Result<Vec<u8>, BatchApiError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let frames = self.page.frames.get(self.next..=self.next).unwrap_or_default();
         if frames.is_empty() {
-            return self.table.take().map(Table::finish);
+            return self.encoder.take().map(ArrowResponseEncoder::finish);
         }
-        let piece = self.table.as_mut()?.page(frames);
-        match piece {
-            Ok((_, is_cut)) => self.next += usize::from(!is_cut),
-            Err(_) => self.table = None,
+        let chunk = self.encoder.as_mut()?.encode(frames);
+        match chunk {
+            Ok((_, is_partial)) => self.next += usize::from(!is_partial),
+            Err(_) => self.encoder = None,
         }
-        Some(piece.map(|(bytes, _)| bytes))
+        Some(chunk.map(|(bytes, _)| bytes))
     }
 }

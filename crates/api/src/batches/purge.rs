@@ -1,125 +1,128 @@
-//! Taking the bytes of erased rows away: out of the journal, out of files and tables, and out of what is free.
+//! Background purge of erased rows from the journal (including its free pages and WAL), the Parquet files and the
+//! Iceberg table.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{PurgeAt, Renewal};
-use streamcast_sys::telemetry::{is_obstacle_news, now_us};
+use streamcast_journal::{PurgeCursor, WalResetOutcome};
+use streamcast_sys::telemetry::{now_us, should_log_blocker};
 use tokio::sync::Notify;
 
-use super::change::TRY_AGAIN;
-use super::error::ApiError;
-use super::service::Service;
+use super::change::RETRY_INTERVAL;
+use super::error::BatchApiError;
+use super::service::BatchService;
 
-/// How long is waited before what is left is looked at again: twice as long each time, since it may be there for as long
-/// as the table's readers have.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
-const LAST_WAIT: Duration = Duration::from_secs(10);
+/// Bounds of the exponential backoff between purge passes. Rows can stay in old files for the whole grace period of the
+/// table's readers.
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// How often the journal's free pages are overwritten and its log begins anew, at most: commits wait for the latter.
-const SCRUB_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between scrubs, which overwrite the journal's free pages and reset the WAL. Commits stall during
+/// the reset.
+const MIN_SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The least time between two times of overwriting, as a multiple of what the last one took: there may be gigabytes.
+/// The pause after a scrub is at least this multiple of its duration, as there can be gigabytes of free pages.
 const SCRUB_PAUSE_FACTOR: u32 = 10;
 
-/// How often, and how long at a time, it is tried to begin the log anew: a pass that moves it may be in the way.
-const RENEW_EVERY: Duration = Duration::from_millis(50);
-const RENEW_PATIENCE: Duration = Duration::from_secs(5);
+/// Retry interval and timeout for resetting the WAL, which fails while a checkpoint is running.
+const WAL_RESET_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const WAL_RESET_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The streams that are being purged. Each has one task, however many erasures there are.
+/// The running purge tasks: at most one per stream, however many erasures are pending.
 #[derive(Default)]
-pub(super) struct Purges {
-    running: Mutex<HashMap<u32, Running>>,
-    /// Held while the journal is scrubbed.
-    scrubs: tokio::sync::Mutex<Scrubs>,
+pub(super) struct PurgeTasks {
+    running: Mutex<HashMap<u32, PurgeTask>>,
+    /// Locked for the duration of a journal scrub.
+    scrubs: tokio::sync::Mutex<JournalScrubState>,
 }
 
-/// The purge of one stream.
+/// Handle to the purge task of one stream.
 #[derive(Default)]
-struct Running {
-    /// Tells its task that there is more to do.
-    more: Arc<Notify>,
-    /// When the oldest erasure was made that is not purged, in microseconds.
+struct PurgeTask {
+    /// Notifies the task of a new erasure.
+    wakeup: Arc<Notify>,
+    /// Time of the stream's oldest unpurged erasure, in microseconds since the Unix epoch.
     since_us: Option<i64>,
 }
 
-/// What was done about bytes that are left in what is free. It is done for all streams at once: each counts what began after
-/// its batches were rewritten.
+/// Progress of scrubbing the journal's free pages and WAL. Scrubs are shared: a stream can rely on any scrub that
+/// started after its batches were rewritten.
 #[derive(Default)]
-struct Scrubs {
-    /// When the free pages were last begun to be overwritten, and how long that took.
+struct JournalScrubState {
+    /// Start time and duration of the last pass that overwrote the free pages.
     overwritten: Option<(Instant, Duration)>,
-    /// When that had begun behind which the log began anew.
-    done: Option<Instant>,
-    /// When the log could not begin anew because somebody read it.
-    read: Option<Instant>,
+    /// Start time of the last overwrite pass that was followed by a successful WAL reset.
+    completed: Option<Instant>,
+    /// Last time an open read transaction prevented the WAL reset.
+    blocked_at: Option<Instant>,
 }
 
-impl Scrubs {
-    /// Whether the free pages are to be overwritten now, for batches that were rewritten at `since`.
+impl JournalScrubState {
+    /// Returns true if an overwrite pass is needed for batches rewritten at `since` and the rate limit allows one.
     fn is_due(&self, since: Instant) -> bool {
-        self.overwritten.is_none_or(|(began, took)| {
-            began <= since && (began + took).elapsed() >= SCRUB_EVERY.max(took * SCRUB_PAUSE_FACTOR)
+        self.overwritten.is_none_or(|(started, elapsed)| {
+            started <= since && (started + elapsed).elapsed() >= MIN_SCRUB_INTERVAL.max(elapsed * SCRUB_PAUSE_FACTOR)
         })
     }
 
-    /// Whether free pages were overwritten since then, and only the log has to begin anew.
+    /// Returns true if an overwrite pass started after `since`, so that only the WAL reset is left.
     fn is_overwritten(&self, since: Instant) -> bool {
-        self.overwritten.is_some_and(|(began, _)| began > since)
+        self.overwritten.is_some_and(|(started, _)| started > since)
     }
 }
 
-/// How far the journal is purged of a stream's erased rows, by the latest erasure.
-struct Journal {
-    /// Those before this one are purged everywhere.
+/// Progress of purging one stream's erased rows from the journal. Erasures are identified by their marker offsets.
+struct JournalPurgeProgress {
+    /// The oldest erasure that is not yet fully purged.
     oldest: Option<i64>,
-    /// Batches have none of them.
+    /// The latest erasure whose rows have been removed from the journal's batches.
     rewritten: i64,
-    /// Since when.
-    at: Instant,
-    /// Nothing in the file or its log has any of them.
+    /// Time at which the batch rewrite finished.
+    rewritten_at: Instant,
+    /// The latest erasure whose rows are also gone from free pages and the WAL.
     scrubbed: i64,
 }
 
-impl Purges {
-    /// Tells the task of a stream that there is more to do; if there is none, it is the caller's to be it.
+impl PurgeTasks {
+    /// Wakes the stream's purge task if one is running. Otherwise registers a task, which the caller must spawn, and
+    /// returns its wake-up handle.
     fn begin(&self, stream: u32) -> Option<Arc<Notify>> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(purge) = running.get(&stream) {
-            purge.more.notify_one();
+            purge.wakeup.notify_one();
             return None;
         }
-        Some(Arc::clone(&running.entry(stream).or_default().more))
+        Some(Arc::clone(&running.entry(stream).or_default().wakeup))
     }
 
-    /// Ends the task of a stream, unless it was told that there is more to do.
-    fn end(&self, stream: u32, more: &Notify) -> bool {
+    /// Unregisters a stream's purge task and returns true, unless a new erasure has been signalled.
+    fn end(&self, stream: u32, wakeup: &Notify) -> bool {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        let told = futures_util::FutureExt::now_or_never(more.notified()).is_some();
-        if !told {
+        let notified = futures_util::FutureExt::now_or_never(wakeup.notified()).is_some();
+        if !notified {
             running.remove(&stream);
         }
-        !told
+        !notified
     }
 
-    /// When the oldest erasure of all was made that is not purged.
+    /// Time of the oldest unpurged erasure of any stream, in microseconds since the Unix epoch.
     fn oldest_us(&self) -> Option<i64> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner).values().filter_map(|purge| purge.since_us).min()
     }
 
-    /// Notes since when an erasure of a stream waits, or that none does.
-    fn waits_since(&self, stream: u32, since_us: Option<i64>) {
+    /// Records the time of a stream's oldest unpurged erasure, or `None` if all are purged.
+    fn set_pending_since(&self, stream: u32, since_us: Option<i64>) {
         if let Some(purge) = self.running.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&stream) {
             purge.since_us = since_us;
         }
     }
 }
 
-impl Service {
-    /// How long ago the oldest erasure or deletion was made that is not purged, in seconds, rounded up; 0 if all are.
+impl BatchService {
+    /// Age in seconds, rounded up, of the oldest erasure or deletion that is not yet purged; 0 if there is none.
     #[must_use]
-    pub fn unpurged_s(&self) -> usize {
+    pub(crate) fn unpurged_age_s(&self) -> usize {
         let erased_us = self.purges.oldest_us();
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         let deleted_us = recorded.deleted.iter().filter(|it| it.purged_us.is_none()).map(|it| it.deleted_us);
@@ -127,99 +130,106 @@ impl Service {
         usize::try_from(age_us).unwrap_or(0).div_ceil(1_000_000)
     }
 
-    /// Takes the bytes of a stream's erased rows away, in the background, until they are gone.
+    /// Ensures that a background task is purging the stream's erased rows.
     pub(super) fn purge(self: &Arc<Self>, stream: u32) {
-        let Some(more) = self.purges.begin(stream) else { return };
+        let Some(wakeup) = self.purges.begin(stream) else { return };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let _vital = service.telemetry.vitals.of("the task that purges erased rows");
-            let mut journal = Journal { oldest: None, rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
-            let mut wait = FIRST_WAIT;
+            let _vital = service.telemetry.panic_monitor.guard("the task that purges erased rows");
+            let mut progress = JournalPurgeProgress {
+                oldest: None,
+                rewritten: i64::MIN,
+                rewritten_at: Instant::now(),
+                scrubbed: i64::MIN,
+            };
+            let mut backoff = MIN_BACKOFF;
             loop {
-                match service.purge_pass(stream, &mut journal).await {
-                    Ok(false) if service.purges.end(stream, &more) => return,
+                match service.purge_pass(stream, &mut progress).await {
+                    Ok(false) if service.purges.end(stream, &wakeup) => return,
                     Ok(_) => {}
                     Err(error) => {
                         tracing::warn!(%error, stream, "erased rows cannot be purged yet");
-                        wait = TRY_AGAIN;
+                        backoff = RETRY_INTERVAL;
                     }
                 }
-                let told = tokio::time::timeout(wait, more.notified()).await.is_ok();
-                wait = if told { FIRST_WAIT } else { (wait * 2).min(LAST_WAIT) };
+                let notified = tokio::time::timeout(backoff, wakeup.notified()).await.is_ok();
+                backoff = if notified { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
             }
         });
     }
 
-    /// Does what can be done now. Returns whether anything is left to do.
-    async fn purge_pass(&self, stream: u32, journal: &mut Journal) -> Result<bool, ApiError> {
-        let oldest = journal.oldest;
-        let unpurged = self.errand(move |office| office.unpurged(stream, oldest)).await?;
-        self.purges.waits_since(stream, unpurged.map(|(_, _, since_us)| since_us));
+    /// Runs one purge pass. Returns false if the stream has no unpurged erasure.
+    async fn purge_pass(&self, stream: u32, progress: &mut JournalPurgeProgress) -> Result<bool, BatchApiError> {
+        let oldest = progress.oldest;
+        let unpurged = self.run_command(move |office| office.unpurged(stream, oldest)).await?;
+        self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
         let Some((first, newest, _)) = unpurged else { return Ok(false) };
-        journal.oldest = Some(first);
-        if newest > journal.rewritten {
-            self.directory().purge_soon(stream);
-            let mut from = Some(PurgeAt::since(first.max(journal.rewritten + 1)));
+        progress.oldest = Some(first);
+        if newest > progress.rewritten {
+            self.directory().request_purge(stream);
+            let mut from = Some(PurgeCursor::since(first.max(progress.rewritten + 1)));
             while let Some(at) = from {
-                from = self.writing_errand(move |office| office.purge_step(stream, at)).await?;
+                from = self.run_write_command(move |office| office.purge_step(stream, at)).await?;
                 tokio::task::yield_now().await;
             }
-            (journal.rewritten, journal.at) = (newest, Instant::now());
+            (progress.rewritten, progress.rewritten_at) = (newest, Instant::now());
         }
-        if journal.rewritten > journal.scrubbed && self.scrub(journal.at).await? {
-            journal.scrubbed = journal.rewritten;
+        if progress.rewritten > progress.scrubbed && self.scrub(progress.rewritten_at).await? {
+            progress.scrubbed = progress.rewritten;
         }
-        let through = self.directory().purged_through(stream).map(|through| through.min(journal.scrubbed));
+        let through = self.directory().purged_through(stream).map(|through| through.min(progress.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
-            self.writing_errand(move |office| office.note_purged(stream, first..=through, now_us())).await?;
+            self.run_write_command(move |office| office.mark_purged(stream, first..=through, now_us())).await?;
             if through >= newest {
-                self.purges.waits_since(stream, None);
+                self.purges.set_pending_since(stream, None);
             }
         }
-        // What is left, or that nothing is, is found out by the next pass.
+        // The next pass finds out whether anything is left.
         Ok(true)
     }
 
-    /// Overwrites what rows have left in the journal that were deleted by now, however often that has to be tried.
-    pub(super) async fn scrub_away(&self) -> Result<(), ApiError> {
-        let (since, mut wait) = (Instant::now(), FIRST_WAIT);
+    /// Scrubs the journal of all rows deleted so far, retrying with backoff until a scrub completes.
+    pub(super) async fn scrub_until_done(&self) -> Result<(), BatchApiError> {
+        let (since, mut backoff) = (Instant::now(), MIN_BACKOFF);
         while !self.scrub(since).await? {
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(LAST_WAIT);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
         Ok(())
     }
 
-    /// Overwrites what is free in the journal, for rows that were sealed have left pages behind. True once that was done after
-    /// `since`, for this stream or another; false if it has to be tried again later.
-    async fn scrub(&self, since: Instant) -> Result<bool, ApiError> {
+    /// Overwrites the journal's free pages, which still hold bytes of evicted rows, and resets the WAL. Returns true
+    /// once a scrub that started after `since` has completed, or false if the caller must retry later.
+    async fn scrub(&self, since: Instant) -> Result<bool, BatchApiError> {
         let mut scrubs = self.purges.scrubs.lock().await;
-        if scrubs.done.is_some_and(|began| began > since) {
+        if scrubs.completed.is_some_and(|started| started > since) {
             return Ok(true);
         }
         if scrubs.is_due(since) {
-            let began = Instant::now();
+            let started = Instant::now();
             let mut first = true;
-            while self.writing_errand(move |office| office.scrub_step(first)).await? {
+            while self.run_write_command(move |office| office.scrub_step(first)).await? {
                 first = false;
                 tokio::task::yield_now().await;
             }
-            scrubs.overwritten = Some((began, began.elapsed()));
+            scrubs.overwritten = Some((started, started.elapsed()));
         }
-        // Commits wait while the log is asked to begin anew.
-        if !scrubs.is_overwritten(since) || scrubs.read.is_some_and(|at| at.elapsed() < SCRUB_EVERY) {
+        // A WAL reset stalls commits, so do not retry soon after a reader blocked one.
+        if !scrubs.is_overwritten(since) || scrubs.blocked_at.is_some_and(|at| at.elapsed() < MIN_SCRUB_INTERVAL) {
             return Ok(false);
         }
-        let until = Instant::now() + RENEW_PATIENCE;
+        let deadline = Instant::now() + WAL_RESET_TIMEOUT;
         loop {
-            match self.errand(|office| office.renew_log()).await? {
-                Renewal::Done => break,
-                Renewal::Moving if Instant::now() < until => tokio::time::sleep(RENEW_EVERY).await,
-                Renewal::Moving => return Ok(false),
-                Renewal::Read => {
-                    scrubs.read = Some(Instant::now());
-                    // No warning: it may be a replay of this process that is slow for once.
-                    if is_obstacle_news("reader", "journal.db") {
+            match self.run_command(|office| office.reset_wal()).await? {
+                WalResetOutcome::Done => break,
+                WalResetOutcome::CheckpointPending if Instant::now() < deadline => {
+                    tokio::time::sleep(WAL_RESET_RETRY_INTERVAL).await
+                }
+                WalResetOutcome::CheckpointPending => return Ok(false),
+                WalResetOutcome::BlockedByReader => {
+                    scrubs.blocked_at = Some(Instant::now());
+                    // Not a warning: the reader may just be a slow replay of this process.
+                    if should_log_blocker("reader", "journal.db") {
                         tracing::info!(
                             "erasures and deletions wait for a transaction that is open on journal.db; if they go on waiting, end \
                              the other process that reads it"
@@ -229,7 +239,7 @@ impl Service {
                 }
             }
         }
-        scrubs.done = scrubs.overwritten.map(|(began, _)| began);
+        scrubs.completed = scrubs.overwritten.map(|(started, _)| started);
         Ok(true)
     }
 }
@@ -239,15 +249,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_pages_are_overwritten_once_for_all_and_not_all_the_time() {
+    fn one_scrub_serves_all_streams_and_is_rate_limited() {
         let now = Instant::now();
         let Some(earlier) = now.checked_sub(Duration::from_secs(60)) else { return };
-        let scrubs = |began, took| Scrubs { overwritten: Some((began, took)), ..Scrubs::default() };
-        assert!(Scrubs::default().is_due(now) && !Scrubs::default().is_overwritten(now));
+        let scrubs = |started, elapsed| JournalScrubState {
+            overwritten: Some((started, elapsed)),
+            ..JournalScrubState::default()
+        };
+        assert!(JournalScrubState::default().is_due(now) && !JournalScrubState::default().is_overwritten(now));
         let second = Duration::from_secs(1);
-        // It was done after the batches were rewritten: nothing but the log is left.
+        // The overwrite pass ran after the batches were rewritten, so only the WAL reset is left.
         assert!(!scrubs(now, second).is_due(earlier) && scrubs(now, second).is_overwritten(earlier));
-        // Before them, a while ago and just now, and so that it took long.
+        // The overwrite pass ran before the rewrite: long ago, just now, or long ago but slowly.
         assert!(scrubs(earlier, second).is_due(now) && !scrubs(earlier, second).is_overwritten(now));
         assert!(!scrubs(now, Duration::ZERO).is_due(now));
         assert!(!scrubs(earlier, 10 * second).is_due(now));

@@ -1,4 +1,4 @@
-//! Reading a stream by cursor: pages of the log, and waiting for more at its head.
+//! Paged reads by cursor, and long polling at the head of a stream.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -6,458 +6,481 @@ use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use streamcast_journal::reader::{Allowance, Page, PageRequest, RowFilter};
-use streamcast_proto::schema::{Filter, Predicate};
-use streamcast_proto::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
+use streamcast_journal::reader::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget};
+use streamcast_proto::schema::{CompiledFilter, RowFilter};
+use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::answers::Watch;
-use super::error::ApiError;
-use super::limits::{MAX_PAGE_BYTES, MAX_PLAIN_SCAN, MAX_SCAN, MAX_WAITERS};
+use super::answers::StreamWatch;
+use super::error::BatchApiError;
+use super::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use super::render;
-use super::room::Taken;
-use super::service::{Service, Stream};
-use super::shared::{AsOf, Question, Shared};
+use super::room::MemoryReservation;
+use super::service::{BatchService, BatchStream};
+use super::shared::{ReadCacheKey, ReadSnapshot, SharedPage};
 
-/// Bytes that are asked of the readers at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// Maximum bytes requested from the journal's readers in one call.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// What an answer has more than the frames of its rows, in bytes: for each row its id and cursor with the names of all
-/// members, and once its own cursor and the head.
-pub(super) const ROW_MORE_BYTES: usize = 96;
-const PAGE_MORE_BYTES: usize = 128;
+/// Bytes that a JSON response adds to each row frame (id, cursor and member names). `PAGE_OVERHEAD_BYTES` is added once
+/// per page.
+pub(super) const ROW_OVERHEAD_BYTES: usize = 96;
+const PAGE_OVERHEAD_BYTES: usize = 128;
 
-/// Items between a reader and the head up to which it is served in rounds with the others there.
-pub(super) const NEAR_ITEMS: i64 = 1_000;
+/// A reader at most this many offsets behind the head shares timed reads with the other readers there.
+pub(super) const NEAR_HEAD_OFFSETS: i64 = 1_000;
 
-/// Where a read starts and which rows it gives.
+/// Start position, row limit and filter of a read.
 #[derive(Clone)]
-pub struct Wanted {
-    /// The boundary to start at; `None` for the origin.
+pub struct ReadRequest {
+    /// Offset to start at, or `None` for the earliest available row.
     pub after: Option<i64>,
-    /// The most rows.
+    /// Maximum number of rows to return.
     pub limit: usize,
-    /// Which rows; all if absent.
-    pub filter: Option<RowFilter>,
-    /// Whether the reader would wait for rows: such ones come back in crowds.
+    /// Row filter; `None` returns all rows.
+    pub filter: Option<ReplayFilter>,
+    /// True for long polls and event streams. Such readers tend to reconnect together, so their catch-up reads are
+    /// shared.
     pub is_following: bool,
 }
 
-impl Wanted {
-    /// The boundary to start at and the items from there to `until`, if all of them are wanted.
-    pub(super) fn behind(&self, until: i64) -> Option<(i64, i64)> {
+impl ReadRequest {
+    /// Returns the start offset and its distance to `until`, or `None` if the read is filtered or has no start offset
+    /// up to `until`.
+    pub(super) fn lag(&self, until: i64) -> Option<(i64, i64)> {
         let after = self.after.filter(|after| self.filter.is_none() && *after <= until)?;
         Some((after, until - after))
     }
 
-    /// What others have to ask to get the same answer from a stream that ends at `until`.
-    fn question(&self, stream: &Stream, until: i64, max_bytes: usize, turn: Option<Instant>) -> Option<Question> {
-        let (after, items) = self.behind(until)?;
-        let as_of = if items <= NEAR_ITEMS {
-            turn.map_or(AsOf::End(until), |turn| AsOf::Turn(turn, stream.left_out()))
+    /// Returns the key under which identical reads of a stream ending at `until` share one result, or `None` if this
+    /// read is not shared.
+    fn cache_key(
+        &self,
+        stream: &BatchStream,
+        until: i64,
+        max_bytes: usize,
+        tick: Option<Instant>,
+    ) -> Option<ReadCacheKey> {
+        let (after, offsets) = self.lag(until)?;
+        let as_of = if offsets <= NEAR_HEAD_OFFSETS {
+            tick.map_or(ReadSnapshot::End(until), |tick| ReadSnapshot::Tick(tick, stream.skipped_offsets()))
         } else if !self.is_following {
             return None;
-        } else if items > self.limit as i64 {
-            AsOf::Past(stream.left_out())
+        } else if offsets > self.limit as i64 {
+            ReadSnapshot::Past(stream.skipped_offsets())
         } else {
-            AsOf::End(until)
+            ReadSnapshot::End(until)
         };
-        Some(Question {
+        Some(ReadCacheKey {
             stream: stream.journal_id,
             floor: stream.served.floor,
             after,
-            as_of,
+            snapshot: as_of,
             limit: self.limit,
             max_bytes,
         })
     }
 }
 
-/// What a read found.
+/// The rows that one read returned, with the position to continue from.
 #[derive(Debug, Default)]
-pub struct Found {
-    /// Row frames in order.
+pub struct ReadPage {
+    /// Buffers of WebSocket row frames, in offset order.
     pub frames: Vec<Vec<u8>>,
-    /// How many rows.
+    /// Number of rows in `frames`.
     pub rows: usize,
-    /// The boundary after what was looked at; `None` at the origin of an empty stream.
+    /// Offset after the last one scanned; `None` if the stream is empty.
     pub next: Option<i64>,
-    /// The head when the read was made.
+    /// End offset of the stream at the time of the read; `None` if the stream is empty.
     pub head: Option<i64>,
-    /// The room that an answer with them has.
-    pub room: Taken,
+    /// Memory budget held for the response.
+    pub reservation: MemoryReservation,
 }
 
-impl Stream {
-    /// A `where` document, compiled: 400 if it is none, or does not suit the stream.
-    pub(super) fn predicate(&self, text: &str) -> Result<Arc<Predicate>, ApiError> {
-        let refuse = |error: &dyn std::error::Error| ApiError::new(400, "invalid_where", error.to_string());
-        let filter = Filter::parse(text).map_err(|error| refuse(&error))?;
-        Predicate::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| refuse(&error))
+impl BatchStream {
+    /// Compiles a `where` filter against the stream's schema. Fails with 400 `invalid_where`.
+    pub(super) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
+        let invalid = |error: &dyn std::error::Error| BatchApiError::new(400, "invalid_where", error.to_string());
+        let filter = RowFilter::parse(text).map_err(|error| invalid(&error))?;
+        CompiledFilter::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| invalid(&error))
     }
 
-    /// The boundary of a cursor.
+    /// Decodes a cursor into the offset of the next row to read.
     ///
     /// # Errors
-    /// 400 `invalid_cursor` if it is not one of this stream.
-    pub fn position(&self, cursor: &str) -> Result<i64, ApiError> {
-        self.tokens.read_cursor(cursor).ok_or_else(ApiError::cursor)
+    /// 400 `invalid_cursor` if the cursor is malformed or belongs to another stream.
+    pub(crate) fn decode_cursor(&self, cursor: &str) -> Result<i64, BatchApiError> {
+        self.tokens.decode_cursor(cursor).ok_or_else(BatchApiError::invalid_cursor)
     }
 }
 
-impl Service {
-    /// The row filter of a `where` document. A long one has room for as long as anybody has the filter.
+impl BatchService {
+    /// Compiles a `where` filter into a row filter. A large filter holds memory budget until it is dropped.
     ///
     /// # Errors
-    /// 400 if it is none, or does not suit the stream; 429 if there is no room.
-    pub fn filter(&self, stream: &Stream, text: &str) -> Result<RowFilter, ApiError> {
+    /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
+    pub(crate) fn filter(&self, stream: &BatchStream, text: &str) -> Result<ReplayFilter, BatchApiError> {
         let predicate = stream.predicate(text)?;
-        let room = self.room_for_filter(&predicate)?;
+        let permit = self.reserve_filter_memory(&predicate)?;
         Ok(Arc::new(move |row: &[u8]| {
-            let _kept = &room;
+            let _permit = &permit;
             predicate.matches(row)
         }))
     }
 
-    /// The room of a long filter: 429 if there is none.
-    pub(super) fn room_for_filter(&self, predicate: &Predicate) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+    /// Charges a large filter to the filter memory budget. Fails with 429 if the budget is exhausted.
+    pub(super) fn reserve_filter_memory(
+        &self,
+        predicate: &CompiledFilter,
+    ) -> Result<Option<OwnedSemaphorePermit>, BatchApiError> {
         let bytes = predicate.memory_bytes();
-        (bytes > Predicate::SMALL_BYTES).then(|| self.filter_room.take_now(bytes)).transpose()
+        (bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES).then(|| self.filter_budget.try_reserve(bytes)).transpose()
     }
 
-    /// Reads up to `wanted.limit` rows or `max_bytes`, before `until` or else the present head. A filter that lets little through
-    /// ends the read after a while with the boundary it has come to.
+    /// Reads at most `request.limit` rows and `max_bytes` bytes below offset `until`, which defaults to the current
+    /// head. A selective filter ends the read after a time limit, at the offset it has reached.
     ///
     /// # Errors
-    /// 400 for a cursor beyond the head, 410 for one whose rows are gone, 503 when the log cannot be read.
-    pub async fn read_until(
+    /// 400 for a cursor beyond the head, 410 for an expired cursor, 503 if the log cannot be read.
+    pub(crate) async fn read_until(
         &self,
-        stream: &Stream,
-        wanted: &Wanted,
+        stream: &BatchStream,
+        request: &ReadRequest,
         until: Option<i64>,
         max_bytes: usize,
-    ) -> Result<Found, ApiError> {
+    ) -> Result<ReadPage, BatchApiError> {
         let until = until.unwrap_or_else(|| stream.end());
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
-        // Without an item the origin is the end. A cursor before it is of rows that had gone before a restore.
-        if wanted.after.map_or(head.is_none(), |after| after == until) {
-            return Ok(Found { next: head, head, ..Found::default() });
+        // In an empty stream the start is also the end. An earlier cursor refers to rows that were dropped before a
+        // restore.
+        if request.after.map_or(head.is_none(), |after| after == until) {
+            return Ok(ReadPage { next: head, head, ..ReadPage::default() });
         }
-        let start = self.start(stream, wanted.after, until).await?;
-        self.rows(stream, wanted, (start, until), max_bytes).await
+        let start = self.resolve_start(stream, request.after, until).await?;
+        self.read_range(stream, request, (start, until), max_bytes).await
     }
 
-    /// As [`Service::read_until`], up to so many bytes, together with everybody who reads just this near the head, or on
-    /// the way there. Who was [gathered](Service::gather) for the moment `turn` gets what the first of that turn has read.
-    /// The head of an answer that ends before it may be an earlier one.
+    /// Like [`BatchService::read_until`], but identical concurrent reads share one result. Readers that
+    /// [waited](BatchService::wait_for_tick) for the same `tick` get the page of the first of them. A page that ends
+    /// before the head may report an outdated head.
     ///
     /// # Errors
-    /// As [`Service::read_until`].
+    /// As [`BatchService::read_until`].
     pub(super) async fn read_shared(
         &self,
-        stream: &Stream,
-        wanted: &Wanted,
+        stream: &BatchStream,
+        request: &ReadRequest,
         max_bytes: usize,
-        turn: Option<Instant>,
-    ) -> Result<Arc<Shared>, ApiError> {
+        tick: Option<Instant>,
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
         let until = stream.end();
-        let read = || async { self.read_until(stream, wanted, Some(until), max_bytes).await.map(Shared::new) };
-        let Some(question) = wanted.question(stream, until, max_bytes, turn) else { return read().await };
-        let reading = self.reads.of(question, Instant::now());
-        let for_all = || read().inspect(|outcome| self.reads.let_go(question, outcome));
-        let shared = reading.get_or_init(for_all).await.clone()?;
-        if matches!(question.as_of, AsOf::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
-            // Holes have let it come to the end of its time, which is not the end any more.
+        let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(SharedPage::new) };
+        let Some(key) = request.cache_key(stream, until, max_bytes, tick) else { return read().await };
+        let cell = self.read_cache.get_or_insert(key, Instant::now());
+        let read_once = || read().inspect(|outcome| self.read_cache.remove_if_uncacheable(key, outcome));
+        let shared = cell.get_or_init(read_once).await.clone()?;
+        if matches!(key.snapshot, ReadSnapshot::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
+            // Holes let the cached read reach the head of its time, and the stream has grown since. Read again.
             return read().await;
         }
-        if let AsOf::Turn(turn, _) = question.as_of {
-            self.pace.served(turn, Instant::now());
+        if let ReadSnapshot::Tick(tick, _) = key.snapshot {
+            self.ticker.record_served(tick, Instant::now());
         }
         Ok(shared)
     }
 
-    /// Where rows come all the time, waits until the others that follow read too, but no longer than to `deadline`.
-    /// Returns for which moment all of them have waited.
-    pub(super) async fn gather(&self, stream: &Stream, wanted: &Wanted, deadline: Instant) -> Option<Instant> {
+    /// On a stream with frequent commits, sleeps until the next shared read tick or `deadline`. Returns the tick if it
+    /// was reached.
+    pub(super) async fn wait_for_tick(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        deadline: Instant,
+    ) -> Option<Instant> {
         let (end, now) = (stream.end(), Instant::now());
-        wanted.behind(end).filter(|(_, items)| *items <= NEAR_ITEMS)?;
-        if !stream.pulse.is_quick(end, now, self.pace.tick()) {
+        request.lag(end).filter(|(_, offsets)| *offsets <= NEAR_HEAD_OFFSETS)?;
+        if !stream.commit_rate.is_busy(end, now, self.ticker.tick()) {
             return None;
         }
-        let turn = self.pace.next(now);
-        tokio::time::sleep_until(turn.min(deadline).into()).await;
-        (turn <= deadline).then_some(turn)
+        let tick = self.ticker.next(now);
+        tokio::time::sleep_until(tick.min(deadline).into()).await;
+        (tick <= deadline).then_some(tick)
     }
 
-    /// Finds out where a read starts.
-    async fn start(&self, stream: &Stream, after: Option<i64>, until: i64) -> Result<i64, ApiError> {
-        let request = ResolveRequest {
-            offset: after.map_or(Requested::Earliest, Requested::After),
+    /// Resolves a cursor position to the offset at which the replay starts.
+    async fn resolve_start(&self, stream: &BatchStream, after: Option<i64>, until: i64) -> Result<i64, BatchApiError> {
+        let request = ReplayStartRequest {
+            offset: after.map_or(RequestedOffset::Earliest, RequestedOffset::After),
             frontier: until,
             floor: stream.served.floor,
             max_replay: None,
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let reply = move |resolution| {
-            // Whoever has gone does not want to know.
+            // The request may have been cancelled.
             let _ = reply.send(resolution);
         };
-        let _asker = self.readers.resolve(stream.journal_id, request, Box::new(reply));
-        let answer = answer.await;
-        // A stream that goes out of service seems to have no files, and the read would begin behind them.
-        self.still_served(stream)?;
-        match answer {
-            Ok(Resolution::Serve { start }) => Ok(start),
-            // Who begins at the origin begins at the first row there is, if only the next one that comes.
-            Ok(Resolution::Refuse(NotReplayable::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
-            Ok(Resolution::Refuse(NotReplayable::Evicted { earliest, .. })) => {
+        let _request_guard = self.readers.resolve(stream.journal_id, request, Box::new(reply));
+        let response = response.await;
+        // A stream that is being stopped appears to have no files, so the resolved offset could skip rows.
+        self.check_served(stream)?;
+        match response {
+            Ok(ReplayDecision::Serve { start }) => Ok(start),
+            // A read without a cursor starts at the earliest retained row, which may be the next one written.
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
                 let message = "the entries after this cursor are not kept any more; go on from the earliest";
                 let details =
                     serde_json::json!({"earliest": stream.tokens.cursor(earliest), "earliestOffset": earliest});
-                Err(ApiError::new(410, "cursor_expired", message).with(details))
+                Err(BatchApiError::new(410, "cursor_expired", message).with_details(details))
             }
-            Ok(Resolution::Refuse(_)) => Err(ApiError::cursor()),
-            Ok(Resolution::Failed(detail)) => Err(self.unread(stream, &detail)),
-            Err(_) => Err(ApiError::unavailable("the broker stops")),
+            Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),
+            Ok(ReplayDecision::Failed(detail)) => Err(self.read_failed(stream, &detail)),
+            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
         }
     }
 
-    /// Reads rows of `[start, until)` up to the limit of rows, or `max_bytes` of an answer with them, or what there is room for.
-    async fn rows(
+    /// Reads rows in `[start, until)` until the row limit, `max_bytes` of response or the memory budget is reached.
+    async fn read_range(
         &self,
-        stream: &Stream,
-        wanted: &Wanted,
+        stream: &BatchStream,
+        wanted: &ReadRequest,
         (start, until): (i64, i64),
         max_bytes: usize,
-    ) -> Result<Found, ApiError> {
-        let began = Instant::now();
-        // They have room.
-        self.reads.expire(began);
-        let mut found = Found { next: Some(start), head: Some(until), ..Found::default() };
+    ) -> Result<ReadPage, BatchApiError> {
+        let started = Instant::now();
+        // Cached pages hold memory budget, so drop the expired ones first.
+        self.read_cache.expire(started);
+        let mut result = ReadPage { next: Some(start), head: Some(until), ..ReadPage::default() };
         let mut next = start;
-        let mut bytes = PAGE_MORE_BYTES;
-        let mut answer = self.answer_room.begin();
-        while next < until && found.rows < wanted.limit && bytes < max_bytes {
-            if began.elapsed() > if wanted.filter.is_some() { MAX_SCAN } else { MAX_PLAIN_SCAN } {
+        let mut bytes = PAGE_OVERHEAD_BYTES;
+        let mut reservation = self.response_budget.begin();
+        while next < until && result.rows < wanted.limit && bytes < max_bytes {
+            if started.elapsed() > if wanted.filter.is_some() { MAX_FILTERED_SCAN } else { MAX_UNFILTERED_SCAN } {
                 break;
             }
-            let mut left = Allowance {
-                rows: wanted.limit - found.rows,
-                bytes: answer.within_reach().min(max_bytes).saturating_sub(bytes),
-                row_more_bytes: ROW_MORE_BYTES,
-                takes_first: found.rows == 0,
+            let mut left = ResponseBudget {
+                rows: wanted.limit - result.rows,
+                bytes: reservation.available_bytes().min(max_bytes).saturating_sub(bytes),
+                row_overhead_bytes: ROW_OVERHEAD_BYTES,
+                always_allow_first: result.rows == 0,
             };
-            let page = self.page(stream, wanted.filter.clone(), (next, until), left).await?;
-            if let Page::Failed(detail) = &page {
-                // Eviction may have overtaken the read. The next one tells that, or this one if it has nothing to give.
-                if found.rows > 0 {
+            let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
+            if let ReplayPage::Failed(detail) = &page {
+                // Eviction may have overtaken the read. Return the rows read so far; if there are none, resolve again
+                // to report why.
+                if result.rows > 0 {
                     break;
                 }
-                let start = self.start(stream, wanted.after, until).await?;
+                let start = self.resolve_start(stream, wanted.after, until).await?;
                 if start <= std::mem::replace(&mut next, start) {
-                    return Err(self.unread(stream, detail));
+                    return Err(self.read_failed(stream, detail));
                 }
                 continue;
             }
-            let Page::Rows { mut frames, rows, next: after, done } = page else {
-                return Err(self.unread(stream, "a page without rows"));
+            let ReplayPage::Rows { mut frames, rows, next: after, done } = page else {
+                return Err(self.read_failed(stream, "a page without rows"));
             };
             let mut taken = rows as usize;
             let begin = next;
             next = if done { until } else { after };
-            let wanted = bytes + frames.len() + taken * ROW_MORE_BYTES;
-            left.bytes = answer.reach(wanted.min(max_bytes)).saturating_sub(bytes);
+            let wanted = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+            left.bytes = reservation.grow_to(wanted.min(max_bytes)).saturating_sub(bytes);
             if !left.covers(taken, frames.len()) {
-                // Others have taken the room meanwhile.
-                let cut = cut(&mut frames, left);
-                (taken, next) = (cut.rows, cut.next.unwrap_or(begin));
+                // Concurrent reads took the memory budget in the meantime.
+                let kept = truncate_frames(&mut frames, left);
+                (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
             }
-            // What an answer is given room for is what it has.
+            // Keep the allocation equal to the size that is charged to the budget.
             frames.shrink_to_fit();
-            found.rows += taken;
-            bytes += frames.len() + taken * ROW_MORE_BYTES;
+            result.rows += taken;
+            bytes += frames.len() + taken * ROW_OVERHEAD_BYTES;
             if !frames.is_empty() {
-                found.frames.push(frames);
+                result.frames.push(frames);
             }
             if taken < rows as usize || next == begin {
                 break;
             }
         }
-        found.next = Some(next);
-        found.room = answer.end(bytes).await?;
-        Ok(found)
+        result.next = Some(next);
+        result.reservation = reservation.finish(bytes).await?;
+        Ok(result)
     }
 
-    async fn page(
+    async fn read_chunk(
         &self,
-        stream: &Stream,
-        filter: Option<RowFilter>,
+        stream: &BatchStream,
+        filter: Option<ReplayFilter>,
         (from, until): (i64, i64),
-        left: Allowance,
-    ) -> Result<Page, ApiError> {
-        let max_bytes = PIECE_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
-        let (reply, answer) = oneshot::channel();
+        left: ResponseBudget,
+    ) -> Result<ReplayPage, BatchApiError> {
+        let max_bytes = CHUNK_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
+        let (reply, response) = oneshot::channel();
         let reply = Box::new(move |page| {
             let _ = reply.send(page);
         });
-        let asker = Arc::new(());
-        self.readers.page(PageRequest {
+        let request_guard = Arc::new(());
+        self.readers.page(ReplayPageRequest {
             stream: stream.journal_id,
             from,
             until,
             max_bytes,
-            allowance: Some(left),
+            budget: Some(left),
             filter,
-            asker: Some(Arc::downgrade(&asker)),
+            requester: Some(Arc::downgrade(&request_guard)),
             reply,
         });
-        match answer.await {
-            // A deleted stream does not know its erased rows any more.
-            Ok(page) => self.still_served(stream).map(|()| page),
-            Err(_) => Err(ApiError::unavailable("the broker stops")),
+        match response.await {
+            // Discard the page if the stream was deleted meanwhile: its erasures are no longer filtered out.
+            Ok(page) => self.check_served(stream).map(|()| page),
+            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
         }
     }
 
-    /// As [`Service::read_until`], but waits until `deadline` where there is nothing to give, and calls `waits` before that.
+    /// Long poll: like [`BatchService::read_until`], but if there are no rows, calls `on_wait` and waits for some until
+    /// `deadline`.
     ///
     /// # Errors
-    /// As [`Service::read_until`], and 429 when too many wait already.
-    pub async fn read_or_wait(
+    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting.
+    pub(crate) async fn read_or_wait(
         &self,
-        stream: &Stream,
-        wanted: &Wanted,
+        stream: &BatchStream,
+        request: &ReadRequest,
         deadline: Instant,
-        waits: impl FnOnce(),
-    ) -> Result<Arc<Shared>, ApiError> {
-        let turn = self.gather(stream, wanted, deadline).await;
-        let found = self.read_shared(stream, wanted, MAX_PAGE_BYTES, turn).await?;
-        if found.rows > 0 || Instant::now() >= deadline {
-            return Ok(found);
+        on_wait: impl FnOnce(),
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
+        let tick = self.wait_for_tick(stream, request, deadline).await;
+        let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
+        if page.rows > 0 || Instant::now() >= deadline {
+            return Ok(page);
         }
-        waits();
+        on_wait();
         let watch = self.watch(stream)?;
-        let mut wanted = wanted.clone();
-        wanted.after = found.next;
+        let mut request = request.clone();
+        request.after = page.next;
         loop {
-            let found = self.read_next(stream, &wanted, &watch, MAX_PAGE_BYTES, deadline).await?;
-            if found.rows > 0 || Instant::now() >= deadline {
-                return Ok(found);
+            let page = self.read_next(stream, &request, &watch, MAX_PAGE_BYTES, deadline).await?;
+            if page.rows > 0 || Instant::now() >= deadline {
+                return Ok(page);
             }
-            wanted.after = found.next;
+            request.after = page.next;
         }
     }
 
-    /// Reads what comes after the boundary that `wanted` has come to, once there is something or it is `deadline`. May
-    /// find no rows earlier where a filter lets nothing through.
+    /// Waits until the stream has rows after `request.after` or `deadline` passes, then reads them. The page can be
+    /// empty before the deadline if the filter matches nothing.
     ///
     /// # Errors
-    /// As [`Service::read_until`], 410 when the stream is deleted, and 503 when it is out of service or the broker stops.
+    /// As [`BatchService::read_until`], 410 if the stream is deleted, 503 if it is stopped or the broker is shutting
+    /// down.
     pub(super) async fn read_next(
         &self,
-        stream: &Stream,
-        wanted: &Wanted,
-        watch: &Watch,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        watch: &StreamWatch,
         max_bytes: usize,
         deadline: Instant,
-    ) -> Result<Arc<Shared>, ApiError> {
-        self.still_followed(stream)?;
-        let mut turn = self.gather(stream, wanted, deadline).await;
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
+        self.check_can_wait(stream)?;
+        let mut tick = self.wait_for_tick(stream, request, deadline).await;
         let head = stream.head();
-        if wanted.after == head || wanted.after == Some(stream.end()) {
-            if !watch.grown_since(stream, head, deadline).await {
-                return Ok(Shared::new(Found { next: head, head, ..Found::default() }));
+        if request.after == head || request.after == Some(stream.end()) {
+            if !watch.wait_for_rows(stream, head, deadline).await {
+                return Ok(SharedPage::new(ReadPage { next: head, head, ..ReadPage::default() }));
             }
-            if stream.served.is_over.load(SeqCst) || self.answers.is_stopping() {
-                self.still_followed(stream)?;
+            if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
+                self.check_can_wait(stream)?;
             }
-            // A turn that was slept through would count as that long a round, and slow the rounds of all streams.
-            turn = self.gather(stream, wanted, deadline).await;
+            // Wait for a fresh tick. Reporting the one that was slept through would count as lateness and slow the
+            // ticks of all streams.
+            tick = self.wait_for_tick(stream, request, deadline).await;
         }
-        self.read_shared(stream, wanted, max_bytes, turn).await
+        self.read_shared(stream, request, max_bytes, tick).await
     }
 
-    /// Whether whoever waits for rows of a stream may go on.
-    fn still_followed(&self, stream: &Stream) -> Result<(), ApiError> {
-        if self.answers.is_stopping() {
-            Err(ApiError::unavailable("the broker stops"))
+    /// Fails if the broker is shutting down or the stream is no longer served.
+    fn check_can_wait(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
+        if self.waiters.is_stopping() {
+            Err(BatchApiError::unavailable("the broker stops"))
         } else {
-            self.still_served(stream)
+            self.check_served(stream)
         }
     }
 
-    /// Why the log was not read: there is a reason for it, or it is broken.
-    fn unread(&self, stream: &Stream, detail: &str) -> ApiError {
-        let broken = || {
+    /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
+    fn read_failed(&self, stream: &BatchStream, detail: &str) -> BatchApiError {
+        let log_and_fail = || {
             tracing::error!(detail, stream = stream.served.name, "the log cannot be read");
-            ApiError::unavailable("the log cannot be read; see the broker's log")
+            BatchApiError::unavailable("the log cannot be read; see the broker's log")
         };
-        self.still_followed(stream).err().unwrap_or_else(broken)
+        self.check_can_wait(stream).err().unwrap_or_else(log_and_fail)
     }
 
-    /// Watches a stream for more rows.
+    /// Subscribes to new-row notifications of a stream.
     ///
     /// # Errors
-    /// 429 when too many do already.
-    pub(super) fn watch(&self, stream: &Stream) -> Result<Watch, ApiError> {
-        if self.answers.watchers() >= MAX_WAITERS {
-            return Err(ApiError::busy("too many requests wait for entries; try again without waiting"));
+    /// 429 if too many requests are already waiting.
+    pub(super) fn watch(&self, stream: &BatchStream) -> Result<StreamWatch, BatchApiError> {
+        if self.waiters.watchers() >= MAX_WAITING_READS {
+            return Err(BatchApiError::busy("too many requests wait for entries; try again without waiting"));
         }
-        Ok(self.answers.watch(stream.journal_id))
+        Ok(self.waiters.watch(stream.journal_id))
     }
 }
 
-impl Watch {
-    /// Waits until the stream has another head than `head`, or goes out of service; false at the deadline.
-    pub(super) async fn grown_since(&self, stream: &Stream, head: Option<i64>, deadline: Instant) -> bool {
-        let _asleep = Asleep::new(&stream.served.sleepers);
+impl StreamWatch {
+    /// Waits until the stream's head differs from `head`, the stream stops or the broker shuts down. Returns false on
+    /// timeout.
+    pub(super) async fn wait_for_rows(&self, stream: &BatchStream, head: Option<i64>, deadline: Instant) -> bool {
+        let _sleeper = SleeperGuard::new(&stream.served.long_polls);
         loop {
-            let grown = self.grown.notified();
-            tokio::pin!(grown);
-            // What comes from here on is told; what came before is seen.
-            grown.as_mut().enable();
-            if stream.head() != head || stream.served.is_over.load(SeqCst) || self.answers.is_stopping() {
+            let advanced = self.advanced.notified();
+            tokio::pin!(advanced);
+            // Enable the notification before checking the head, so that no commit is missed.
+            advanced.as_mut().enable();
+            if stream.head() != head || stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
                 return true;
             }
-            if tokio::time::timeout_at(deadline.into(), grown).await.is_err() {
+            if tokio::time::timeout_at(deadline.into(), advanced).await.is_err() {
                 return stream.head() != head;
             }
         }
     }
 }
 
-/// One of the sleepers of a stream.
-struct Asleep<'a>(&'a AtomicUsize);
+/// Counts a reader as waiting on a stream, so that the writer sends a wake-up for its commits.
+struct SleeperGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Asleep<'a> {
+impl<'a> SleeperGuard<'a> {
     fn new(sleepers: &'a AtomicUsize) -> Self {
         sleepers.fetch_add(1, SeqCst);
-        // The writer first stores the end and then looks for sleepers; here it is the other way round.
+        // Pairs with the writer, which stores the end offset and then loads the sleeper count.
         fence(SeqCst);
         Self(sleepers)
     }
 }
 
-impl Drop for Asleep<'_> {
+impl Drop for SleeperGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }
 }
 
-/// What is left of frames that were cut.
-struct Cut {
+/// Row count and end offset of a frame buffer after truncation.
+struct TruncatedFrames {
     rows: usize,
-    /// The boundary after them, if any are left.
+    /// Offset after the last remaining row; `None` if no row remains.
     next: Option<i64>,
 }
 
-/// Leaves those of the first frames of a page that are covered.
-fn cut(frames: &mut Vec<u8>, allowance: Allowance) -> Cut {
-    let (mut left, mut bytes) = (Cut { rows: 0, next: None }, 0);
-    render::rows_with_length(frames, |offset, _, _, length| {
+/// Truncates `frames` to the longest prefix of whole rows that fits `allowance`.
+fn truncate_frames(frames: &mut Vec<u8>, allowance: ResponseBudget) -> TruncatedFrames {
+    let (mut left, mut bytes) = (TruncatedFrames { rows: 0, next: None }, 0);
+    render::for_each_frame(frames, |offset, _, _, length| {
         if !allowance.covers(left.rows + 1, bytes + length) {
             return false;
         }
-        left = Cut { rows: left.rows + 1, next: Some(offset + 1) };
+        left = TruncatedFrames { rows: left.rows + 1, next: Some(offset + 1) };
         bytes += length;
         true
     });

@@ -1,95 +1,95 @@
-//! Answers as JSON text, written straight from the rows' bytes.
+//! Renders batch API responses as JSON, copying row bytes without parsing them.
 
 use std::ops::Range;
 
 use streamcast_proto::frame;
 
-use super::time::iso_millis;
-use super::token::Tokens;
+use super::time::rfc3339_millis;
+use super::token::CursorCodec;
 
-/// What an insert did.
+/// Offsets and timestamp of a committed insert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Inserted {
-    /// The offset of the first entry.
+pub struct CommittedBatch {
+    /// Offset of the batch's first entry.
     pub first: i64,
-    /// How many entries.
+    /// Number of entries in the batch.
     pub count: u32,
-    /// The stamp of the batch, in microseconds.
+    /// Commit timestamp in microseconds since the Unix epoch.
     pub ts_us: i64,
-    /// Whether an earlier request with the same key did it.
+    /// True if an earlier request with the same idempotency key committed the batch.
     pub duplicate: bool,
 }
 
-impl Inserted {
-    /// The offset after the last entry.
+impl CommittedBatch {
+    /// Offset after the batch's last entry.
     #[must_use]
-    pub fn end(&self) -> i64 {
+    pub(crate) fn end(&self) -> i64 {
         self.first + i64::from(self.count)
     }
 }
 
-/// The answer to an insert, without its entries.
+/// Renders the response to an insert without the `entries` array.
 #[must_use]
-pub fn inserted(tokens: &Tokens, inserted: &Inserted) -> Vec<u8> {
-    let mut out = summary(tokens, inserted);
+pub fn insert_response(tokens: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
+    let mut out = summary(tokens, batch);
     out.push(b'}');
     out
 }
 
-/// A part of the answer to an insert that has every entry's id, cursor and offset: these entries, with what comes before the
-/// first and after the last.
-pub(super) fn inserted_part(tokens: &Tokens, inserted: &Inserted, entries: Range<i64>) -> Vec<u8> {
+/// Renders the part of an insert response that lists the offsets in `entries`. The first part includes the summary and
+/// the last one closes the JSON object.
+pub(super) fn insert_response_chunk(tokens: &CursorCodec, batch: &CommittedBatch, entries: Range<i64>) -> Vec<u8> {
     let mut out = Vec::new();
-    if entries.start == inserted.first {
-        out = summary(tokens, inserted);
+    if entries.start == batch.first {
+        out = summary(tokens, batch);
         push(&mut out, r#","entries":["#);
     }
     out.reserve((entries.end - entries.start) as usize * 104 + 2);
     for offset in entries.clone() {
-        push(&mut out, if offset == inserted.first { r#"{"id":""# } else { r#",{"id":""# });
-        tokens.push_entry(&mut out, offset);
+        push(&mut out, if offset == batch.first { r#"{"id":""# } else { r#",{"id":""# });
+        tokens.push_entry_id(&mut out, offset);
         push(&mut out, r#"","cursor":""#);
         tokens.push_cursor(&mut out, offset + 1);
         push(&mut out, r#"","offset":"#);
-        number(&mut out, offset);
+        push_number(&mut out, offset);
         out.push(b'}');
     }
-    if entries.end == inserted.end() {
+    if entries.end == batch.end() {
         push(&mut out, "]}");
     }
     out
 }
 
-/// What the answer to an insert begins with.
-fn summary(tokens: &Tokens, inserted: &Inserted) -> Vec<u8> {
-    let Inserted { first, count, ts_us, duplicate } = *inserted;
+/// Renders the summary members of an insert response, leaving the JSON object open.
+fn summary(tokens: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
+    let CommittedBatch { first, count, ts_us, duplicate } = *batch;
     let mut out = Vec::with_capacity(320);
     push(&mut out, r#"{"batchId":""#);
-    push(&mut out, &tokens.batch(ts_us, first));
+    push(&mut out, &tokens.batch_id(ts_us, first));
     push(&mut out, r#"","committedAt":""#);
-    push(&mut out, &iso_millis(ts_us));
+    push(&mut out, &rfc3339_millis(ts_us));
     push(&mut out, r#"","inserted":"#);
-    number(&mut out, i64::from(count));
+    push_number(&mut out, i64::from(count));
     push(&mut out, r#","duplicate":"#);
     push(&mut out, if duplicate { "true" } else { "false" });
     push(&mut out, r#","startCursor":""#);
     tokens.push_cursor(&mut out, first);
     push(&mut out, r#"","committedCursor":""#);
-    tokens.push_cursor(&mut out, inserted.end());
+    tokens.push_cursor(&mut out, batch.end());
     push(&mut out, r#"","offset":"#);
-    number(&mut out, first);
+    push_number(&mut out, first);
     out
 }
 
-/// Calls `each` with the offset, the stamp and the text of every row of a page of frames, until it says false.
-pub fn rows(frames: &[u8], mut each: impl FnMut(i64, i64, &[u8]) -> bool) {
-    rows_with_length(frames, |offset, ts_us, row, _| each(offset, ts_us, row));
+/// Calls `visit` with the offset, timestamp and JSON text of each row in a buffer of frames, until it returns false.
+pub fn for_each_row(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8]) -> bool) {
+    for_each_frame(frames, |offset, ts_us, row, _| visit(offset, ts_us, row));
 }
 
-/// The same with the length of the row's frame.
-pub(super) fn rows_with_length(frames: &[u8], mut each: impl FnMut(i64, i64, &[u8], usize) -> bool) {
-    for frame in frame::each(frames) {
-        let payload = frame::payload(frame);
+/// Like [`for_each_row`], and also passes the length of the row's frame in bytes.
+pub(super) fn for_each_frame(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8], usize) -> bool) {
+    for frame in frame::iter_frames(frames) {
+        let payload = frame::frame_payload(frame);
         if payload.len() < 4 {
             return;
         }
@@ -99,36 +99,37 @@ pub(super) fn rows_with_length(frames: &[u8], mut each: impl FnMut(i64, i64, &[u
         let (Some(offset), Some(ts_us)) = (digits(&payload[1..first]), digits(&payload[first + 1..second])) else {
             return;
         };
-        if !each(offset, ts_us, &payload[second + 1..payload.len() - 1], frame.len()) {
+        if !visit(offset, ts_us, &payload[second + 1..payload.len() - 1], frame.len()) {
             return;
         }
     }
 }
 
-/// One entry of a read.
-pub fn entry(out: &mut Vec<u8>, tokens: &Tokens, offset: i64, ts_us: i64, row: &[u8]) {
+/// Appends one entry as a JSON object with its id, cursor, offset and timestamp.
+pub fn entry(out: &mut Vec<u8>, tokens: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
     push(out, r#"{"id":""#);
-    tokens.push_entry(out, offset);
+    tokens.push_entry_id(out, offset);
     push(out, r#"","cursor":""#);
     tokens.push_cursor(out, offset + 1);
     push(out, r#"","offset":"#);
-    number(out, offset);
+    push_number(out, offset);
     push(out, r#","ts":"#);
-    number(out, ts_us);
+    push_number(out, ts_us);
     push(out, r#","entry":"#);
     out.extend_from_slice(row);
     out.push(b'}');
 }
 
-/// A page of a read up to [its end](page_end): its rows and the cursor after them. A cursor is null at the origin of an empty stream.
+/// Renders the entries and the cursor of a page, leaving the object open for [`page_end`]. The cursor is null for an
+/// empty stream.
 #[must_use]
-pub fn page(tokens: &Tokens, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
+pub fn page(tokens: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
     let bytes: usize = frames.iter().map(Vec::len).sum();
     let mut out = Vec::with_capacity(bytes * 2 + 256);
     push(&mut out, r#"{"entries":["#);
     let mut first = true;
     for page in frames {
-        rows(page, |offset, ts_us, row| {
+        for_each_row(page, |offset, ts_us, row| {
             if !std::mem::take(&mut first) {
                 out.push(b',');
             }
@@ -141,9 +142,9 @@ pub fn page(tokens: &Tokens, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8>
     out
 }
 
-/// What a page ends with: the head.
+/// Renders the `head` member and closes the JSON object that [`page`] opened.
 #[must_use]
-pub fn page_end(tokens: &Tokens, head: Option<i64>) -> Vec<u8> {
+pub fn page_end(tokens: &CursorCodec, head: Option<i64>) -> Vec<u8> {
     let mut out = Vec::with_capacity(40);
     push(&mut out, r#","head":"#);
     cursor_or_null(&mut out, tokens, head);
@@ -151,29 +152,30 @@ pub fn page_end(tokens: &Tokens, head: Option<i64>) -> Vec<u8> {
     out
 }
 
-/// The rows of a page as lines.
-pub fn lines(out: &mut Vec<u8>, tokens: &Tokens, frames: &[u8]) {
-    lines_until(out, tokens, frames, usize::MAX);
+/// Appends the rows in `frames` as newline-delimited JSON.
+pub fn ndjson(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8]) {
+    ndjson_until(out, tokens, frames, usize::MAX);
 }
 
-/// Rows of a page as lines, until `out` has so many bytes. Returns the bytes of their frames.
-pub(super) fn lines_until(out: &mut Vec<u8>, tokens: &Tokens, frames: &[u8], bytes: usize) -> usize {
-    let mut taken = 0;
-    rows_with_length(frames, |offset, ts_us, row, length| {
+/// Appends rows as newline-delimited JSON until `out` holds at least `bytes`. Returns the number of frame bytes
+/// consumed.
+pub(super) fn ndjson_until(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8], bytes: usize) -> usize {
+    let mut consumed = 0;
+    for_each_frame(frames, |offset, ts_us, row, length| {
         if out.len() >= bytes {
             return false;
         }
         entry(out, tokens, offset, ts_us, row);
         out.push(b'\n');
-        taken += length;
+        consumed += length;
         true
     });
-    taken
+    consumed
 }
 
-/// The rows of a page as server-sent events, whose ids are cursors.
-pub fn events(out: &mut Vec<u8>, tokens: &Tokens, frames: &[u8]) {
-    rows(frames, |offset, ts_us, row| {
+/// Appends the rows in `frames` as server-sent events with cursors as event ids.
+pub fn sse_events(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8]) {
+    for_each_row(frames, |offset, ts_us, row| {
         push(out, "id: ");
         tokens.push_cursor(out, offset + 1);
         push(out, "\ndata: ");
@@ -183,7 +185,7 @@ pub fn events(out: &mut Vec<u8>, tokens: &Tokens, frames: &[u8]) {
     });
 }
 
-fn cursor_or_null(out: &mut Vec<u8>, tokens: &Tokens, offset: Option<i64>) {
+fn cursor_or_null(out: &mut Vec<u8>, tokens: &CursorCodec, offset: Option<i64>) {
     match offset {
         Some(offset) => {
             out.push(b'"');
@@ -198,7 +200,7 @@ fn push(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-fn number(out: &mut Vec<u8>, number: i64) {
+fn push_number(out: &mut Vec<u8>, number: i64) {
     push(out, itoa::Buffer::new().format(number));
 }
 
@@ -208,28 +210,29 @@ mod tests {
 
     use super::*;
 
-    fn tokens() -> Tokens {
-        Tokens::new("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14")
+    fn tokens() -> CursorCodec {
+        CursorCodec::new("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14")
     }
 
     #[test]
-    fn answers_are_json_with_the_members_of_the_contract() {
+    fn insert_response_has_the_documented_members() {
         let tokens = tokens();
-        let done = Inserted { first: 7, count: 2, ts_us: 1_793_361_600_123_456, duplicate: true };
-        let answer: serde_json::Value = serde_json::from_slice(&inserted_part(&tokens, &done, 7..9)).expect("json");
-        assert_eq!(answer["batchId"], tokens.batch(done.ts_us, 7));
-        assert_eq!(answer["committedAt"], "2026-10-30T12:00:00.123Z");
-        assert_eq!((&answer["inserted"], &answer["duplicate"]), (&2.into(), &true.into()));
+        let done = CommittedBatch { first: 7, count: 2, ts_us: 1_793_361_600_123_456, duplicate: true };
+        let response: serde_json::Value =
+            serde_json::from_slice(&insert_response_chunk(&tokens, &done, 7..9)).expect("json");
+        assert_eq!(response["batchId"], tokens.batch_id(done.ts_us, 7));
+        assert_eq!(response["committedAt"], "2026-10-30T12:00:00.123Z");
+        assert_eq!((&response["inserted"], &response["duplicate"]), (&2.into(), &true.into()));
         assert_eq!(
-            (&answer["startCursor"], &answer["committedCursor"]),
+            (&response["startCursor"], &response["committedCursor"]),
             (&tokens.cursor(7).into(), &tokens.cursor(9).into())
         );
-        assert_eq!(answer["entries"][0]["cursor"], tokens.cursor(8));
-        assert_eq!(answer["entries"][1]["cursor"], answer["committedCursor"]);
-        assert_eq!(answer["entries"][1]["id"], tokens.entry(8));
-        let parts = [7..8, 8..9].map(|entries| inserted_part(&tokens, &done, entries)).concat();
-        assert_eq!(serde_json::from_slice::<serde_json::Value>(&parts).expect("json"), answer);
-        let short: serde_json::Value = serde_json::from_slice(&inserted(&tokens, &done)).expect("json");
+        assert_eq!(response["entries"][0]["cursor"], tokens.cursor(8));
+        assert_eq!(response["entries"][1]["cursor"], response["committedCursor"]);
+        assert_eq!(response["entries"][1]["id"], tokens.entry_id(8));
+        let parts = [7..8, 8..9].map(|entries| insert_response_chunk(&tokens, &done, entries)).concat();
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&parts).expect("json"), response);
+        let short: serde_json::Value = serde_json::from_slice(&insert_response(&tokens, &done)).expect("json");
         assert_eq!(short.get("entries"), None);
     }
 
@@ -242,7 +245,7 @@ mod tests {
             RowFramer::default().push(&mut frames, Some(offset), 77, text.as_bytes());
         }
         let mut seen = Vec::new();
-        rows(&frames, |offset, ts_us, row| {
+        for_each_row(&frames, |offset, ts_us, row| {
             seen.push((offset, ts_us, String::from_utf8_lossy(row).into_owned()));
             true
         });
@@ -256,14 +259,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_go_on_behind_the_frames_that_were_taken() {
+    fn ndjson_resumes_after_the_consumed_frames() {
         let mut frames = Vec::new();
         (0..50).for_each(|offset| RowFramer::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
         let (mut whole, mut pieces, mut at) = (Vec::new(), Vec::new(), 0);
-        lines(&mut whole, &tokens(), &frames);
+        ndjson(&mut whole, &tokens(), &frames);
         while at < frames.len() {
             let mut piece = Vec::new();
-            at += lines_until(&mut piece, &tokens(), &frames[at..], 700);
+            at += ndjson_until(&mut piece, &tokens(), &frames[at..], 700);
             assert!((700..1_000).contains(&piece.len()) || at == frames.len(), "{}", piece.len());
             pieces.extend(piece);
         }
@@ -271,11 +274,11 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_page_ends_where_it_is_torn() {
+    fn truncated_frame_yields_no_row() {
         let mut frames = Vec::new();
         RowFramer::default().push(&mut frames, Some(1), 2, b"{}");
         for end in 0..frames.len() {
-            rows(&frames[..end], |_, _, _| panic!("a row in a torn frame"));
+            for_each_row(&frames[..end], |_, _, _| panic!("a row in a torn frame"));
         }
     }
 }

@@ -1,44 +1,50 @@
-//! How long the rows of a stream are kept, seen and set while it is served.
+//! Reads and changes the retention period of a stream that is being served.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::ApiError;
-use super::service::{Service, Stream};
+use super::error::BatchApiError;
+use super::service::{BatchService, BatchStream};
 
-/// How long rows are kept, and what is cut off.
+/// A stream's retention period and the offsets that it has already cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retention {
-    /// How long a row is kept, in microseconds; for ever if absent.
+pub struct RetentionStatus {
+    /// Maximum row age in microseconds; `None` keeps rows forever.
     pub max_age_us: Option<i64>,
-    /// The first offset that is kept.
+    /// First offset that is still retained.
     pub first_offset: i64,
-    /// The floor below which files are going to be deleted, and when it was set, in microseconds.
+    /// Offset below which files are scheduled for deletion, and when that was decided (microseconds since the Unix
+    /// epoch).
     pub pending: Option<(i64, i64)>,
 }
 
-impl Service {
-    /// How long the rows of a stream are kept.
+impl BatchService {
+    /// Returns the stream's retention status.
     ///
     /// # Errors
-    /// 503 when its documents cannot be read.
-    pub async fn retention(&self, stream: &Arc<Stream>) -> Result<Retention, ApiError> {
+    /// 503 if the stream metadata cannot be read.
+    pub(crate) async fn retention(&self, stream: &Arc<BatchStream>) -> Result<RetentionStatus, BatchApiError> {
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
         let read = move || directory.retention(&served);
-        let kept = if stream.is_local() { self.apart(read).await } else { self.in_store_of(stream, read).await };
-        // It was read by the name, which may be another stream's by now.
-        self.still_served(stream).and(kept)
+        let status =
+            if stream.is_local() { self.run_blocking(read).await } else { self.run_store_io(stream, read).await };
+        // The metadata was read by name, and the name may belong to another stream by now.
+        self.check_served(stream).and(status)
     }
 
-    /// Sets how long the rows of a stream are kept; for ever with `None`. What is too old is cut off soon.
+    /// Sets the maximum age of the stream's rows; `None` keeps them forever. Maintenance removes older rows later.
     ///
     /// # Errors
-    /// 409 for a stream whose whole history is guarded, 503 when its documents cannot be written.
-    pub async fn retain(&self, stream: &Arc<Stream>, max_age: Option<Duration>) -> Result<Retention, ApiError> {
+    /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
+    pub(crate) async fn retain(
+        &self,
+        stream: &Arc<BatchStream>,
+        max_age: Option<Duration>,
+    ) -> Result<RetentionStatus, BatchApiError> {
         let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
         let set = move || directory.retain(&served, max_age_us).and_then(|()| directory.retention(&served));
-        let kept = self.in_store_of(stream, set).await;
-        self.still_served(stream).and(kept)
+        let status = self.run_store_io(stream, set).await;
+        self.check_served(stream).and(status)
     }
 }

@@ -1,173 +1,176 @@
-//! Memory that requests share: of bodies, of the rows that they become, of answers, and of filters.
+//! Memory budgets shared by all requests, for bodies, parsed rows, responses and filters.
 //!
-//! A read takes room for its rows as they come, and whoever takes the answer away gives the room back. Where
-//! there is none, pages get shorter: a reader who is slow costs others a few more requests, and no refusals.
+//! A read reserves memory as its rows arrive, and the reservation is released once the response is sent. When the
+//! budget is exhausted pages get shorter, so a slow reader costs other clients extra requests rather than errors.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::error::ApiError;
-use super::limits::{FREE_ANSWER_BYTES, MAX_ANSWER_WAIT, MAX_QUEUE_WAIT};
+use super::error::BatchApiError;
+use super::limits::{MAX_QUEUE_WAIT, MAX_RESPONSE_MEMORY_WAIT, UNMETERED_RESPONSE_BYTES};
 
-/// Bytes of a unit.
+/// Bytes represented by one semaphore permit.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// So much memory, for all requests: for their bodies, their rows, their answers or their filters.
+/// A fixed amount of memory that concurrent requests reserve from.
 #[derive(Debug)]
-pub struct Room {
+pub struct MemoryBudget {
     free: Arc<Semaphore>,
-    all_units: usize,
+    total_units: usize,
 }
 
-/// What one answer has of it; given back once the last copy is gone.
-pub type Taken = Option<Arc<OwnedSemaphorePermit>>;
+/// Memory reserved for one response, released when the last clone is dropped. `None` for responses too small to be
+/// charged.
+pub type MemoryReservation = Option<Arc<OwnedSemaphorePermit>>;
 
-/// What an answer in the making has of the room.
-pub(super) struct Growing<'a> {
-    room: &'a Room,
-    taken: Option<OwnedSemaphorePermit>,
+/// Memory reservation that grows while a response is being read.
+pub(super) struct GrowingReservation<'a> {
+    budget: &'a MemoryBudget,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(super) fn new(bytes: usize) -> Self {
-        let all_units = bytes / UNIT_BYTES;
-        Self { free: Arc::new(Semaphore::new(all_units)), all_units }
+        let total_units = bytes / UNIT_BYTES;
+        Self { free: Arc::new(Semaphore::new(total_units)), total_units }
     }
 
-    /// So many bytes of it: 429 when there is none for a while.
-    pub(super) async fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+    /// Reserves `bytes`, waiting up to [`MAX_QUEUE_WAIT`]. Fails with 429 on timeout.
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
         let units = self.units(bytes).max(1) as u32;
         match tokio::time::timeout(MAX_QUEUE_WAIT, Arc::clone(&self.free).acquire_many_owned(units)).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(full()),
+            Ok(Err(_)) | Err(_) => Err(exhausted()),
         }
     }
 
-    /// The same for what is in memory already, and so cannot wait.
-    pub(super) fn take_now(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| full())
+    /// Reserves `bytes` for data that is already in memory and so cannot wait. Fails with 429 if the budget is
+    /// exhausted.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+        Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| exhausted())
     }
 
-    /// Units for so many bytes, but no more than there are.
+    /// Converts bytes to permits, capped at the whole budget.
     fn units(&self, bytes: usize) -> usize {
-        bytes.div_ceil(UNIT_BYTES).min(self.all_units)
+        bytes.div_ceil(UNIT_BYTES).min(self.total_units)
     }
 
-    /// For an answer that has nothing yet.
-    pub(super) fn begin(&self) -> Growing<'_> {
-        Growing { room: self, taken: None }
+    /// Starts an empty reservation for a response.
+    pub(super) fn begin(&self) -> GrowingReservation<'_> {
+        GrowingReservation { budget: self, permit: None }
     }
 }
 
-impl Growing<'_> {
-    /// How many bytes the answer could have at this moment.
-    pub fn within_reach(&self) -> usize {
-        FREE_ANSWER_BYTES.max((self.had() + self.room.free.available_permits()) * UNIT_BYTES)
+impl GrowingReservation<'_> {
+    /// Size in bytes that the reservation could grow to right now.
+    pub(crate) fn available_bytes(&self) -> usize {
+        UNMETERED_RESPONSE_BYTES.max((self.units_held() + self.budget.free.available_permits()) * UNIT_BYTES)
     }
 
-    /// How many bytes the answer may have, of the `wanted` ones: all if there is room, and never fewer than are free of charge.
-    pub fn reach(&mut self, wanted: usize) -> usize {
-        let had = self.had();
-        let missing = self.room.units(wanted).saturating_sub(had);
-        if wanted > FREE_ANSWER_BYTES && missing > 0 {
-            match Arc::clone(&self.room.free).try_acquire_many_owned(missing as u32) {
+    /// Tries to grow the reservation to `bytes` and returns the size the response may have. On failure that is the
+    /// current size, or [`UNMETERED_RESPONSE_BYTES`] if larger.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> usize {
+        let held = self.units_held();
+        let missing = self.budget.units(bytes).saturating_sub(held);
+        if bytes > UNMETERED_RESPONSE_BYTES && missing > 0 {
+            match Arc::clone(&self.budget.free).try_acquire_many_owned(missing as u32) {
                 Ok(more) => self.add(more),
-                Err(_) => return FREE_ANSWER_BYTES.max(had * UNIT_BYTES),
+                Err(_) => return UNMETERED_RESPONSE_BYTES.max(held * UNIT_BYTES),
             }
         }
-        wanted
+        bytes
     }
 
-    /// Ends the answer at so many bytes, and gives back what it has too much. One that has more than it has room for, as a
-    /// single row may, waits for it.
+    /// Resizes the reservation to the response's final size. Waits briefly if that is more than is reserved, which a
+    /// single large row can cause.
     ///
     /// # Errors
-    /// 429 when there is none for a while.
-    pub async fn end(mut self, bytes: usize) -> Result<Taken, ApiError> {
-        if bytes <= FREE_ANSWER_BYTES {
+    /// 429 if the missing memory does not become available in time.
+    pub(crate) async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, BatchApiError> {
+        if bytes <= UNMETERED_RESPONSE_BYTES {
             return Ok(None);
         }
-        let had = self.had();
-        let needed = self.room.units(bytes);
-        if needed > had {
-            let missing = Arc::clone(&self.room.free).acquire_many_owned((needed - had) as u32);
-            match tokio::time::timeout(MAX_ANSWER_WAIT, missing).await {
+        let held = self.units_held();
+        let needed = self.budget.units(bytes);
+        if needed > held {
+            let missing = Arc::clone(&self.budget.free).acquire_many_owned((needed - held) as u32);
+            match tokio::time::timeout(MAX_RESPONSE_MEMORY_WAIT, missing).await {
                 Ok(Ok(more)) => self.add(more),
                 Ok(Err(_)) | Err(_) => {
-                    return Err(ApiError::busy("too many large answers wait to be read; try again"));
+                    return Err(BatchApiError::busy("too many large answers wait to be read; try again"));
                 }
             }
-        } else if let Some(taken) = &mut self.taken {
-            drop(taken.split(had - needed));
+        } else if let Some(permit) = &mut self.permit {
+            drop(permit.split(held - needed));
         }
-        Ok(self.taken.map(Arc::new))
+        Ok(self.permit.map(Arc::new))
     }
 
-    /// The units that it has.
-    fn had(&self) -> usize {
-        self.taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    /// Number of permits currently reserved.
+    fn units_held(&self) -> usize {
+        self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
     fn add(&mut self, more: OwnedSemaphorePermit) {
-        match &mut self.taken {
-            Some(taken) => taken.merge(more),
-            None => self.taken = Some(more),
+        match &mut self.permit {
+            Some(permit) => permit.merge(more),
+            None => self.permit = Some(more),
         }
     }
 }
 
-fn full() -> ApiError {
-    ApiError::busy("too many large requests are under way; try again")
+fn exhausted() -> BatchApiError {
+    BatchApiError::busy("too many large requests are under way; try again")
 }
 
-/// What is kept of room that was taken, for so many bytes; the rest is free again.
-pub(super) fn keep(mut taken: OwnedSemaphorePermit, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let units = bytes.div_ceil(UNIT_BYTES).min(taken.num_permits());
-    taken.split(units)
+/// Shrinks a reservation to `bytes` and releases the rest.
+pub(super) fn shrink_to(mut permit: OwnedSemaphorePermit, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let units = bytes.div_ceil(UNIT_BYTES).min(permit.num_permits());
+    permit.split(units)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MAX_ANSWERS_BYTES: usize = 256 << 20;
-    const ALL: usize = MAX_ANSWERS_BYTES / UNIT_BYTES;
+    const BUDGET_BYTES: usize = 256 << 20;
+    const ALL: usize = BUDGET_BYTES / UNIT_BYTES;
 
     #[tokio::test]
-    async fn an_answer_takes_what_it_needs_and_gives_it_back() {
-        let room = Room::new(MAX_ANSWERS_BYTES);
-        let mut small = room.begin();
-        assert_eq!(small.reach(FREE_ANSWER_BYTES), FREE_ANSWER_BYTES);
-        assert!(small.end(FREE_ANSWER_BYTES).await.expect("free of charge").is_none());
-        let mut large = room.begin();
-        assert_eq!(large.reach(1 << 20), 1 << 20);
-        assert_eq!(large.reach(3 << 20), 3 << 20);
-        assert_eq!(room.free.available_permits(), ALL - (3 << 10));
-        let taken = large.end(2 << 20).await.expect("less than it has");
-        assert_eq!(room.free.available_permits(), ALL - (2 << 10));
-        let copy = taken.clone();
-        drop(taken);
-        assert_eq!(room.free.available_permits(), ALL - (2 << 10), "somebody still has it");
+    async fn reservation_grows_shrinks_and_is_released() {
+        let budget = MemoryBudget::new(BUDGET_BYTES);
+        let mut small = budget.begin();
+        assert_eq!(small.grow_to(UNMETERED_RESPONSE_BYTES), UNMETERED_RESPONSE_BYTES);
+        assert!(small.finish(UNMETERED_RESPONSE_BYTES).await.expect("free of charge").is_none());
+        let mut large = budget.begin();
+        assert_eq!(large.grow_to(1 << 20), 1 << 20);
+        assert_eq!(large.grow_to(3 << 20), 3 << 20);
+        assert_eq!(budget.free.available_permits(), ALL - (3 << 10));
+        let permit = large.finish(2 << 20).await.expect("less than it has");
+        assert_eq!(budget.free.available_permits(), ALL - (2 << 10));
+        let copy = permit.clone();
+        drop(permit);
+        assert_eq!(budget.free.available_permits(), ALL - (2 << 10), "somebody still has it");
         drop(copy);
-        assert_eq!(room.free.available_permits(), ALL);
+        assert_eq!(budget.free.available_permits(), ALL);
     }
 
     #[tokio::test]
-    async fn without_room_answers_are_short_and_only_a_row_that_is_long_itself_is_refused() {
-        let room = Room::new(MAX_ANSWERS_BYTES);
-        let mut first = room.begin();
-        assert_eq!(first.reach(MAX_ANSWERS_BYTES - (100 << 10)), MAX_ANSWERS_BYTES - (100 << 10));
-        let mut second = room.begin();
-        assert_eq!(second.reach(100 << 10), 100 << 10);
-        assert_eq!(second.reach(200 << 10), 100 << 10, "what it has");
-        let mut third = room.begin();
-        assert_eq!(third.reach(1 << 20), FREE_ANSWER_BYTES);
-        assert!(third.end(FREE_ANSWER_BYTES).await.is_ok());
-        assert_eq!(room.begin().end(1 << 20).await.expect_err("no room").status, 429);
-        let taken = first.end(1 << 20).await;
-        assert!(room.begin().end(1 << 20).await.is_ok());
-        drop((taken, second));
-        assert_eq!(room.free.available_permits(), ALL);
+    async fn exhausted_budget_shortens_pages_and_rejects_only_oversized_rows() {
+        let budget = MemoryBudget::new(BUDGET_BYTES);
+        let mut first = budget.begin();
+        assert_eq!(first.grow_to(BUDGET_BYTES - (100 << 10)), BUDGET_BYTES - (100 << 10));
+        let mut second = budget.begin();
+        assert_eq!(second.grow_to(100 << 10), 100 << 10);
+        assert_eq!(second.grow_to(200 << 10), 100 << 10, "what it has");
+        let mut third = budget.begin();
+        assert_eq!(third.grow_to(1 << 20), UNMETERED_RESPONSE_BYTES);
+        assert!(third.finish(UNMETERED_RESPONSE_BYTES).await.is_ok());
+        assert_eq!(budget.begin().finish(1 << 20).await.expect_err("no room").status, 429);
+        let permit = first.finish(1 << 20).await;
+        assert!(budget.begin().finish(1 << 20).await.is_ok());
+        drop((permit, second));
+        assert_eq!(budget.free.available_permits(), ALL);
     }
 }

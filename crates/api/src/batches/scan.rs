@@ -1,36 +1,35 @@
-//! Finds the members of a request and the entries in it without reading them: only where values begin and end.
+//! Locates the members and entries of a JSON request body without parsing them.
 //!
-//! It is exact about what lies between values and trusting inside of them; whoever reads a value finds out whether it
-//! is JSON.
+//! The scanner checks the syntax between values but not inside them; that is left to the parser of each value.
 
-/// Where a value lies, and how deep it goes.
+/// Byte range and nesting depth of a JSON value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct JsonSpan {
     pub start: usize,
     pub end: usize,
-    /// Arrays and objects inside each other; 0 for a scalar.
-    pub levels: usize,
+    /// Maximum nesting depth of arrays and objects; 0 for a scalar.
+    pub depth: usize,
 }
 
-/// What is wrong, and at which byte.
+/// A JSON syntax error and its byte offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Broken {
+pub(super) struct JsonSyntaxError {
     pub at: usize,
-    pub what: &'static str,
+    pub message: &'static str,
 }
 
-pub(super) struct Scanner<'a> {
+pub(super) struct JsonScanner<'a> {
     text: &'a [u8],
     at: usize,
 }
 
-impl<'a> Scanner<'a> {
+impl<'a> JsonScanner<'a> {
     pub(super) fn new(text: &'a [u8]) -> Self {
         Self { text, at: 0 }
     }
 
-    fn fail<T>(&self, what: &'static str) -> Result<T, Broken> {
-        Err(Broken { at: self.at, what })
+    fn fail<T>(&self, message: &'static str) -> Result<T, JsonSyntaxError> {
+        Err(JsonSyntaxError { at: self.at, message })
     }
 
     fn skip_space(&mut self) {
@@ -39,41 +38,41 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The next byte that is not space, without taking it.
+    /// Skips whitespace and returns the next byte without consuming it.
     pub(super) fn peek(&mut self) -> Option<u8> {
         self.skip_space();
         self.text.get(self.at).copied()
     }
 
-    /// Takes `byte` if it is next.
+    /// Consumes `byte` if it is the next non-whitespace byte.
     pub(super) fn eat(&mut self, byte: u8) -> bool {
         let found = self.peek() == Some(byte);
         self.at += usize::from(found);
         found
     }
 
-    /// Takes `byte`, which has to be next.
-    pub(super) fn need(&mut self, byte: u8, what: &'static str) -> Result<(), Broken> {
-        if self.eat(byte) { Ok(()) } else { self.fail(what) }
+    /// Consumes `byte`, or fails with `message` if something else is next.
+    pub(super) fn require(&mut self, byte: u8, message: &'static str) -> Result<(), JsonSyntaxError> {
+        if self.eat(byte) { Ok(()) } else { self.fail(message) }
     }
 
-    /// The end of the text.
-    pub(super) fn end(&mut self) -> Result<(), Broken> {
+    /// Fails unless only whitespace is left.
+    pub(super) fn end(&mut self) -> Result<(), JsonSyntaxError> {
         if self.peek().is_none() { Ok(()) } else { self.fail("there is text after the value") }
     }
 
-    /// Passes over a string; its text with the quotes.
-    pub(super) fn string(&mut self) -> Result<Span, Broken> {
+    /// Skips an object key and returns its span, including the quotes.
+    pub(super) fn string(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
         if self.peek() != Some(b'"') {
             return self.fail("a key in double quotes has to be here");
         }
         let start = self.at;
-        self.pass_string()?;
-        Ok(Span { start, end: self.at, levels: 0 })
+        self.skip_string()?;
+        Ok(JsonSpan { start, end: self.at, depth: 0 })
     }
 
-    /// Passes over the string that starts here.
-    fn pass_string(&mut self) -> Result<(), Broken> {
+    /// Skips the string whose opening quote is at the current position.
+    fn skip_string(&mut self) -> Result<(), JsonSyntaxError> {
         self.at += 1;
         loop {
             match memchr::memchr2(b'"', b'\\', &self.text[self.at..]) {
@@ -90,13 +89,13 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Passes over any value.
-    pub(super) fn value(&mut self) -> Result<Span, Broken> {
+    /// Skips one JSON value and returns its span.
+    pub(super) fn value(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
         let Some(first) = self.peek() else { return self.fail("the text ends where a value has to start") };
         let start = self.at;
         let mut deepest = 0;
         match first {
-            b'"' => self.pass_string()?,
+            b'"' => self.skip_string()?,
             b'{' | b'[' => {
                 let mut levels = 0_usize;
                 loop {
@@ -105,7 +104,7 @@ impl<'a> Scanner<'a> {
                     };
                     match byte {
                         b'"' => {
-                            self.pass_string()?;
+                            self.skip_string()?;
                             continue;
                         }
                         b'{' | b'[' => {
@@ -131,7 +130,7 @@ impl<'a> Scanner<'a> {
                 }
             }
         }
-        Ok(Span { start, end: self.at, levels: deepest })
+        Ok(JsonSpan { start, end: self.at, depth: deepest })
     }
 }
 
@@ -139,13 +138,13 @@ impl<'a> Scanner<'a> {
 mod tests {
     use super::*;
 
-    fn value(text: &str) -> Result<(&str, usize), Broken> {
-        let span = Scanner::new(text.as_bytes()).value()?;
-        Ok((&text[span.start..span.end], span.levels))
+    fn value(text: &str) -> Result<(&str, usize), JsonSyntaxError> {
+        let span = JsonScanner::new(text.as_bytes()).value()?;
+        Ok((&text[span.start..span.end], span.depth))
     }
 
     #[test]
-    fn a_value_ends_where_it_ends() {
+    fn span_covers_exactly_one_value() {
         for (text, found, levels) in [
             (r#" {"a":[1,{"b":"}]\"{"}]} ,"#, r#"{"a":[1,{"b":"}]\"{"}]}"#, 3),
             (r#""a\\","#, r#""a\\""#, 0),
@@ -158,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_end_is_broken() {
+    fn unterminated_values_are_errors() {
         for text in ["", "  ", "[", r#"{"a"#, r#""\"#, r#"["\"]"#, ",", "]"] {
             assert!(value(text).is_err(), "{text}");
         }

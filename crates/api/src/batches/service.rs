@@ -1,4 +1,4 @@
-//! The batch API of one broker: finds streams and brings inserts to the writer.
+//! The batch API's shared state: stream lookup, resource limits and access to the writer.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicI64;
@@ -7,263 +7,270 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use serde_json::json;
-use streamcast_journal::reader::ReaderHandle;
-use streamcast_journal::{Errand, Job, JobSender, JournalError, Office, Operation, Recorded};
+use streamcast_journal::reader::ReaderPoolHandle;
+use streamcast_journal::{
+    AdminCommand, IdempotentOperation, JobSender, JournalError, RecordedStreamState, WriterContext, WriterJob,
+};
 use streamcast_proto::schema::json;
 use streamcast_session::ServedStream;
-use streamcast_sys::telemetry::Telemetry;
-use streamcast_table::columns::{ColumnsError, Layout};
+use streamcast_sys::telemetry::BrokerTelemetry;
+use streamcast_table::columns::{ParquetCodecError, TableLayout};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::answers::Answers;
-use super::directory::Directory;
-use super::error::ApiError;
-use super::helper::{Helpers, ended_by_panic};
+use super::answers::CommitWaiters;
+use super::directory::StreamDirectory;
+use super::error::BatchApiError;
+use super::helper::{BlockingPool, panic_error};
 use super::limits::{
-    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_STORES, MAX_LONG_ERASURES,
-    MAX_PARSING, MAX_VALIDATING, MAX_WAITING_INSERTS,
+    INLINE_BODY_BYTES, MAX_COMPILING, MAX_CREATING, MAX_DELETING, MAX_LARGE_ERASURES, MAX_PARSING, MAX_REMOVING,
+    MAX_STORE_TASKS, MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
 use super::name;
-use super::purge::Purges;
-use super::room::Room;
-use super::shared::{Pace, Pulse, Reads};
-use super::signature::Signature;
-use super::token::Tokens;
-use super::validator::Validator;
+use super::purge::PurgeTasks;
+use super::room::MemoryBudget;
+use super::shared::{CommitRateTracker, ReadCache, ReadTicker};
+use super::signature::RequestFingerprint;
+use super::token::CursorCodec;
+use super::validator::CelValidator;
 
-/// A stream with what the batch API adds to it.
-pub struct Stream {
-    /// The stream in service.
+/// A served durable stream together with its batch API state (ids, validator, concurrency limits).
+pub struct BatchStream {
+    /// The broker's handle to the stream.
     pub served: Arc<ServedStream>,
-    /// Its number in the journal.
+    /// Numeric id of the stream in the journal.
     pub journal_id: u32,
-    /// Its id.
+    /// Public `str_` id of the stream.
     pub id: String,
-    /// Makes its cursors and ids.
-    pub tokens: Tokens,
-    kept: Arc<Kept>,
-    pub(super) pulse: Pulse,
-    /// Its columns as Arrow has them, once somebody has asked: of many nested ones that takes long.
-    pub(super) layout: OnceLock<Result<Layout, ColumnsError>>,
-    /// Places for inserts that wait for its published table.
+    /// Encodes and decodes the stream's cursors, entry ids and batch ids.
+    pub tokens: CursorCodec,
+    retained: Arc<RetainedStreamState>,
+    pub(super) commit_rate: CommitRateTracker,
+    /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
+    pub(super) layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
+    /// Counts the inserts that wait for this stream's Iceberg commit.
     pub(super) waiting_inserts: Arc<Semaphore>,
-    /// Its share of the threads that check entries.
-    pub(super) validating: Arc<Semaphore>,
-    /// Held by the erasure that looks for what its filter matches.
-    pub(super) searching: Arc<tokio::sync::Mutex<()>>,
+    /// Limits this stream's share of the validation threads.
+    pub(super) validation_slots: Arc<Semaphore>,
+    /// Held while an erasure searches the stream for rows that match its filter.
+    pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// What outlasts a stream's time in service: whoever found it before it was stopped changes it for those who come after.
-struct Kept {
-    check: RwLock<Arc<Check>>,
-    /// Offsets below the end that hold no entry.
-    left_out: AtomicI64,
+/// Per-stream state that survives a stop and restart of the stream, so that updates by requests holding the old handle
+/// stay visible.
+struct RetainedStreamState {
+    validator: RwLock<Arc<VersionedValidator>>,
+    /// Number of offsets below the end offset that hold no entry, such as erased rows and erasure markers.
+    skipped_offsets: AtomicI64,
 }
 
-/// The validator of a stream at one moment.
-pub struct Check {
-    /// Grows with every change; 0 before there was one.
+/// One version of a stream's validator, compiled on demand.
+pub struct VersionedValidator {
+    /// Incremented on every change; 0 if the stream has never had a validator.
     pub version: u64,
-    /// The expression.
+    /// CEL source, or `None` if the stream has no validator.
     pub source: Option<String>,
-    /// The expression compiled, or why it cannot be. One that was recorded before the start waits for the first insert.
-    pub(super) compiled: OnceCell<Result<Arc<Validator>, String>>,
+    /// The compiled validator or the compile error. A validator loaded at startup is compiled by the first insert.
+    pub(super) compiled: OnceCell<Result<Arc<CelValidator>, String>>,
 }
 
-impl Check {
-    /// An expression, compiled if that was done already.
-    pub(super) fn new(version: u64, source: Option<String>, validator: Option<Validator>) -> Self {
+impl VersionedValidator {
+    /// Creates a validator version. Pass `validator` if `source` has already been compiled.
+    pub(super) fn new(version: u64, source: Option<String>, validator: Option<CelValidator>) -> Self {
         let compiled = validator.map(|validator| Ok(Arc::new(validator)));
         Self { version, source, compiled: OnceCell::new_with(compiled) }
     }
 }
 
-impl Stream {
-    /// Whether its tables and documents are on this machine.
+impl BatchStream {
+    /// Returns true if the stream's tables and metadata are on a local file system.
     pub(super) fn is_local(&self) -> bool {
         self.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"))
     }
 
-    /// The validator now.
+    /// Returns the current version of the stream's validator.
     #[must_use]
-    pub fn check(&self) -> Arc<Check> {
-        Arc::clone(&self.kept.check.read().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn validator(&self) -> Arc<VersionedValidator> {
+        Arc::clone(&self.retained.validator.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The offset after the last item.
+    /// Offset that the stream's next row will get.
     #[must_use]
-    pub fn end(&self) -> i64 {
+    pub(crate) fn end(&self) -> i64 {
         self.served.counters.end_offset.load(Acquire)
     }
 
-    /// Checks what comes from now on by another validator, unless there is a newer one.
-    pub(super) fn set_check(&self, check: &Arc<Check>) {
-        let mut present = self.kept.check.write().unwrap_or_else(PoisonError::into_inner);
-        if check.version > present.version {
-            *present = Arc::clone(check);
+    /// Installs a validator for subsequent inserts, unless a newer version is already installed.
+    pub(super) fn update_validator(&self, validator: &Arc<VersionedValidator>) {
+        let mut current = self.retained.validator.write().unwrap_or_else(PoisonError::into_inner);
+        if validator.version > current.version {
+            *current = Arc::clone(validator);
         }
     }
 
-    /// How many entries it has ever had, less those that were erased.
+    /// Number of entries ever inserted, minus those erased.
     #[must_use]
-    pub fn entry_count(&self) -> i64 {
-        (self.end() - self.served.first_offset - self.left_out()).max(0)
+    pub(crate) fn entry_count(&self) -> i64 {
+        (self.end() - self.served.first_offset - self.skipped_offsets()).max(0)
     }
 
-    /// How many offsets below the end hold no entry.
-    pub(super) fn left_out(&self) -> i64 {
-        self.kept.left_out.load(Acquire)
+    /// Number of offsets below the end offset that hold no entry.
+    pub(super) fn skipped_offsets(&self) -> i64 {
+        self.retained.skipped_offsets.load(Acquire)
     }
 
-    /// So many more of them.
-    pub(super) fn leave_out(&self, offsets: i64) {
-        self.kept.left_out.fetch_add(offsets, Release);
+    /// Records that `offsets` more offsets hold no entry.
+    pub(super) fn add_skipped_offsets(&self, offsets: i64) {
+        self.retained.skipped_offsets.fetch_add(offsets, Release);
     }
 
-    /// Its columns as a JSON Schema; `None` where entries are any objects.
+    /// The stream's schema as a JSON Schema document; `None` if the stream accepts any object.
     #[must_use]
-    pub fn schema_document(&self) -> Option<serde_json::Value> {
+    pub(crate) fn schema_document(&self) -> Option<serde_json::Value> {
         self.served.schema.as_ref().and_then(|schema| json::deserialize(schema.canonical()).ok())
     }
 
-    /// The head as a cursor position; `None` for a stream that never had an item.
+    /// End offset as a cursor position; `None` if the stream has never had a row.
     #[must_use]
-    pub fn head(&self) -> Option<i64> {
+    pub(crate) fn head(&self) -> Option<i64> {
         Some(self.end()).filter(|end| *end > self.served.first_offset)
     }
 }
 
-/// The batch API.
-pub struct Service {
-    pub(super) directory: Arc<dyn Directory>,
+/// The batch API of one broker: stream management, inserts, reads and erasures, independent of HTTP.
+pub struct BatchService {
+    pub(super) directory: Arc<dyn StreamDirectory>,
     pub(super) jobs: JobSender,
-    pub(super) readers: ReaderHandle,
-    pub(super) answers: Answers,
-    pub(super) telemetry: Arc<Telemetry>,
-    known: RwLock<HashMap<u32, Arc<Stream>>>,
-    pub(super) recorded: Mutex<Recorded>,
-    pub(super) purges: Purges,
-    /// Room for bodies that are read or under way.
-    bodies: Room,
-    /// Room for what bodies become: as much once more.
-    pub(super) rows: Room,
-    /// Room for answers that were read and are not taken yet. Pages are shorter where there is no more.
-    pub(super) answer_room: Room,
-    /// Room for long filters of readers.
-    pub(super) filter_room: Room,
+    pub(super) readers: ReaderPoolHandle,
+    pub(super) waiters: CommitWaiters,
+    pub(super) telemetry: Arc<BrokerTelemetry>,
+    streams: RwLock<HashMap<u32, Arc<BatchStream>>>,
+    pub(super) recorded: Mutex<RecordedStreamState>,
+    pub(super) purges: PurgeTasks,
+    /// Memory budget for request bodies.
+    body_budget: MemoryBudget,
+    /// Memory budget for the canonical rows parsed from bodies.
+    pub(super) row_budget: MemoryBudget,
+    /// Memory budget for responses that have been read but not yet sent. Pages get shorter when it runs out.
+    pub(super) response_budget: MemoryBudget,
+    /// Memory budget for large `where` filters.
+    pub(super) filter_budget: MemoryBudget,
     pub(super) waiting_inserts: Arc<Semaphore>,
-    parsing: Helpers,
-    /// Slow validators of all streams together leave one of those to others.
-    pub(super) validating: Arc<Semaphore>,
-    /// A filter with millions of numbers takes seconds to read.
-    pub(super) long_erasures: Helpers,
-    /// A validator may take seconds: a few bytes can ask for the other case of every letter there is.
-    pub(super) compiling: Helpers,
-    /// Changes of streams wait for the disk and for one another, and not for bodies.
-    pub(super) changing: Helpers,
-    /// After its answer a deletion waits for the lake's last step on its stream, and creations need not wait with it.
-    pub(super) deleting: Helpers,
-    /// An erasure may search earlier logs for minutes, and a directory for tables may hang.
-    on_disks: Helpers,
-    in_buckets: Helpers,
-    /// What deleted streams have left may be where nobody can be reached.
-    pub(super) clearing: Helpers,
-    /// The one errand that may be queued to write.
-    writing: Arc<Semaphore>,
-    pub(super) reads: Reads,
-    pub(super) pace: Pace,
+    parse_pool: BlockingPool,
+    /// Limits slow validators of all streams together, leaving one parsing thread for other requests.
+    pub(super) validation_slots: Arc<Semaphore>,
+    /// Parses large erasure bodies. A filter with millions of values takes seconds.
+    pub(super) erasure_pool: BlockingPool,
+    /// Compiles validators. A short regex can take seconds if it case-folds all of Unicode.
+    pub(super) compile_pool: BlockingPool,
+    /// Creates and reopens streams, which waits for the disk and must not queue behind body parsing.
+    pub(super) create_pool: BlockingPool,
+    /// Runs deletions, which go on waiting for maintenance after the response and must not delay creations.
+    pub(super) delete_pool: BlockingPool,
+    /// Runs table and metadata I/O on local disks. An erasure can search for minutes, and a mount can hang.
+    disk_pool: BlockingPool,
+    bucket_pool: BlockingPool,
+    /// Removes the storage of deleted streams, whose bucket may be unreachable.
+    pub(super) removal_pool: BlockingPool,
+    /// Allows only one admin command that syncs to be in the writer's queue at a time.
+    write_permit: Arc<Semaphore>,
+    pub(super) read_cache: ReadCache,
+    pub(super) ticker: ReadTicker,
 }
 
-impl Service {
-    /// A service that asks these, with what was recorded at start, and `room_bytes` each for bodies, their rows, answers and filters.
+impl BatchService {
+    /// Creates the service. `recorded` is the batch API state loaded from the journal at startup. Bodies, parsed rows,
+    /// responses and filters each get a memory budget of `budget_bytes`.
     #[must_use]
     pub fn new(
-        directory: Arc<dyn Directory>,
+        directory: Arc<dyn StreamDirectory>,
         jobs: JobSender,
-        readers: ReaderHandle,
-        answers: Answers,
-        telemetry: Arc<Telemetry>,
-        recorded: Recorded,
-        room_bytes: usize,
+        readers: ReaderPoolHandle,
+        waiters: CommitWaiters,
+        telemetry: Arc<BrokerTelemetry>,
+        recorded: RecordedStreamState,
+        budget_bytes: usize,
     ) -> Self {
         Self {
             directory,
             jobs,
             readers,
-            answers,
+            waiters,
             telemetry,
-            known: RwLock::default(),
+            streams: RwLock::default(),
             recorded: Mutex::new(recorded),
-            purges: Purges::default(),
-            bodies: Room::new(room_bytes),
-            rows: Room::new(room_bytes),
-            answer_room: Room::new(room_bytes),
-            filter_room: Room::new(room_bytes),
+            purges: PurgeTasks::default(),
+            body_budget: MemoryBudget::new(budget_bytes),
+            row_budget: MemoryBudget::new(budget_bytes),
+            response_budget: MemoryBudget::new(budget_bytes),
+            filter_budget: MemoryBudget::new(budget_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
-            parsing: Helpers::new(MAX_PARSING),
-            validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
-            long_erasures: Helpers::new(MAX_LONG_ERASURES),
-            compiling: Helpers::new(MAX_COMPILING),
-            changing: Helpers::new(MAX_CHANGING),
-            deleting: Helpers::new(MAX_DELETING),
-            on_disks: Helpers::new(MAX_IN_STORES),
-            in_buckets: Helpers::new(MAX_IN_STORES),
-            clearing: Helpers::new(MAX_CLEARING),
-            writing: Arc::new(Semaphore::new(1)),
-            reads: Reads::default(),
-            pace: Pace::default(),
+            parse_pool: BlockingPool::new(MAX_PARSING),
+            validation_slots: Arc::new(Semaphore::new(MAX_PARSING - 1)),
+            erasure_pool: BlockingPool::new(MAX_LARGE_ERASURES),
+            compile_pool: BlockingPool::new(MAX_COMPILING),
+            create_pool: BlockingPool::new(MAX_CREATING),
+            delete_pool: BlockingPool::new(MAX_DELETING),
+            disk_pool: BlockingPool::new(MAX_STORE_TASKS),
+            bucket_pool: BlockingPool::new(MAX_STORE_TASKS),
+            removal_pool: BlockingPool::new(MAX_REMOVING),
+            write_permit: Arc::new(Semaphore::new(1)),
+            read_cache: ReadCache::default(),
+            ticker: ReadTicker::default(),
         }
     }
 
-    /// What the writer has for requests; see [`Answers::run`].
+    /// The channel through which the writer reports commits to waiting requests.
     #[must_use]
-    pub fn answers(&self) -> &Answers {
-        &self.answers
+    pub(crate) fn waiters(&self) -> &CommitWaiters {
+        &self.waiters
     }
 
-    /// Whether everybody who reaches the broker is of this host, and may manage its streams.
+    /// Returns true if local callers may manage streams without a policy, because only this host can reach the broker.
     #[must_use]
-    pub fn is_open_to_this_host(&self) -> bool {
-        self.directory.open_to_this_host()
+    pub(crate) fn allows_local_admin(&self) -> bool {
+        self.directory.allows_local_admin()
     }
 
-    /// The stream of a name or an id.
+    /// Looks up a stream by name or `str_` id.
     ///
     /// # Errors
-    /// 404 if there is none, 409 if it has no log, 410 by the id of one that was deleted, 503 if it is out of service.
-    pub fn find(&self, name: &str) -> Result<Arc<Stream>, ApiError> {
+    /// 404 if it does not exist, 409 if it is not durable, 410 for the id of a deleted stream, 503 if it is not being
+    /// served.
+    pub(crate) fn find(&self, name: &str) -> Result<Arc<BatchStream>, BatchApiError> {
         let catalog = self.directory.catalog();
-        if let Some(uuid) = name::uuid_of(name) {
-            let is_it = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
-            if let Some(served) = catalog.served().find(is_it) {
+        if let Some(uuid) = name::uuid_from_id(name) {
+            let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
+            if let Some(served) = catalog.served().find(has_id) {
                 return self.stream(served);
             }
-            if let Some(gone) = self.gone(name) {
+            if let Some(gone) = self.deleted_error(name) {
                 return Err(gone);
             }
-            // One that has just left may not be recorded as deleted yet, or come back.
+            // A stream that was just stopped may be about to be recorded as deleted, or may be served again.
             let is_held = || {
                 let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-                recorded.names.get(&uuid).is_some_and(|name| catalog.holds(name))
+                recorded.names.get(&uuid).is_some_and(|name| catalog.is_reserved(name))
             };
-            if catalog.places().iter().any(|stream| is_it(&stream)) || is_held() {
-                return Err(ApiError::out_of_service());
+            if catalog.entries().iter().any(|stream| has_id(&stream)) || is_held() {
+                return Err(BatchApiError::not_served());
             }
         }
-        // The configuration may have given a stream a name that looks like an id; it is one only if it is nobody's.
-        let served = catalog.find(name).filter(|stream| !(catalog.bounds.hidden)(&stream.name));
-        let absent = || if catalog.holds(name) { ApiError::out_of_service() } else { ApiError::no_stream(name) };
+        // A configured stream can have a name shaped like an id. Such a name is tried only if no stream has that id.
+        let served = catalog.find(name).filter(|stream| !(catalog.limits.hidden)(&stream.name));
+        let absent = || {
+            if catalog.is_reserved(name) { BatchApiError::not_served() } else { BatchApiError::stream_not_found(name) }
+        };
         self.stream(served.ok_or_else(absent)?)
     }
 
-    /// The name behind an id: of a stream in service, one that was, or one that was deleted. An id of none of them may be a name
-    /// itself.
+    /// Returns the name of the served, stopped or deleted stream with this id. Falls back to a stream whose name equals
+    /// `id`.
     #[must_use]
-    pub fn name_of(&self, id: &str) -> Option<String> {
-        let uuid = name::uuid_of(id)?;
+    pub(crate) fn name_for_id(&self, id: &str) -> Option<String> {
+        let uuid = name::uuid_from_id(id)?;
         let catalog = self.directory.catalog();
-        let is_it = |stream: &&Arc<ServedStream>| stream.stream_id.as_deref() == Some(&*uuid);
-        if let Some(known) = catalog.served().find(is_it).or_else(|| catalog.places().iter().find(is_it)) {
+        let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_deref() == Some(&*uuid);
+        if let Some(known) = catalog.served().find(has_id).or_else(|| catalog.entries().iter().find(has_id)) {
             return Some(known.name.clone());
         }
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
@@ -272,163 +279,174 @@ impl Service {
         name.cloned().or_else(|| catalog.find(id).map(|served| served.name.clone()))
     }
 
-    /// Whether a stream that was found is in service still.
+    /// Checks that a stream looked up earlier is still being served.
     ///
     /// # Errors
-    /// 410 if it was deleted, 503 if it is out of service.
-    pub(super) fn still_served(&self, stream: &Stream) -> Result<(), ApiError> {
+    /// 410 if it was deleted, 503 if it was stopped.
+    pub(super) fn check_served(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
         let catalog = self.directory.catalog();
         if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(served, &stream.served)) {
             return Ok(());
         }
-        Err(self.gone(&stream.id).unwrap_or_else(ApiError::out_of_service))
+        Err(self.deleted_error(&stream.id).unwrap_or_else(BatchApiError::not_served))
     }
 
-    /// Forgets a stream that is out of service for ever.
-    pub(super) fn forget(&self, stream: &Stream) {
-        self.known.write().unwrap_or_else(PoisonError::into_inner).remove(&stream.journal_id);
+    /// Drops the cached state of a deleted stream.
+    pub(super) fn forget(&self, stream: &BatchStream) {
+        self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream.journal_id);
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&stream.journal_id);
     }
 
-    /// The answer for the id of a deleted stream.
-    pub(super) fn gone(&self, id: &str) -> Option<ApiError> {
-        let uuid = name::uuid_of(id)?;
+    /// Returns the 410 error for `id` if that stream has been deleted.
+    pub(super) fn deleted_error(&self, id: &str) -> Option<BatchApiError> {
+        let uuid = name::uuid_from_id(id)?;
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-        // It may have been deleted before, and restored from a copy.
+        // Use the latest record: the stream may have been deleted, restored from a backup and deleted again.
         let deleted = recorded.deleted.iter().rfind(|deleted| deleted.stream_id == uuid)?;
         let state = if deleted.purged_us.is_some() { "deleted" } else { "deleting" };
-        Some(ApiError::deleted(id).with(json!({"id": id, "name": deleted.name, "state": state})))
+        Some(BatchApiError::deleted(id).with_details(json!({"id": id, "name": deleted.name, "state": state})))
     }
 
-    /// All streams with a log, by name.
+    /// Returns all served durable streams, sorted by name.
     #[must_use]
-    pub fn list(&self) -> Vec<Arc<Stream>> {
+    pub(crate) fn list(&self) -> Vec<Arc<BatchStream>> {
         let catalog = self.directory.catalog();
         let names = catalog.listed_names.iter().filter_map(|name| catalog.find(name));
         names.filter_map(|served| self.stream(served).ok()).collect()
     }
 
-    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<Stream>, ApiError> {
+    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<BatchStream>, BatchApiError> {
         let (Some(journal_id), Some(stream_id)) = (served.journal_id, &served.stream_id) else {
             let message =
                 format!("the stream {:?} is not durable: it has no history to insert into or read", served.name);
-            return Err(ApiError::new(409, "stream_not_durable", message));
+            return Err(BatchApiError::new(409, "stream_not_durable", message));
         };
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner).get(&journal_id).cloned();
-        let kept = match known {
+        let known = self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&journal_id).cloned();
+        let retained = match known {
             Some(stream) if Arc::ptr_eq(&stream.served, served) => return Ok(stream),
-            Some(before) => Arc::clone(&before.kept),
-            None => self.kept(journal_id),
+            Some(before) => Arc::clone(&before.retained),
+            None => self.load_retained_state(journal_id),
         };
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // Somebody else may have been faster.
-        let kept = known.get(&journal_id).map_or(kept, |stream| Arc::clone(&stream.kept));
-        let stream = Arc::new(Stream {
+        let mut known = self.streams.write().unwrap_or_else(PoisonError::into_inner);
+        // Another thread may have inserted the stream while the lock was released.
+        let retained = known.get(&journal_id).map_or(retained, |stream| Arc::clone(&stream.retained));
+        let stream = Arc::new(BatchStream {
             served: Arc::clone(served),
             journal_id,
-            id: name::id_of(stream_id),
-            tokens: Tokens::new(stream_id),
-            kept,
-            pulse: Pulse::default(),
+            id: name::id_from_uuid(stream_id),
+            tokens: CursorCodec::new(stream_id),
+            retained,
+            commit_rate: CommitRateTracker::default(),
             layout: OnceLock::new(),
-            validating: Arc::new(Semaphore::new(MAX_VALIDATING)),
-            searching: Arc::default(),
+            validation_slots: Arc::new(Semaphore::new(MAX_VALIDATING)),
+            search_lock: Arc::default(),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
         });
         known.insert(journal_id, Arc::clone(&stream));
         Ok(stream)
     }
 
-    /// What is recorded of a stream that nobody has asked for since the start.
-    fn kept(&self, journal_id: u32) -> Arc<Kept> {
-        let (version, source, left_out) = {
+    /// Builds the state of a stream on its first use, from what the journal held at startup.
+    fn load_retained_state(&self, journal_id: u32) -> Arc<RetainedStreamState> {
+        let (version, source, skipped_offsets) = {
             let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let (version, source) = recorded.validators.get(&journal_id).cloned().unwrap_or_default();
-            (version, source, recorded.left_out.get(&journal_id).copied().unwrap_or_default())
+            (version, source, recorded.hole_counts.get(&journal_id).copied().unwrap_or_default())
         };
-        let check = Check::new(version, source, None);
-        Arc::new(Kept { check: RwLock::new(Arc::new(check)), left_out: AtomicI64::new(left_out) })
+        let validator = VersionedValidator::new(version, source, None);
+        Arc::new(RetainedStreamState {
+            validator: RwLock::new(Arc::new(validator)),
+            skipped_offsets: AtomicI64::new(skipped_offsets),
+        })
     }
 
-    /// Room for so many bytes of a body, to be had before much of them is read and held while they are used.
+    /// Reserves memory for a request body. Call this before reading most of the body, and hold the permit while the
+    /// body is in use.
     ///
     /// # Errors
-    /// 429 when there is none for a while.
-    pub async fn room_for_body(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.bodies.take(bytes).await
+    /// 429 if the memory does not become available in time.
+    pub(crate) async fn reserve_body_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+        self.body_budget.reserve(bytes).await
     }
 
-    /// The signature of a body, if it has a key; on a thread of its own if that may take long.
-    pub(super) async fn sign(&self, operation: Operation, body: Bytes) -> Result<Option<Signature>, ApiError> {
+    /// Computes the idempotency fingerprint of a body that has a key. Large bodies are hashed on a blocking thread.
+    pub(super) async fn fingerprint(
+        &self,
+        operation: IdempotentOperation,
+        body: Bytes,
+    ) -> Result<Option<RequestFingerprint>, BatchApiError> {
         let inline = body.len() <= INLINE_BODY_BYTES;
-        let sign = move || Ok(Signature::of(operation, &body));
-        if inline { sign() } else { self.apart(sign).await }
+        let sign = move || Ok(RequestFingerprint::of(operation, &body));
+        if inline { sign() } else { self.run_blocking(sign).await }
     }
 
-    /// Runs `work` where it keeps nobody else waiting; a few at a time.
+    /// Runs CPU-bound `work` on the parsing pool instead of the HTTP thread.
     ///
     /// # Errors
-    /// Those of `work`, and 500 if it panics.
-    pub async fn apart<T: Send + 'static>(
+    /// Any error of `work`, or 500 if it panics.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        self.parsing.run(work).await
+        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        self.parse_pool.run(work).await
     }
 
-    /// The same for work on the tables and documents of a stream: a bucket that does not answer holds up no stream without one.
-    pub(super) async fn in_store_of<T: Send + 'static>(
+    /// Runs blocking I/O on a stream's tables or metadata. Buckets and local disks have separate pools, so that an
+    /// unresponsive bucket does not delay local streams.
+    pub(super) async fn run_store_io<T: Send + 'static>(
         &self,
-        stream: &Stream,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let helpers = if stream.is_local() { &self.on_disks } else { &self.in_buckets };
-        helpers.run(work).await
+        stream: &BatchStream,
+        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        let pool = if stream.is_local() { &self.disk_pool } else { &self.bucket_pool };
+        pool.run(work).await
     }
 
-    /// Carries `work` to its end even if whoever asked for it goes away: what is on disk has to be known here, too.
-    pub(super) async fn to_the_end<T: Send + 'static>(
-        work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        tokio::spawn(work).await.unwrap_or_else(|error| Err(ended_by_panic(&error)))
+    /// Runs `work` to completion even if the request is cancelled, so that in-memory state stays consistent with the
+    /// disk.
+    pub(super) async fn run_detached<T: Send + 'static>(
+        work: impl Future<Output = Result<T, BatchApiError>> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        tokio::spawn(work).await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 
-    /// Has the writer do something between two transactions.
-    pub(super) async fn errand<T: Send + 'static>(
+    /// Runs `work` on the writer thread between two transactions and returns its result.
+    pub(super) async fn run_command<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Office<'_>) -> Result<T, JournalError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let (answer, answered) = oneshot::channel();
-        let errand = Errand::answered(work, move |done| {
-            // Whoever has gone does not want to know.
-            let _ = answer.send(done);
+        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        let (sender, receiver) = oneshot::channel();
+        let command = AdminCommand::with_completion(work, move |done| {
+            // The request may have been cancelled.
+            let _ = sender.send(done);
         });
-        self.jobs.send(Job::Errand(errand)).map_err(|_| ApiError::unavailable("the broker stops"))?;
-        match answered.await {
+        self.jobs.send(WriterJob::Admin(command)).map_err(|_| BatchApiError::unavailable("the broker stops"))?;
+        match receiver.await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(error)) => {
                 tracing::error!(%error, "the journal refuses");
-                Err(ApiError::unavailable(error.to_string()))
+                Err(BatchApiError::unavailable(error.to_string()))
             }
-            Err(_) => Err(ApiError::unavailable("the broker stops")),
+            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
         }
     }
 
-    /// The same for `work` that takes a sync. These wait for each other here: in the writer's queue a row would wait for all of them.
-    pub(super) async fn writing_errand<T: Send + 'static>(
+    /// Like [`BatchService::run_command`], for `work` that syncs. Such commands queue here one at a time; in the
+    /// writer's queue an append would wait behind all of them.
+    pub(super) async fn run_write_command<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Office<'_>) -> Result<T, JournalError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let turn = Arc::clone(&self.writing).acquire_owned().await;
-        self.errand(move |office| {
-            let _turn = turn;
-            work(office)
+        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        let permit = Arc::clone(&self.write_permit).acquire_owned().await;
+        self.run_command(move |writer| {
+            let _permit = permit;
+            work(writer)
         })
         .await
     }
 
-    /// The streams of the broker.
-    pub(super) fn directory(&self) -> Arc<dyn Directory> {
+    /// Returns a handle to the broker's stream directory.
+    pub(super) fn directory(&self) -> Arc<dyn StreamDirectory> {
         Arc::clone(&self.directory)
     }
 }

@@ -1,7 +1,8 @@
-//! Reads that many make at once. Who waits at the head of a stream wakes with all the others and wants the same rows: one
-//! of them reads, one writes the text of the answer, and all give it away. Where rows come all the time they wake
-//! together a few times a second, and not once for every commit. Those who come back after a network was away share their reads
-//! too: each by itself, they would be slower than the stream that they kept up with together.
+//! Coalescing of identical concurrent reads.
+//!
+//! Readers at the head of a stream wake together and want the same rows, so one of them reads and renders the page for
+//! all. On a stream with frequent commits they wake on a shared tick instead of once per commit. Readers catching up
+//! after a network outage share reads too, as they would otherwise fall further behind.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -11,222 +12,226 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 
-use super::error::ApiError;
-use super::read::{Found, ROW_MORE_BYTES};
+use super::error::BatchApiError;
+use super::read::{ROW_OVERHEAD_BYTES, ReadPage};
 
-/// How often readers of a stream with many commits a second wake, at most and at least.
-const TICK: Duration = Duration::from_millis(20);
-const LONGEST_TICK: Duration = Duration::from_millis(250);
+/// Bounds of the interval at which readers of a busy stream wake.
+const MIN_TICK: Duration = Duration::from_millis(20);
+const MAX_TICK: Duration = Duration::from_millis(250);
 
-/// Serving a round of readers may take this part of the time between two rounds. Rows on their way to subscribers may
-/// need the same core.
-const SHARE: u32 = 5;
+/// The tick is this multiple of the time taken to serve all readers, which leaves CPU time for WebSocket subscribers on
+/// the same core.
+const TICK_PER_SERVICE_TIME: u32 = 5;
 
-/// Where commits came within so many ticks they are many.
-const QUICK_TICKS: u32 = 3;
+/// A stream counts as busy if its commits are less than this many ticks apart.
+const BUSY_TICKS: u32 = 3;
 
-/// Reads that are remembered, and for how long: until everybody has come who wakes with the first. A round may take
-/// longer than what a single row starts.
-const MAX_READS: usize = 16;
-const KEPT: Duration = Duration::from_millis(100);
-const ROUND_KEPT: Duration = Duration::from_millis(500);
+/// Capacity and lifetimes of the read cache. An entry must outlive the wake-up of all readers that share it, which
+/// takes longer for a tick than for a single commit.
+const MAX_CACHED_READS: usize = 16;
+const HEAD_TTL: Duration = Duration::from_millis(100);
+const TICK_TTL: Duration = Duration::from_millis(500);
 
-/// Bytes of an answer above which a read is not remembered.
-pub(super) const MAX_READ_BYTES: usize = 384 << 10;
+/// Pages whose response exceeds this many bytes are not cached.
+pub(super) const MAX_CACHED_READ_BYTES: usize = 384 << 10;
 
-/// What was read, for everybody who wanted just this.
+/// A page of rows shared by identical reads, with its renderings cached.
 #[derive(Debug, Default)]
-pub struct Shared {
-    found: Found,
+pub struct SharedPage {
+    read: ReadPage,
     events: OnceLock<Bytes>,
     page: OnceLock<Bytes>,
 }
 
-impl Shared {
-    pub(super) fn new(found: Found) -> Arc<Self> {
-        Arc::new(Self { found, ..Self::default() })
+impl SharedPage {
+    pub(super) fn new(rows: ReadPage) -> Arc<Self> {
+        Arc::new(Self { read: rows, ..Self::default() })
     }
 
-    /// The rows as events, written by `write` the first time.
-    pub fn events(&self, write: impl FnOnce(&Found) -> Vec<u8>) -> Bytes {
-        self.events.get_or_init(|| write(&self.found).into()).clone()
+    /// Returns the page as server-sent events, calling `render` only on first use.
+    pub(crate) fn events(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+        self.events.get_or_init(|| render(&self.read).into()).clone()
     }
 
-    /// The rows as a page without its head, written by `write` the first time.
-    pub fn page(&self, write: impl FnOnce(&Found) -> Vec<u8>) -> Bytes {
-        self.page.get_or_init(|| write(&self.found).into()).clone()
+    /// Returns the page as JSON without the `head` member, calling `render` only on first use.
+    pub(crate) fn page(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+        self.page.get_or_init(|| render(&self.read).into()).clone()
     }
 
-    /// Bytes of frames.
+    /// Total size of the page's row frames in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.found.frames.iter().map(Vec::len).sum()
+    pub(crate) fn bytes(&self) -> usize {
+        self.read.frames.iter().map(Vec::len).sum()
     }
 }
 
-impl Deref for Shared {
-    type Target = Found;
+impl Deref for SharedPage {
+    type Target = ReadPage;
 
-    fn deref(&self) -> &Found {
-        &self.found
+    fn deref(&self) -> &ReadPage {
+        &self.read
     }
 }
 
-/// As of when a question is answered.
+/// The stream state that a cached read is valid for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AsOf {
-    /// As long as this is a stream's end nothing was written, erased or changed in it, so the same question has the same
-    /// answer.
+pub(super) enum ReadSnapshot {
+    /// Valid while the stream has this end offset, since every insert and erasure advances it.
     End(i64),
-    /// Whoever has waited for this moment gets what the first of them found, unless entries were erased since: the
-    /// number counts the offsets without one.
-    Turn(Instant, i64),
-    /// An answer that ends before the stream does stays the same until entries are erased, counted in the same way. Retention
-    /// may take its rows while it is remembered.
+    /// Valid for readers that waited for this tick. The number is the stream's count of skipped offsets, which an
+    /// erasure changes.
+    Tick(Instant, i64),
+    /// A page that ends before the head, valid until an erasure changes the count of skipped offsets. Retention may
+    /// remove its rows while it is cached.
     Past(i64),
 }
 
-/// A read without a filter.
+/// Identifies an unfiltered read whose result can be shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Question {
+pub(super) struct ReadCacheKey {
     pub stream: u32,
-    /// Where its reads begin, which a migration moves.
+    /// Lowest readable offset of the stream, which a migration changes.
     pub floor: Option<i64>,
     pub after: i64,
-    pub as_of: AsOf,
+    pub snapshot: ReadSnapshot,
     pub limit: usize,
     pub max_bytes: usize,
 }
 
-impl Question {
-    /// How long the answer is remembered.
-    fn kept(&self) -> Duration {
-        match self.as_of {
-            AsOf::End(_) => KEPT,
-            AsOf::Turn(..) | AsOf::Past(_) => ROUND_KEPT,
+impl ReadCacheKey {
+    /// How long the result stays in the cache.
+    fn ttl(&self) -> Duration {
+        match self.snapshot {
+            ReadSnapshot::End(_) => HEAD_TTL,
+            ReadSnapshot::Tick(..) | ReadSnapshot::Past(_) => TICK_TTL,
         }
     }
 }
 
-/// What came of a read. Those who have waited for one that failed do not make it again, one after another.
-pub(super) type Outcome = Result<Arc<Shared>, ApiError>;
+/// Result of a shared read. Errors are shared too, so that waiting readers do not repeat a failing read one after
+/// another.
+pub(super) type SharedReadResult = Result<Arc<SharedPage>, BatchApiError>;
 
-/// A read that somebody makes or has made.
-pub(super) type Reading = Arc<OnceCell<Outcome>>;
+/// A shared read that is in progress or complete.
+pub(super) type SharedReadCell = Arc<OnceCell<SharedReadResult>>;
 
-/// The latest reads.
+/// Small LRU cache of recent and in-progress reads.
 #[derive(Debug, Default)]
-pub(super) struct Reads(Mutex<VecDeque<(Question, Instant, Reading)>>);
+pub(super) struct ReadCache(Mutex<VecDeque<(ReadCacheKey, Instant, SharedReadCell)>>);
 
-impl Reads {
-    /// The read that answers a question: the first who asks makes it.
-    pub fn of(&self, question: Question, now: Instant) -> Reading {
+impl ReadCache {
+    /// Returns the cell for `key`, inserting an empty one if needed. The first caller performs the read.
+    pub(crate) fn get_or_insert(&self, key: ReadCacheKey, now: Instant) -> SharedReadCell {
         self.expire(now);
         let mut reads = self.reads();
-        // The one that was asked for last is forgotten last.
-        let known = reads.iter().rposition(|(asked, ..)| *asked == question).and_then(|at| reads.remove(at));
-        let read = known.unwrap_or_else(|| (question, now, Reading::default()));
-        if reads.len() == MAX_READS {
+        // Move a hit to the back, so that the least recently used entry is evicted first.
+        let known = reads.iter().rposition(|(cached, ..)| *cached == key).and_then(|at| reads.remove(at));
+        let read = known.unwrap_or_else(|| (key, now, SharedReadCell::default()));
+        if reads.len() == MAX_CACHED_READS {
             reads.pop_front();
         }
         Arc::clone(&reads.push_back_mut(read).2)
     }
 
-    /// Forgets the reads that are too old.
-    pub fn expire(&self, now: Instant) {
-        self.reads().retain(|(asked, since, _)| now.saturating_duration_since(*since) <= asked.kept());
+    /// Removes the entries whose lifetime has passed.
+    pub(crate) fn expire(&self, now: Instant) {
+        self.reads().retain(|(cached, since, _)| now.saturating_duration_since(*since) <= cached.ttl());
     }
 
-    /// Forgets a read that has failed, or whose answer is too large to be kept.
-    pub fn let_go(&self, question: Question, outcome: &Outcome) {
-        if !outcome.as_ref().is_ok_and(|shared| shared.bytes() + shared.rows * ROW_MORE_BYTES <= MAX_READ_BYTES) {
-            self.reads().retain(|(asked, ..)| *asked != question);
+    /// Removes the entry for `key` if the read failed or its page is too large to cache.
+    pub(crate) fn remove_if_uncacheable(&self, key: ReadCacheKey, outcome: &SharedReadResult) {
+        if !outcome
+            .as_ref()
+            .is_ok_and(|shared| shared.bytes() + shared.rows * ROW_OVERHEAD_BYTES <= MAX_CACHED_READ_BYTES)
+        {
+            self.reads().retain(|(cached, ..)| *cached != key);
         }
     }
 
-    fn reads(&self) -> MutexGuard<'_, VecDeque<(Question, Instant, Reading)>> {
+    fn reads(&self) -> MutexGuard<'_, VecDeque<(ReadCacheKey, Instant, SharedReadCell)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// When a stream's end was last seen to move.
+/// Detects whether a stream commits often, from when its end offset was last seen to change.
 #[derive(Debug)]
-pub(super) struct Pulse(Mutex<Beat>);
+pub(super) struct CommitRateTracker(Mutex<LastCommit>);
 
 #[derive(Debug)]
-struct Beat {
+struct LastCommit {
     end: i64,
-    moved: Option<Instant>,
-    quick: bool,
+    advanced_at: Option<Instant>,
+    is_busy: bool,
 }
 
-impl Default for Pulse {
+impl Default for CommitRateTracker {
     fn default() -> Self {
-        Self(Mutex::new(Beat { end: i64::MIN, moved: None, quick: false }))
+        Self(Mutex::new(LastCommit { end: i64::MIN, advanced_at: None, is_busy: false }))
     }
 }
 
-impl Pulse {
-    /// Whether a stream whose end is `end` now has many commits a second, where readers wake every `tick`.
-    pub fn is_quick(&self, end: i64, now: Instant, tick: Duration) -> bool {
-        let mut beat = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let heat = tick * QUICK_TICKS;
-        let recent = |moved: Option<Instant>| moved.is_some_and(|moved| now.saturating_duration_since(moved) < heat);
-        if beat.end != end {
-            *beat = Beat { end, moved: Some(now), quick: recent(beat.moved) };
+impl CommitRateTracker {
+    /// Records the stream's current `end` offset and returns true if its last commits were less than [`BUSY_TICKS`]
+    /// ticks apart.
+    pub(crate) fn is_busy(&self, end: i64, now: Instant, tick: Duration) -> bool {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let window = tick * BUSY_TICKS;
+        let recent = |moved: Option<Instant>| moved.is_some_and(|moved| now.saturating_duration_since(moved) < window);
+        if last.end != end {
+            *last = LastCommit { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
         }
-        beat.quick && recent(beat.moved)
+        last.is_busy && recent(last.advanced_at)
     }
 }
 
-/// When readers wake together: every tick, or less often where it takes long until all of them are served. That may be
-/// because they are many, or because somebody else needs the core.
+/// Shared wake-up clock for the readers of busy streams. The tick lengthens when serving all readers is slow, whether
+/// from their number or from CPU contention.
 #[derive(Debug)]
-pub(super) struct Pace(Mutex<Turns>);
+pub(super) struct ReadTicker(Mutex<ReadTickerState>);
 
 #[derive(Debug)]
-struct Turns {
-    /// The latest moment that was given out.
+struct ReadTickerState {
+    /// The latest tick handed out.
     at: Instant,
-    /// From the one before to it.
+    /// Interval between the previous tick and `at`.
     tick: Duration,
-    /// How late the last reader came, in this round and the one before.
+    /// Delay from the current tick until its last reader was served. `previous_late` is the same for the tick before.
     late: Duration,
-    was_late: Duration,
+    previous_late: Duration,
 }
 
-impl Default for Pace {
+impl Default for ReadTicker {
     fn default() -> Self {
         let (at, late) = (Instant::now(), Duration::ZERO);
-        Self(Mutex::new(Turns { at, tick: TICK, late, was_late: late }))
+        Self(Mutex::new(ReadTickerState { at, tick: MIN_TICK, late, previous_late: late }))
     }
 }
 
-impl Pace {
-    /// The time between two rounds.
-    pub fn tick(&self) -> Duration {
-        self.turns().tick
+impl ReadTicker {
+    /// Current interval between ticks.
+    pub(crate) fn tick(&self) -> Duration {
+        self.state().tick
     }
 
-    /// The next moment after `now` at which readers wake.
-    pub fn next(&self, now: Instant) -> Instant {
-        let mut turns = self.turns();
-        if turns.at <= now {
-            turns.tick = (turns.late.max(turns.was_late) * SHARE).clamp(TICK, LONGEST_TICK);
-            turns.was_late = std::mem::take(&mut turns.late);
-            let next = turns.at + turns.tick;
-            turns.at = if next > now { next } else { now + turns.tick };
+    /// Returns the first tick after `now`.
+    pub(crate) fn next(&self, now: Instant) -> Instant {
+        let mut state = self.state();
+        if state.at <= now {
+            state.tick = (state.late.max(state.previous_late) * TICK_PER_SERVICE_TIME).clamp(MIN_TICK, MAX_TICK);
+            state.previous_late = std::mem::take(&mut state.late);
+            let next = state.at + state.tick;
+            state.at = if next > now { next } else { now + state.tick };
         }
-        turns.at
+        state.at
     }
 
-    /// A reader who waited for the moment `at` is served at `now`.
-    pub fn served(&self, at: Instant, now: Instant) {
-        let mut turns = self.turns();
-        turns.late = turns.late.max(now.saturating_duration_since(at));
+    /// Records that a reader that waited for the tick `at` was served at `now`.
+    pub(crate) fn record_served(&self, at: Instant, now: Instant) {
+        let mut state = self.state();
+        state.late = state.late.max(now.saturating_duration_since(at));
     }
 
-    fn turns(&self) -> MutexGuard<'_, Turns> {
+    fn state(&self) -> MutexGuard<'_, ReadTickerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -235,93 +240,100 @@ impl Pace {
 mod tests {
     use super::*;
 
-    fn question(until: i64) -> Question {
-        Question { stream: 1, floor: None, after: 3, as_of: AsOf::End(until), limit: 10, max_bytes: 1000 }
+    fn key(until: i64) -> ReadCacheKey {
+        ReadCacheKey {
+            stream: 1,
+            floor: None,
+            after: 3,
+            snapshot: ReadSnapshot::End(until),
+            limit: 10,
+            max_bytes: 1000,
+        }
     }
 
     #[tokio::test]
-    async fn one_reads_for_all_and_few_are_remembered() {
-        let (reads, now) = (Reads::default(), Instant::now());
+    async fn identical_reads_are_shared_and_the_cache_is_bounded() {
+        let (reads, now) = (ReadCache::default(), Instant::now());
         let mut made = 0;
         for _ in 0..3 {
-            let reading = reads.of(question(5), now);
+            let reading = reads.get_or_insert(key(5), now);
             let shared = reading.get_or_init(|| async {
                 made += 1;
-                Ok(Shared::new(Found { frames: vec![vec![7; 100]], ..Found::default() }))
+                Ok(SharedPage::new(ReadPage { frames: vec![vec![7; 100]], ..ReadPage::default() }))
             });
-            assert_eq!(shared.await.as_ref().expect("read").events(|found| found.frames[0].clone()), vec![7; 100]);
+            assert_eq!(shared.await.as_ref().expect("read").events(|rows| rows.frames[0].clone()), vec![7; 100]);
         }
         assert_eq!(made, 1);
-        assert!(reads.of(question(5), now + KEPT).initialized());
-        assert!(!reads.of(question(5), now + 2 * KEPT).initialized(), "too old");
-        let round = Question { as_of: AsOf::Turn(now, 0), ..question(5) };
-        assert!(reads.of(round, now).set(Ok(Shared::new(Found::default()))).is_ok());
-        assert!(reads.of(round, now + ROUND_KEPT).initialized(), "somebody is late");
-        let erased = Question { as_of: AsOf::Turn(now, 2), ..round };
-        assert!(!reads.of(erased, now).initialized(), "entries were erased meanwhile");
+        assert!(reads.get_or_insert(key(5), now + HEAD_TTL).initialized());
+        assert!(!reads.get_or_insert(key(5), now + 2 * HEAD_TTL).initialized(), "too old");
+        let tick = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 0), ..key(5) };
+        assert!(reads.get_or_insert(tick, now).set(Ok(SharedPage::new(ReadPage::default()))).is_ok());
+        assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "somebody is late");
+        let erased = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 2), ..tick };
+        assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
-            assert!(!reads.of(question(until), now + 2 * KEPT).initialized());
-            assert!(reads.of(round, now + 2 * KEPT).initialized(), "what is asked for stays");
+            assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
+            assert!(reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(), "what is asked for stays");
         }
-        assert_eq!(reads.0.lock().unwrap().len(), MAX_READS);
-        let large = Found { frames: vec![vec![0; MAX_READ_BYTES]], rows: 1, ..Found::default() };
-        for outcome in [Ok(Shared::new(large)), Err(ApiError::cursor())] {
-            reads.of(question(5), now + 2 * KEPT);
-            reads.let_go(question(5), &outcome);
-            assert!(reads.0.lock().unwrap().iter().all(|(asked, ..)| *asked != question(5)));
+        assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
+        let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };
+        for outcome in [Ok(SharedPage::new(large)), Err(BatchApiError::invalid_cursor())] {
+            reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
+            reads.remove_if_uncacheable(key(5), &outcome);
+            assert!(reads.0.lock().unwrap().iter().all(|(cached, ..)| *cached != key(5)));
         }
-        reads.expire(now + 2 * ROUND_KEPT);
+        reads.expire(now + 2 * TICK_TTL);
         assert!(reads.0.lock().unwrap().is_empty());
     }
 
     #[test]
-    fn only_commits_that_are_close_together_are_quick() {
-        let pulse = Pulse::default();
-        let began = Instant::now();
-        let at = |ms: u64| began + Duration::from_millis(ms);
-        for (ms, end, quick) in [
-            (0, 1, false),   // the first that is seen
-            (10, 1, false),  // nothing new
-            (30, 2, true),   // 30 ms after the one before
+    fn only_closely_spaced_commits_count_as_busy() {
+        let tracker = CommitRateTracker::default();
+        let start = Instant::now();
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        for (ms, end, is_busy) in [
+            (0, 1, false),   // first observation
+            (10, 1, false),  // no new commit
+            (30, 2, true),   // 30 ms after the previous commit
             (31, 2, true),   // another reader of the same rows
-            (95, 2, false),  // long ago by now
-            (200, 3, false), // the first after a while
+            (95, 2, false),  // the last commit is too old
+            (200, 3, false), // first commit after a pause
             (220, 4, true),
         ] {
-            assert_eq!(pulse.is_quick(end, at(ms), TICK), quick, "at {ms} ms");
+            assert_eq!(tracker.is_busy(end, at(ms), MIN_TICK), is_busy, "at {ms} ms");
         }
     }
 
     #[test]
-    fn a_stream_stays_quick_where_readers_wake_seldom() {
-        let (pulse, began) = (Pulse::default(), Instant::now());
-        for (number, quick) in [(0, false), (1, true), (2, true)] {
-            let now = began + LONGEST_TICK * number;
-            assert_eq!(pulse.is_quick(number.into(), now, LONGEST_TICK), quick, "{number}");
+    fn stream_stays_busy_with_long_ticks() {
+        let (tracker, start) = (CommitRateTracker::default(), Instant::now());
+        for (number, is_busy) in [(0, false), (1, true), (2, true)] {
+            let now = start + MAX_TICK * number;
+            assert_eq!(tracker.is_busy(number.into(), now, MAX_TICK), is_busy, "{number}");
         }
-        assert!(!pulse.is_quick(2, began + LONGEST_TICK * 6, LONGEST_TICK));
+        assert!(!tracker.is_busy(2, start + MAX_TICK * 6, MAX_TICK));
     }
 
     #[test]
-    fn readers_wake_together_and_less_often_the_longer_it_takes() {
-        let pace = Pace::default();
-        let began = pace.next(Instant::now());
-        let at = |ms: u64| began + Duration::from_millis(ms);
-        assert_eq!(pace.next(began - Duration::from_millis(1)), began, "the same for all");
-        assert_eq!(pace.next(began), at(20));
-        pace.served(at(20), at(21));
-        pace.served(at(20), at(30));
-        pace.served(at(20), at(22));
-        // The last of them took 10 ms, and in the next round 2 ms.
-        assert_eq!(pace.next(at(30)), at(70));
-        assert_eq!(pace.tick(), Duration::from_millis(50));
-        pace.served(at(70), at(72));
-        assert_eq!(pace.next(at(72)), at(120), "as slow as the slower of the last two");
-        pace.served(at(120), at(122));
-        assert_eq!(pace.next(at(122)), at(140));
-        pace.served(at(140), at(940));
-        assert_eq!(pace.next(at(940)), at(940) + LONGEST_TICK);
-        assert_eq!(pace.next(at(60_000)), at(60_000) + LONGEST_TICK, "nobody came meanwhile");
-        assert_eq!(pace.next(at(90_000)), at(90_020));
+    fn tick_lengthens_with_service_time() {
+        let ticker = ReadTicker::default();
+        let start = ticker.next(Instant::now());
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        assert_eq!(ticker.next(start - Duration::from_millis(1)), start, "the same for all");
+        assert_eq!(ticker.next(start), at(20));
+        ticker.record_served(at(20), at(21));
+        ticker.record_served(at(20), at(30));
+        ticker.record_served(at(20), at(22));
+        // The slowest reader was 10 ms late, and 2 ms late on the next tick.
+        assert_eq!(ticker.next(at(30)), at(70));
+        assert_eq!(ticker.tick(), Duration::from_millis(50));
+        ticker.record_served(at(70), at(72));
+        assert_eq!(ticker.next(at(72)), at(120), "as slow as the slower of the last two");
+        ticker.record_served(at(120), at(122));
+        assert_eq!(ticker.next(at(122)), at(140));
+        ticker.record_served(at(140), at(940));
+        assert_eq!(ticker.next(at(940)), at(940) + MAX_TICK);
+        assert_eq!(ticker.next(at(60_000)), at(60_000) + MAX_TICK, "nobody came meanwhile");
+        assert_eq!(ticker.next(at(90_000)), at(90_020));
     }
 }

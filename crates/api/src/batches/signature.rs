@@ -1,29 +1,29 @@
-//! What a request is told apart by from another with the same key.
+//! Fingerprints that distinguish a retry from a different request with the same idempotency key.
 
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::{Keyed, Operation};
+use streamcast_journal::{IdempotencyKey, IdempotentOperation};
 
-use super::body::{broken, members, read_key};
-use super::scan::Scanner;
+use super::body::{for_each_member, parse_idempotency_key, syntax_error};
+use super::scan::JsonScanner;
 
-/// What is read of a body whether or not the rest of it fits the stream.
+/// The idempotency data of a request body, extracted without validating its entries.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Signature {
-    /// The idempotency key, with what the body is compared by.
-    pub keyed: Keyed,
-    /// Whether the answer to an insert lists every entry.
+pub(super) struct RequestFingerprint {
+    /// The idempotency key and the SHA-256 of the body.
+    pub keyed: IdempotencyKey,
+    /// Whether the response to an insert lists every entry.
     pub return_entry_ids: bool,
 }
 
-impl Signature {
-    /// The signature of a body; `None` if it has no key, or cannot be read.
-    pub fn of(operation: Operation, body: &[u8]) -> Option<Self> {
+impl RequestFingerprint {
+    /// Returns the fingerprint of `body`, or `None` if it is malformed or has no idempotency key.
+    pub(crate) fn of(operation: IdempotentOperation, body: &[u8]) -> Option<Self> {
         let (mut key, mut return_entry_ids) = (None, true);
-        let read = members(body, &mut Scanner::new(body), |member, scanner| {
+        let read = for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
             if member == "idempotencyKey" {
-                key = read_key(body, scanner)?;
+                key = parse_idempotency_key(body, scanner)?;
             } else {
-                let value = scanner.value().map_err(broken)?;
+                let value = scanner.value().map_err(syntax_error)?;
                 if member == "returnEntryIds" {
                     return_entry_ids = &body[value.start..value.end] != b"false";
                 }
@@ -31,7 +31,7 @@ impl Signature {
             Ok(())
         });
         read.ok()?;
-        let keyed = Keyed { operation, key: key?, body_hash: Sha256::digest(body).into() };
+        let keyed = IdempotencyKey { operation, key: key?, body_hash: Sha256::digest(body).into() };
         Some(Self { keyed, return_entry_ids })
     }
 }
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_body_with_a_key_has_one() {
-        let of = |body: &str| Signature::of(Operation::Insert, body.as_bytes());
+    fn only_bodies_with_a_key_have_a_fingerprint() {
+        let of = |body: &str| RequestFingerprint::of(IdempotentOperation::Insert, body.as_bytes());
         for body in ["", "{", "[]", "{}", r#"{"entries":[]}"#, r#"{"idempotencyKey":7}"#, r#"{"idempotencyKey":null}"#]
         {
             assert_eq!(of(body), None, "{body}");

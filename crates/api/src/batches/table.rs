@@ -1,63 +1,63 @@
-//! Entries as record batches.
+//! Encodes entries as an Arrow IPC stream.
 
 use streamcast_proto::schema::Schema;
-use streamcast_table::columns::{ColumnsError, IpcLines, Layout};
+use streamcast_table::columns::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
-use super::error::ApiError;
+use super::error::BatchApiError;
 use super::limits::MAX_PAGE_BYTES;
 use super::render;
-use super::service::Stream;
+use super::service::BatchStream;
 
-/// An Arrow IPC stream in the making.
+/// Incremental encoder from row frames to an Arrow IPC stream.
 #[derive(Debug)]
-pub struct Table {
-    lines: IpcLines,
-    /// Rows before this offset are in it.
-    next: i64,
+pub struct ArrowResponseEncoder {
+    lines: ArrowStreamEncoder,
+    /// Rows below this offset have already been encoded.
+    next_offset: i64,
 }
 
-impl Table {
-    /// A stream with the columns of `stream`'s table.
+impl ArrowResponseEncoder {
+    /// Creates an encoder with the schema of `stream`'s Iceberg table.
     ///
     /// # Errors
-    /// 503 if its columns have no form as a table; a stream with a log is not served then.
-    pub fn new(stream: &Stream) -> Result<Self, ApiError> {
-        let layout = || Layout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
-        let lines = IpcLines::new(stream.layout.get_or_init(layout).as_ref().map_err(damaged)?);
-        lines.map(|lines| Self { lines, next: i64::MIN }).map_err(|error| damaged(&error))
+    /// 503 if the schema has no Arrow equivalent, which cannot happen for a served durable stream.
+    pub(crate) fn new(stream: &BatchStream) -> Result<Self, BatchApiError> {
+        let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
+        let lines = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
+        lines.map(|lines| Self { lines, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
     }
 
-    /// Takes the rows of a page of frames that it has not, until they are as large as a page may be: nulls take room here.
-    /// Gives the bytes so far, and whether the page has to be given again for its other rows.
+    /// Encodes the rows in `frames` that are not encoded yet, up to [`MAX_PAGE_BYTES`] of Arrow data, where nulls also
+    /// take space. Returns the bytes, and true if the same frames must be passed again for the remaining rows.
     ///
     /// # Errors
-    /// When a row is damaged.
-    pub fn page(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), ApiError> {
-        let (mut pushed, mut is_cut) = (Ok(()), false);
+    /// 503 if a row is corrupt.
+    pub(crate) fn encode(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), BatchApiError> {
+        let (mut pushed, mut is_partial) = (Ok(()), false);
         for page in frames {
-            render::rows(page, |offset, ts_us, row| {
+            render::for_each_row(page, |offset, ts_us, row| {
                 if pushed.is_err() || self.lines.pending_bytes() >= MAX_PAGE_BYTES as u64 {
-                    is_cut = true;
-                } else if offset >= self.next {
-                    self.next = offset + 1;
+                    is_partial = true;
+                } else if offset >= self.next_offset {
+                    self.next_offset = offset + 1;
                     pushed = self.lines.push(offset, ts_us, row);
                 }
-                !is_cut
+                !is_partial
             });
         }
-        Ok((pushed.and_then(|()| self.lines.piece()).map_err(|error| damaged(&error))?, is_cut))
+        Ok((pushed.and_then(|()| self.lines.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
     }
 
-    /// Ends the stream; the rest of its bytes.
+    /// Ends the IPC stream and returns its remaining bytes.
     ///
     /// # Errors
-    /// When the last rows make no batch.
-    pub fn finish(self) -> Result<Vec<u8>, ApiError> {
-        self.lines.finish().map_err(|error| damaged(&error))
+    /// 503 if the last record batch cannot be encoded.
+    pub(crate) fn finish(self) -> Result<Vec<u8>, BatchApiError> {
+        self.lines.finish().map_err(|error| encoding_failed(&error))
     }
 }
 
-fn damaged(error: &ColumnsError) -> ApiError {
+fn encoding_failed(error: &ParquetCodecError) -> BatchApiError {
     tracing::error!(%error, "rows cannot be written as record batches");
-    ApiError::unavailable(error.to_string())
+    BatchApiError::unavailable(error.to_string())
 }

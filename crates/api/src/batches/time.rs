@@ -1,10 +1,10 @@
-//! Moments as the batch API writes them.
+//! Timestamp format of the batch API.
 
 use streamcast_proto::stream::calendar::Civil;
 
-/// Microseconds since the epoch as `2026-10-30T12:00:00.123Z`.
+/// Formats microseconds since the Unix epoch as `2026-10-30T12:00:00.123Z`. Negative values are clamped to the epoch.
 #[must_use]
-pub fn iso_millis(ts_us: i64) -> String {
+pub fn rfc3339_millis(ts_us: i64) -> String {
     let ts_us = ts_us.max(0);
     let Civil { year, month, day, hour, minute, second } = Civil::of(ts_us);
     let milli = ts_us / 1000 % 1000;
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_are_those_of_the_calendar() {
+    fn formats_dates_across_leap_years() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399, "2000-02-28T23:59:59.000Z"),
@@ -25,8 +25,8 @@ mod tests {
             (1_795_979_200, "2026-11-29T19:06:40.000Z"),
             (4_107_542_400, "2100-03-01T00:00:00.000Z"),
         ] {
-            assert_eq!(iso_millis(seconds * 1_000_000), text);
+            assert_eq!(rfc3339_millis(seconds * 1_000_000), text);
         }
-        assert_eq!(iso_millis(1_793_361_600_123_999), "2026-10-30T12:00:00.123Z");
+        assert_eq!(rfc3339_millis(1_793_361_600_123_999), "2026-10-30T12:00:00.123Z");
     }
 }

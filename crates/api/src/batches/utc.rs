@@ -1,18 +1,18 @@
-//! Timestamps of validators. The interpreter keeps the offset that a text has, and gives the hour there where the language wants
-//! the one in UTC.
+//! Normalizes CEL timestamps to UTC. The interpreter keeps the parsed UTC offset, so `getHours()` would return local
+//! hours where CEL specifies UTC.
 
 use cel::Env;
 use cel::common::types::CelTimestamp;
 
-use super::nesting::nested;
+use super::nesting::nested_call_macro;
 
-/// A function that no expression can name itself.
+/// Name of the internal conversion function. The `@` keeps expressions from calling it.
 const IN_UTC: &str = "@utc";
 
-/// Takes the offset from every result of `timestamp`.
-pub(super) fn declare(env: &mut Env) {
-    // panics: the interpreter has neither, and a test compiles expressions with both.
-    env.add_macro(nested("timestamp", IN_UTC, "timestamp")).expect("its first");
+/// Wraps every `timestamp()` call in a conversion to UTC.
+pub(super) fn register(env: &mut Env) {
+    // panics: only on a duplicate registration. The standard library defines neither, and tests use both.
+    env.add_macro(nested_call_macro("timestamp", IN_UTC, "timestamp")).expect("its first");
     cel::add_overload!(env, fn in_utc: (CelTimestamp) -> CelTimestamp, name = IN_UTC, id = "utc").expect("its first");
 }
 

@@ -1,8 +1,8 @@
-//! Validators (docs/batches.md, "Validators"): a CEL expression that every inserted entry has to make true.
+//! Validators: CEL expressions that every inserted entry must satisfy (`docs/reference/http-api.md`, "Validators").
 //!
-//! The interpreter has no bounds of its own, so an expression is measured when it is compiled: how many steps it has,
-//! how deep it iterates, whether it builds anything. What it would take of an entry is reckoned before anything is
-//! evaluated, and an entry that would cost too much fails. A deadline bounds all entries of a batch together.
+//! The CEL interpreter has no resource limits, so they are enforced here. Compilation limits an expression's size and
+//! loop depth. Before each evaluation the cost for that entry is estimated, and an entry that would cost too much
+//! fails. A deadline bounds the whole batch.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -14,37 +14,37 @@ use cel::common::ast::{EntryExpr, Expr, LiteralValue};
 use cel::objects::{Key, Map};
 use cel::{Context, Env, IdedExpr, Program, Value};
 use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 use streamcast_proto::wire::RowBatch;
 
-use super::body::Misfits;
-use super::error::ApiError;
+use super::body::InvalidEntries;
+use super::error::BatchApiError;
 use super::limits::MAX_FAILURES;
-use super::pattern::{self, Patterns};
+use super::pattern::{self, CompiledRegexes};
 use super::{duration, growth, utc};
 
-/// Bytes of an expression.
+/// Maximum length of a validator's source in bytes.
 pub const MAX_EXPRESSION_BYTES: usize = 4096;
 
-/// Steps of an expression.
-const MAX_STEPS: u64 = 512;
+/// Maximum number of nodes in a validator's syntax tree.
+const MAX_NODES: u64 = 512;
 
-/// Iterations inside each other.
-const MAX_ITERATIONS: u32 = 2;
+/// Maximum nesting depth of CEL comprehensions.
+const MAX_LOOP_DEPTH: u32 = 2;
 
-/// What one entry may cost, in steps.
-const MAX_COST: u64 = 20_000_000;
+/// Maximum estimated evaluation steps for one entry.
+const MAX_STEPS_PER_ENTRY: u64 = 20_000_000;
 
-/// Bytes of the largest value that may be made of an entry, about.
+/// Maximum estimated memory for evaluating one entry, in bytes.
 const MAX_MEMORY_BYTES: u64 = 64 << 20;
 
-/// Bytes of an entry of which a copy for each step takes less than that.
+/// A row up to this many bytes stays within the memory limit even if every node of the expression copies it.
 const SHORT_ROW_BYTES: usize = 2048;
 
-/// The one variable.
+/// Name of the only variable that a validator can use.
 const VARIABLE: &str = "entry";
 
-/// Functions there are, beside operators.
+/// The CEL functions that validators may call, besides operators.
 const FUNCTIONS: [&str; 37] = [
     "size",
     "contains",
@@ -85,148 +85,154 @@ const FUNCTIONS: [&str; 37] = [
     "optFlatMap",
 ];
 
-/// Names of types, which expressions compare with what `type` gives.
+/// CEL type names, which may appear as identifiers for comparison with the result of `type()`.
 const TYPES: [&str; 11] =
     ["bool", "bytes", "double", "int", "list", "map", "null_type", "optional_type", "string", "type", "uint"];
 
-/// Types whose names have dots in them.
+/// CEL type names that contain dots and so parse as field selections.
 const QUALIFIED_TYPES: [&str; 2] = ["google.protobuf.Duration", "google.protobuf.Timestamp"];
 
-static STANDARD: LazyLock<Arc<Env>> = LazyLock::new(|| {
+static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
-    pattern::declare(&mut env);
-    utc::declare(&mut env);
-    duration::declare(&mut env);
+    pattern::register(&mut env);
+    utc::register(&mut env);
+    duration::register(&mut env);
     Arc::new(env)
 });
 
-/// Steps for all bytes of a body that may be taken where others wait.
-const QUICK_COST: u64 = 64 << 10;
+/// Limit on expression nodes times body bytes for validating on the HTTP thread.
+const INLINE_STEPS: u64 = 64 << 10;
 
-/// A compiled validator.
+/// A compiled CEL expression that inserted entries must satisfy.
 #[derive(Debug)]
-pub struct Validator {
+pub struct CelValidator {
     program: Program,
-    measure: Measure,
-    patterns: Arc<Patterns>,
+    complexity: ExpressionComplexity,
+    patterns: Arc<CompiledRegexes>,
 }
 
-/// What an expression costs.
+/// Static cost properties of a CEL expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Measure {
-    steps: u64,
-    /// The deepest iteration.
-    iterations: u32,
-    /// Whether a regular expression is matched.
-    matches: bool,
-    /// Whether it makes anything that is larger than a number.
-    grows: bool,
+struct ExpressionComplexity {
+    nodes: u64,
+    /// Maximum nesting depth of comprehensions.
+    loop_depth: u32,
+    /// True if the expression calls `matches`.
+    uses_regex: bool,
+    /// True if the expression builds values larger than a scalar.
+    allocates: bool,
 }
 
-impl Validator {
-    /// Compiles an expression that somebody sets: what would fail for every entry is refused as well.
+impl CelValidator {
+    /// Compiles a validator submitted by a client. Stricter than [`CelValidator::compile_stored`]: invalid or
+    /// slow-to-compile regexes are rejected.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with what is wrong.
-    pub fn accept(source: &str) -> Result<Self, ApiError> {
+    /// 400 `invalid_validator` with the reason.
+    pub(crate) fn compile_new(source: &str) -> Result<Self, BatchApiError> {
         Self::compile_with(source, true)
     }
 
-    /// Compiles an expression over `entry`.
+    /// Compiles a validator that was accepted earlier and loaded from the journal.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with what is wrong.
-    pub fn compile(source: &str) -> Result<Self, ApiError> {
+    /// 400 `invalid_validator` with the reason.
+    pub(crate) fn compile_stored(source: &str) -> Result<Self, BatchApiError> {
         Self::compile_with(source, false)
     }
 
-    fn compile_with(source: &str, is_new: bool) -> Result<Self, ApiError> {
-        let refuse = |why: String| ApiError::new(400, "invalid_validator", why);
+    fn compile_with(source: &str, is_new: bool) -> Result<Self, BatchApiError> {
+        let invalid = |reason: String| BatchApiError::new(400, "invalid_validator", reason);
         if source.len() > MAX_EXPRESSION_BYTES {
-            return Err(refuse(format!("the validator has over {MAX_EXPRESSION_BYTES} bytes")));
+            return Err(invalid(format!("the validator has over {MAX_EXPRESSION_BYTES} bytes")));
         }
-        let program = STANDARD
+        let program = ENVIRONMENT
             .compile(source)
-            .map_err(|error| refuse(format!("the validator does not compile: {}", beginning(&error))))?;
-        let mut measuring = Measuring { bound: vec![VARIABLE.to_owned()], ..Measuring::default() };
-        measuring.visit(program.expression(), 0);
-        if let Some(wrong) = measuring.wrong {
-            return Err(refuse(format!("the validator {wrong}")));
+            .map_err(|error| invalid(format!("the validator does not compile: {}", truncated(&error))))?;
+        let mut analyzer = ExpressionAnalyzer { scope: vec![VARIABLE.to_owned()], ..ExpressionAnalyzer::default() };
+        analyzer.visit(program.expression(), 0);
+        if let Some(problem) = analyzer.problem {
+            return Err(invalid(format!("the validator {problem}")));
         }
-        let measure = measuring.measure;
-        if measure.steps > MAX_STEPS {
-            return Err(refuse(format!("the validator has over {MAX_STEPS} steps")));
+        let complexity = analyzer.complexity;
+        if complexity.nodes > MAX_NODES {
+            return Err(invalid(format!("the validator has over {MAX_NODES} steps")));
         }
-        if measure.iterations > MAX_ITERATIONS {
-            return Err(refuse(format!("the validator iterates over {MAX_ITERATIONS} levels deep")));
+        if complexity.loop_depth > MAX_LOOP_DEPTH {
+            return Err(invalid(format!("the validator iterates over {MAX_LOOP_DEPTH} levels deep")));
         }
         let patterns =
-            pattern::compile(measuring.patterns, is_new).map_err(|why| refuse(format!("the validator {why}")))?;
-        Ok(Self { program, measure, patterns: Arc::new(patterns) })
+            pattern::compile(analyzer.patterns, is_new).map_err(|reason| invalid(format!("the validator {reason}")))?;
+        Ok(Self { program, complexity, patterns: Arc::new(patterns) })
     }
 
-    /// Whether a body of so many bytes is checked before anybody who waits for it would notice.
-    pub fn is_quick(&self, body_bytes: usize) -> bool {
-        let Measure { steps, iterations, matches, .. } = self.measure;
-        iterations == 0 && !matches && steps.saturating_mul(body_bytes as u64) <= QUICK_COST
+    /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
+    pub(crate) fn can_run_inline(&self, body_bytes: usize) -> bool {
+        let ExpressionComplexity { nodes: steps, loop_depth: iterations, uses_regex: matches, .. } = self.complexity;
+        iterations == 0 && !matches && steps.saturating_mul(body_bytes as u64) <= INLINE_STEPS
     }
 
-    /// Checks stored rows. Nothing is said about rows after the hundredth that fails.
+    /// Evaluates the validator for each canonical row, stopping after [`MAX_FAILURES`] failures.
     ///
     /// # Errors
-    /// 422 with the entries that fail, 503 when `deadline` passes first.
-    pub fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), ApiError> {
-        match self.failing(rows, deadline)? {
+    /// 422 listing the failed entries, or 503 if `deadline` passes.
+    pub(crate) fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), BatchApiError> {
+        match self.find_failures(rows, deadline)? {
             (failures, _) if failures.is_empty() => Ok(()),
-            (failures, more) => Err(ApiError::failures(&failures, more)),
+            (failures, more) => Err(BatchApiError::validation_failed(&failures, more)),
         }
     }
 
-    /// The refusal of a batch in which some entries are `misfits` already; `rows` are those of the others, of which the validator
-    /// may have more to say.
+    /// Builds the 422 error for a batch whose `invalid` entries violate the schema, adding those of the remaining
+    /// `rows` that fail the validator.
     #[must_use]
-    pub fn refusal(this: Option<&Self>, rows: &RowBatch, misfits: Misfits, deadline: Instant) -> ApiError {
+    pub(crate) fn combined_error(
+        this: Option<&Self>,
+        rows: &RowBatch,
+        invalid: InvalidEntries,
+        deadline: Instant,
+    ) -> BatchApiError {
         match this {
-            Some(validator) => validator.refuse_also(rows, misfits, deadline),
-            None => ApiError::failures(&misfits, false),
+            Some(validator) => validator.merge_failures(rows, invalid, deadline),
+            None => BatchApiError::validation_failed(&invalid, false),
         }
     }
 
-    fn refuse_also(&self, rows: &RowBatch, misfits: Misfits, deadline: Instant) -> ApiError {
-        let (failing, mut more) = match self.failing(rows, deadline) {
+    fn merge_failures(&self, rows: &RowBatch, invalid: InvalidEntries, deadline: Instant) -> BatchApiError {
+        let (failing, mut more) = match self.find_failures(rows, deadline) {
             Ok(found) => found,
-            // What is known already is reason enough.
-            Err(_) => return ApiError::failures(&misfits, true),
+            // On a timeout, report just the schema violations.
+            Err(_) => return BatchApiError::validation_failed(&invalid, true),
         };
-        // A row's place among all entries: behind every misfit that comes before it.
+        // Convert each row index to its index in the batch by counting the invalid entries before it.
         let mut before = 0;
-        let mut failures = misfits;
-        let places: Vec<usize> = failures.iter().map(|(place, _)| *place).collect();
+        let mut failures = invalid;
+        let indexes: Vec<usize> = failures.iter().map(|(index, _)| *index).collect();
         for (row, reason) in failing {
-            while places.get(before).is_some_and(|misfit| *misfit <= row + before) {
+            while indexes.get(before).is_some_and(|invalid_index| *invalid_index <= row + before) {
                 before += 1;
             }
             failures.push((row + before, reason));
         }
-        failures.sort_by_key(|(place, _)| *place);
+        failures.sort_by_key(|(index, _)| *index);
         more |= failures.len() > MAX_FAILURES;
         failures.truncate(MAX_FAILURES);
-        ApiError::failures(&failures, more)
+        BatchApiError::validation_failed(&failures, more)
     }
 
-    /// The first hundred rows that fail, by their place, and whether there may be more.
-    fn failing(&self, rows: &RowBatch, deadline: Instant) -> Result<(Misfits, bool), ApiError> {
-        pattern::with(&self.patterns, deadline, || self.check_rows(rows, deadline))
+    /// Returns up to [`MAX_FAILURES`] failing rows by index, and whether unchecked rows remain.
+    fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
+        pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, deadline))
     }
 
-    fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(Misfits, bool), ApiError> {
-        let context = Context::with_env(Arc::clone(&STANDARD));
+    fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
+        let context = Context::with_env(Arc::clone(&ENVIRONMENT));
         let mut failures = Vec::new();
         for (index, row) in rows.iter().enumerate() {
             let checked = self.check_row(&context, row);
-            // An entry fails as well when time is up while it is looked at.
+            // Check the deadline first: an entry also fails when time runs out during its evaluation.
             if Instant::now() > deadline {
-                return Err(ApiError::unavailable(
+                return Err(BatchApiError::unavailable(
                     "the validator takes too long for so many entries; send fewer at once",
                 ));
             }
@@ -243,15 +249,18 @@ impl Validator {
 
     fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<(), String> {
         let entry = json::parse(row).map_err(|error| error.to_string())?;
-        // Anything else goes through the entry once a step at most, and keeps as many copies.
-        if self.measure.grows || self.measure.iterations > 0 || row.len() > SHORT_ROW_BYTES {
-            let taken = growth::taken(self.program.expression(), VARIABLE, &entry);
-            if taken.memory_bytes > MAX_MEMORY_BYTES {
+        // Skip the estimate for a short row and a simple expression, which traverses or copies the entry at most once
+        // per node.
+        if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
+            let cost = growth::estimate_cost(self.program.expression(), VARIABLE, &entry);
+            if cost.memory_bytes > MAX_MEMORY_BYTES {
                 return Err(format!("the validator would make over {} MiB of it", MAX_MEMORY_BYTES >> 20));
             }
-            if taken.steps > MAX_COST {
-                let steps = taken.steps;
-                return Err(format!("the validator would take {steps} steps for it; at most {MAX_COST} are allowed"));
+            if cost.steps > MAX_STEPS_PER_ENTRY {
+                let steps = cost.steps;
+                return Err(format!(
+                    "the validator would take {steps} steps for it; at most {MAX_STEPS_PER_ENTRY} are allowed"
+                ));
             }
         }
         let mut scope = context.new_inner_scope();
@@ -260,35 +269,35 @@ impl Validator {
             Ok(Value::Bool(true)) => Ok(()),
             Ok(Value::Bool(false)) => Err("the validator is false".to_owned()),
             Ok(_) => Err("the validator gives no boolean".to_owned()),
-            Err(error) => Err(format!("the validator fails: {}", beginning(&error))),
+            Err(error) => Err(format!("the validator fails: {}", truncated(&error))),
         }
     }
 }
 
-/// Errors of the interpreter may quote whole entries, and at many times their size: no more is written than is told.
-fn beginning(error: &impl Display) -> String {
-    let mut room = [0; 200];
-    let mut text = Cursor::new(&mut room[..]);
-    let is_cut = write!(text, "{error}").is_err();
+/// Formats at most 200 bytes of an error. Interpreter errors can quote whole entries, so the rest is never formatted.
+fn truncated(error: &impl Display) -> String {
+    let mut buffer = [0; 200];
+    let mut text = Cursor::new(&mut buffer[..]);
+    let is_truncated = write!(text, "{error}").is_err();
     let written = text.position() as usize;
-    let whole = room[..written].utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    format!("{whole}{}", if is_cut { "…" } else { "" })
+    let whole = buffer[..written].utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    format!("{whole}{}", if is_truncated { "…" } else { "" })
 }
 
-/// An entry as the interpreter knows values. Integers that fit no 64 bits become doubles.
-fn value(json: Json) -> Value {
+/// Converts JSON to a CEL value. Integers that do not fit in 64 bits become doubles.
+fn value(json: JsonValue) -> Value {
     match json {
-        Json::Null => Value::Null,
-        Json::Bool(value) => Value::Bool(value),
-        Json::Int(value) => Value::Int(value),
-        Json::Wide(digits) => match digits.parse() {
+        JsonValue::Null => Value::Null,
+        JsonValue::Bool(value) => Value::Bool(value),
+        JsonValue::Int(value) => Value::Int(value),
+        JsonValue::BigInt(digits) => match digits.parse() {
             Ok(value) => Value::UInt(value),
             Err(_) => Value::Float(digits.parse().unwrap_or(f64::INFINITY)),
         },
-        Json::Float(value) => Value::Float(value),
-        Json::String(text) => Value::String(Arc::new(text)),
-        Json::Array(items) => Value::List(Arc::new(items.into_iter().map(value).collect())),
-        Json::Object(members) => {
+        JsonValue::Float(value) => Value::Float(value),
+        JsonValue::String(text) => Value::String(Arc::new(text)),
+        JsonValue::Array(items) => Value::List(Arc::new(items.into_iter().map(value).collect())),
+        JsonValue::Object(members) => {
             let map: HashMap<Key, Value> =
                 members.into_iter().map(|(key, member)| (Key::String(Arc::new(key)), value(member))).collect();
             Value::Map(Map { map: Arc::new(map) })
@@ -296,55 +305,55 @@ fn value(json: Json) -> Value {
     }
 }
 
-/// Walks an expression.
+/// Syntax tree visitor that measures a CEL expression and rejects unknown names.
 #[derive(Default)]
-struct Measuring {
-    measure: Measure,
-    /// The regular expressions that stand in the text.
+struct ExpressionAnalyzer {
+    complexity: ExpressionComplexity,
+    /// Sources of the regex literals in the expression.
     patterns: Vec<String>,
     /// Variables in scope.
-    bound: Vec<String>,
-    wrong: Option<String>,
+    scope: Vec<String>,
+    problem: Option<String>,
 }
 
-impl Measuring {
+impl ExpressionAnalyzer {
     fn visit(&mut self, expression: &IdedExpr, depth: u32) {
-        self.measure.steps += 1;
+        self.complexity.nodes += 1;
         match &expression.expr {
             Expr::Unspecified | Expr::Literal(_) => {}
             Expr::Ident(name) => {
-                if !self.bound.iter().any(|bound| bound == name) && !TYPES.contains(&name.as_str()) {
-                    self.refuse(format!("names {name:?}; only {VARIABLE:?} is known"));
+                if !self.scope.iter().any(|bound| bound == name) && !TYPES.contains(&name.as_str()) {
+                    self.reject(format!("names {name:?}; only {VARIABLE:?} is known"));
                 }
             }
             Expr::Select(_) if path(expression).is_some_and(|path| QUALIFIED_TYPES.contains(&path.as_str())) => {}
             Expr::Select(select) => self.visit(&select.operand, depth),
             Expr::Call(call) => {
                 let name = call.func_name.as_str();
-                self.measure.grows |= !(growth::is_small(name) || ["_?_:_", "_[_]"].contains(&name));
+                self.complexity.allocates |= !(growth::returns_scalar(name) || ["_?_:_", "_[_]"].contains(&name));
                 let text = match call.args.last().map(|last| &last.expr) {
                     Some(Expr::Literal(LiteralValue::String(text))) => Some(text.inner()),
                     _ => None,
                 };
                 if name == "matches" {
-                    self.measure.matches = true;
+                    self.complexity.uses_regex = true;
                     self.patterns.extend(text.map(str::to_owned));
                 }
-                if name == duration::WHOLE {
-                    // Nobody has written this step.
-                    self.measure.steps -= 1;
-                    if let Some(text) = text.filter(|text| !duration::is_whole(text)) {
-                        self.refuse(format!("has the duration {text:?}; {}", duration::FORM));
+                if name == duration::CHECK_DURATION {
+                    // The duration check is inserted by a macro and does not count against the author's node limit.
+                    self.complexity.nodes -= 1;
+                    if let Some(text) = text.filter(|text| !duration::is_valid_duration(text)) {
+                        self.reject(format!("has the duration {text:?}; {}", duration::SYNTAX_HINT));
                     }
                 }
-                // With a dot before it, a function would be called past all that is looked at here.
+                // A leading dot would let a call bypass these checks and the macros, so it is rejected too.
                 if name.starts_with(|first: char| first == '.' || first.is_ascii_alphabetic())
                     && !FUNCTIONS.contains(&name)
                 {
-                    self.refuse(format!("calls {name:?}, which is not a function"));
+                    self.reject(format!("calls {name:?}, which is not a function"));
                 }
                 if let Some(target) = &call.target {
-                    // `optional` is a name space and no variable.
+                    // `optional` is a namespace, not a variable.
                     if !matches!(&target.expr, Expr::Ident(name) if name == "optional") {
                         self.visit(target, depth);
                     }
@@ -352,28 +361,29 @@ impl Measuring {
                 call.args.iter().for_each(|argument| self.visit(argument, depth));
             }
             Expr::List(list) => {
-                self.measure.grows |= list.elements.iter().any(|element| !matches!(element.expr, Expr::Literal(_)));
+                self.complexity.allocates |=
+                    list.elements.iter().any(|element| !matches!(element.expr, Expr::Literal(_)));
                 list.elements.iter().for_each(|element| self.visit(element, depth));
             }
             Expr::Map(map) => {
-                self.measure.grows = true;
+                self.complexity.allocates = true;
                 map.entries.iter().for_each(|entry| self.entry(&entry.expr, depth));
             }
             Expr::Struct(literal) => {
-                self.refuse(format!("makes a {:?}; there are no messages here", literal.type_name));
+                self.reject(format!("makes a {:?}; there are no messages here", literal.type_name));
             }
-            Expr::Comprehension(each) => {
-                self.visit(&each.iter_range, depth);
-                self.visit(&each.accu_init, depth);
-                let before = self.bound.len();
-                self.bound.push(each.accu_var.clone());
-                self.bound.push(each.iter_var.clone());
-                self.bound.extend(each.iter_var2.clone());
-                self.measure.iterations = self.measure.iterations.max(depth + 1);
-                self.visit(&each.loop_cond, depth + 1);
-                self.visit(&each.loop_step, depth + 1);
-                self.visit(&each.result, depth);
-                self.bound.truncate(before);
+            Expr::Comprehension(comprehension) => {
+                self.visit(&comprehension.iter_range, depth);
+                self.visit(&comprehension.accu_init, depth);
+                let before = self.scope.len();
+                self.scope.push(comprehension.accu_var.clone());
+                self.scope.push(comprehension.iter_var.clone());
+                self.scope.extend(comprehension.iter_var2.clone());
+                self.complexity.loop_depth = self.complexity.loop_depth.max(depth + 1);
+                self.visit(&comprehension.loop_cond, depth + 1);
+                self.visit(&comprehension.loop_step, depth + 1);
+                self.visit(&comprehension.result, depth);
+                self.scope.truncate(before);
             }
         }
     }
@@ -388,12 +398,12 @@ impl Measuring {
         }
     }
 
-    fn refuse(&mut self, why: String) {
-        self.wrong.get_or_insert(why);
+    fn reject(&mut self, reason: String) {
+        self.problem.get_or_insert(reason);
     }
 }
 
-/// Names that are joined by dots, as one.
+/// Returns the dotted name, such as `a.b.c`, that a chain of field selections spells.
 fn path(expression: &IdedExpr) -> Option<String> {
     match &expression.expr {
         Expr::Ident(name) => Some(name.clone()),

@@ -1,5 +1,5 @@
-//! Who may do what, as far as it can be told: the caller itself, `/v1/access`, and the policy for those who look after
-//! it, `/control/v1/principals` and `/control/v1/keys` (docs/security.md). Nothing here lets anybody in.
+//! Read-only views of access rights: `/v1/access` for the caller, and `/control/v1/principals` and `/control/v1/keys`
+//! for administrators. No response contains a secret.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,67 +10,67 @@ use axum::extract::{RawQuery, State};
 use axum::http::{Response, StatusCode};
 use axum::routing::get;
 use serde::Serialize;
-use streamcast_auth::{Action, Gate, GrantsView, IssuerView, KeyView, PrincipalView, grants_view};
+use streamcast_auth::{ApiKeyView, AuthAction, Authenticator, GrantsView, IssuerView, PrincipalView, grants_view};
 use utoipa::{OpenApi, ToSchema};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::control::{Asked, Overseen};
-use super::errors::{envelope, internal, json, method_not_allowed};
+use super::errors::{error_envelope, internal_error, json, method_not_allowed};
 
-/// Where callers learn who they are.
+/// Path at which callers can look up their own identity and grants.
 pub const ACCESS_PATH: &str = "/v1/access";
 
-/// Principals or keys of a page that does not say how many, and the most there are.
+/// Default and maximum number of principals or keys per page.
 const DEFAULT_LISTED: usize = 100;
 const MAX_LISTED: usize = 1_000;
 
-/// The description of these calls.
+/// OpenAPI description of the access routes.
 #[derive(OpenApi)]
 #[openapi(paths(own, principals, keys))]
-pub struct AccessApi;
+pub struct AccessApiDoc;
 
-/// Who asks.
+/// The caller's identity and grants.
 #[derive(Serialize, ToSchema)]
 struct OwnAccess<'a> {
-    /// Whether callers have to show who they are.
+    /// Whether the broker has a policy and so requires authentication.
     policy: bool,
-    /// The caller's name; null for one that has shown nothing and may do nothing without.
+    /// Name of the caller's principal; null if the caller sent no credentials and anonymous access is not allowed.
     principal: Option<&'a str>,
-    /// Whether it has shown nothing, and may do what everybody may.
+    /// Whether the caller sent no credentials and has the anonymous grants.
     anonymous: bool,
-    /// When what it showed ends to be valid, in seconds since 1970.
+    /// Expiry of the caller's credentials, in seconds since the Unix epoch.
     expires: Option<u64>,
-    /// For each action the names of streams, as a policy has them.
+    /// Stream name patterns granted for each action, as written in the policy.
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     grants: GrantsView,
 }
 
-/// A page of principals.
+/// One page of the policy's principals.
 #[derive(Serialize, ToSchema)]
 struct Principals {
     policy: bool,
-    /// What callers may do who show nothing.
+    /// Grants of callers that send no credentials.
     #[schema(value_type = Option<BTreeMap<String, Vec<String>>>)]
     anonymous: Option<GrantsView>,
-    /// Whose tokens are accepted.
+    /// Issuers whose tokens are accepted.
     #[schema(value_type = Vec<IssuerShape>)]
     issuers: Vec<IssuerView>,
     #[schema(value_type = Vec<PrincipalShape>)]
     principals: Vec<PrincipalView>,
-    /// The name to go on after; null on the last page.
+    /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
 }
 
-/// A page of keys.
+/// One page of API keys.
 #[derive(Serialize, ToSchema)]
 struct Keys {
     #[schema(value_type = Vec<KeyShape>)]
-    keys: Vec<KeyView>,
-    /// The id to go on after; null on the last page.
+    keys: Vec<ApiKeyView>,
+    /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
 }
 
-/// An issuer.
+/// A token issuer and its grants.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 struct IssuerShape {
@@ -78,7 +78,7 @@ struct IssuerShape {
     grants: BTreeMap<String, Vec<String>>,
 }
 
-/// A principal.
+/// A principal with its grants and the number of its passwords and keys.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 struct PrincipalShape {
@@ -88,7 +88,7 @@ struct PrincipalShape {
     grants: BTreeMap<String, Vec<String>>,
 }
 
-/// A key, without the key.
+/// Metadata of an API key, without the secret.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 struct KeyShape {
@@ -101,8 +101,8 @@ struct KeyShape {
     grants: BTreeMap<String, Vec<String>>,
 }
 
-/// The routes, for a router with any state.
-pub fn router<S: Clone + Send + Sync + 'static>(gate: Gate) -> Router<S> {
+/// Builds the router for the access routes.
+pub fn router<S: Clone + Send + Sync + 'static>(gate: Authenticator) -> Router<S> {
     Router::new()
         .route(ACCESS_PATH, get(own).fallback(only_get))
         .route("/control/v1/principals", get(principals).fallback(only_get))
@@ -118,10 +118,10 @@ async fn only_get() -> Response<Body> {
     summary = "Who the caller is, and what it may do",
     security((), ("basic" = []), ("bearer" = [])),
     responses((status = 200, description = "The caller", body = OwnAccess), Asked))]
-async fn own(State(gate): State<Gate>, caller: Caller) -> Response<Body> {
+async fn own(State(gate): State<Authenticator>, caller: HttpCaller) -> Response<Body> {
     let principal = caller.principal();
     let expires = principal.expires().and_then(|at: SystemTime| at.duration_since(UNIX_EPOCH).ok());
-    written(&OwnAccess {
+    json_response(&OwnAccess {
         policy: gate.has_policy(),
         principal: Some(caller.name()).filter(|name| !name.is_empty()),
         anonymous: principal.is_anonymous(),
@@ -135,15 +135,19 @@ async fn own(State(gate): State<Gate>, caller: Caller) -> Response<Body> {
     params(("limit" = Option<u16>, Query, description = "1 to 1,000, 100 if not given", minimum = 1, maximum = 1000),
         ("after" = Option<String>, Query, description = "The name to go on after")),
     responses((status = 200, description = "A page, by name", body = Principals), Overseen))]
-async fn principals(State(gate): State<Gate>, caller: Caller, RawQuery(query): RawQuery) -> Response<Body> {
-    let page = match asked(&caller, query.as_deref()) {
+async fn principals(
+    State(gate): State<Authenticator>,
+    caller: HttpCaller,
+    RawQuery(query): RawQuery,
+) -> Response<Body> {
+    let page = match authorize_listing(&caller, query.as_deref()) {
         Ok(page) => page,
-        Err(refused) => return refused,
+        Err(response) => return response,
     };
     let overview = gate.overview().unwrap_or_default();
-    let (principals, next) = page.of(overview.principals, |principal| &principal.name);
+    let (principals, next) = page.select(overview.principals, |principal| &principal.name);
     let policy = gate.has_policy();
-    written(&Principals { policy, anonymous: overview.anonymous, issuers: overview.issuers, principals, next })
+    json_response(&Principals { policy, anonymous: overview.anonymous, issuers: overview.issuers, principals, next })
 }
 
 #[utoipa::path(get, path = "/control/v1/keys", operation_id = "list_keys", tag = "control",
@@ -151,24 +155,24 @@ async fn principals(State(gate): State<Gate>, caller: Caller, RawQuery(query): R
     params(("limit" = Option<u16>, Query, description = "1 to 1,000, 100 if not given", minimum = 1, maximum = 1000),
         ("after" = Option<String>, Query, description = "The id to go on after")),
     responses((status = 200, description = "A page, by id", body = Keys), Overseen))]
-async fn keys(State(gate): State<Gate>, caller: Caller, RawQuery(query): RawQuery) -> Response<Body> {
-    let page = match asked(&caller, query.as_deref()) {
+async fn keys(State(gate): State<Authenticator>, caller: HttpCaller, RawQuery(query): RawQuery) -> Response<Body> {
+    let page = match authorize_listing(&caller, query.as_deref()) {
         Ok(page) => page,
-        Err(refused) => return refused,
+        Err(response) => return response,
     };
-    let (keys, next) = page.of(gate.overview().unwrap_or_default().keys, |key| &key.id);
-    written(&Keys { keys, next })
+    let (keys, next) = page.select(gate.overview().unwrap_or_default().keys, |key| &key.id);
+    json_response(&Keys { keys, next })
 }
 
-/// Which page is asked for.
-struct Page {
+/// The `limit` and `after` parameters of a listing sorted by name.
+struct NamePagination {
     limit: usize,
     after: Option<String>,
 }
 
-impl Page {
-    /// The page of a sorted list, and the name to go on after.
-    fn of<T>(&self, items: Vec<T>, name: impl Fn(&T) -> &String) -> (Vec<T>, Option<String>) {
+impl NamePagination {
+    /// Selects the requested page from sorted `items`, and returns it with the `after` value for the next page.
+    fn select<T>(&self, items: Vec<T>, name: impl Fn(&T) -> &String) -> (Vec<T>, Option<String>) {
         let after = |item: &T| self.after.as_ref().is_none_or(|after| name(item) > after);
         let mut rest = items.into_iter().filter(after);
         let page: Vec<T> = rest.by_ref().take(self.limit).collect();
@@ -177,43 +181,44 @@ impl Page {
     }
 }
 
-/// Refuses callers who may not see everything of the control API, and queries that make no sense.
+/// Checks that the caller has `control.read` on all streams, then parses the pagination parameters.
 #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
-fn asked(caller: &Caller, query: Option<&str>) -> Result<Page, Response<Body>> {
-    caller.require_all(Action::ControlRead)?;
-    let refuse = || envelope(StatusCode::BAD_REQUEST, "invalid_pagination");
-    let mut page = Page { limit: DEFAULT_LISTED, after: None };
-    for (key, value) in super::control::pairs(query.unwrap_or_default()) {
+fn authorize_listing(caller: &HttpCaller, query: Option<&str>) -> Result<NamePagination, Response<Body>> {
+    caller.require_all(AuthAction::ControlRead)?;
+    let invalid = || error_envelope(StatusCode::BAD_REQUEST, "invalid_pagination");
+    let mut page = NamePagination { limit: DEFAULT_LISTED, after: None };
+    for (key, value) in super::control::query_pairs(query.unwrap_or_default()) {
         match key.as_str() {
             "limit" => {
                 let limit = value.parse().ok().filter(|limit| (1..=MAX_LISTED).contains(limit));
-                page.limit = limit.ok_or_else(refuse)?;
+                page.limit = limit.ok_or_else(invalid)?;
             }
             "after" => page.after = Some(value),
-            _ => return Err(refuse()),
+            _ => return Err(invalid()),
         }
     }
     Ok(page)
 }
 
-fn written(document: &impl Serialize) -> Response<Body> {
+fn json_response(document: &impl Serialize) -> Response<Body> {
     match serde_json::to_string(document) {
         Ok(text) => super::routes::no_store(json(StatusCode::OK, text)),
-        Err(error) => internal(&error),
+        Err(error) => internal_error(&error),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use streamcast_auth::Grants;
+    use streamcast_auth::GrantSet;
 
     use super::*;
 
     #[test]
-    fn pages_go_on_where_the_last_one_ended() {
+    fn pages_continue_after_the_last_name() {
         let names = || ["a", "b", "c"].map(str::to_owned).to_vec();
-        let page =
-            |limit, after: Option<&str>| Page { limit, after: after.map(str::to_owned) }.of(names(), |name| name);
+        let page = |limit, after: Option<&str>| {
+            NamePagination { limit, after: after.map(str::to_owned) }.select(names(), |name| name)
+        };
         assert_eq!(page(2, None), (vec!["a".to_owned(), "b".to_owned()], Some("b".to_owned())));
         assert_eq!(page(2, Some("b")), (vec!["c".to_owned()], None));
         assert_eq!(page(3, None), (names(), None));
@@ -221,15 +226,20 @@ mod tests {
     }
 
     #[test]
-    fn only_who_may_see_all_of_the_control_api_sees_principals() {
-        let all = Caller::of_test("ops", Grants::of(&[Action::ControlRead]));
-        assert!(asked(&all, Some("limit=3&after=x%20y")).is_ok_and(|page| page.after.as_deref() == Some("x y")));
+    fn listing_principals_needs_control_read_on_everything() {
+        let all = HttpCaller::for_test("ops", GrantSet::for_actions(&[AuthAction::ControlRead]));
+        assert!(
+            authorize_listing(&all, Some("limit=3&after=x%20y")).is_ok_and(|page| page.after.as_deref() == Some("x y"))
+        );
         for bad in ["limit=0", "limit=1001", "limit=x", "cursor=a"] {
-            assert_eq!(asked(&all, Some(bad)).err().map(|refused| refused.status()), Some(StatusCode::BAD_REQUEST));
+            assert_eq!(
+                authorize_listing(&all, Some(bad)).err().map(|response| response.status()),
+                Some(StatusCode::BAD_REQUEST)
+            );
         }
-        let mut grants = Grants::default();
-        grants.add(Action::ControlRead, streamcast_auth::Pattern::Collection);
-        let some = Caller::of_test("desk", grants);
-        assert_eq!(asked(&some, None).err().map(|refused| refused.status()), Some(StatusCode::FORBIDDEN));
+        let mut grants = GrantSet::default();
+        grants.add(AuthAction::ControlRead, streamcast_auth::ResourcePattern::Collection);
+        let some = HttpCaller::for_test("desk", grants);
+        assert_eq!(authorize_listing(&some, None).err().map(|response| response.status()), Some(StatusCode::FORBIDDEN));
     }
 }

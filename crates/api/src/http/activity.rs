@@ -1,4 +1,4 @@
-//! What a connection is doing and since when: the clock behind its three timeouts.
+//! Tracks the phase of an HTTP connection, which selects its idle, header or request timeout.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -9,129 +9,139 @@ use std::time::{Duration, Instant};
 
 use super::settings::HttpLimits;
 
-/// A thread that comes so late to a deadline has stood still, and the peer may wait for something of it.
-const STOOD_STILL: Duration = Duration::from_secs(1);
+/// If a deadline is noticed this late, the HTTP thread was stalled and the peer may not be at fault.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The time that the connection has then.
-const AFTER_STANDSTILL: Duration = Duration::from_secs(5);
+/// Extra time that a connection gets after a stall of the HTTP thread.
+const STALL_GRACE: Duration = Duration::from_secs(5);
 
-/// The three things a connection can be waiting for.
+/// The event that an HTTP connection is currently waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The first byte of a request.
+enum ConnectionPhase {
+    /// Waiting for the first byte of a request.
     Idle,
-    /// The end of a request's header fields.
+    /// Waiting for the end of the request headers.
     Head,
-    /// Our own answer.
-    Answer,
+    /// Waiting for the handler's response.
+    Response,
 }
 
-/// The phase of one connection. Shared by its socket, which sees bytes, and its service, which sees requests and has it
-/// among their extensions.
-pub struct Activity {
-    phase: Mutex<(Phase, Instant)>,
-    /// Whether this phase has had more time for a standstill.
-    is_excused: AtomicBool,
-    unread: AtomicBool,
-    endless: AtomicBool,
-    ends_by_close: AtomicBool,
+/// Timeout state of one HTTP connection, updated by its socket and by its request handlers (through a request
+/// extension).
+pub struct ConnectionActivity {
+    phase: Mutex<(ConnectionPhase, Instant)>,
+    /// True once the current phase has been extended for a thread stall.
+    has_stall_grace: AtomicBool,
+    has_unread_input: AtomicBool,
+    is_long_lived: AtomicBool,
+    is_close_delimited: AtomicBool,
 }
 
-impl Activity {
-    /// A connection that was handed over at `now`, with bytes of a request in hand or not.
-    pub fn new(has_bytes: bool, now: Instant) -> Self {
-        let phase = if has_bytes { Phase::Head } else { Phase::Idle };
-        let [is_excused, unread, endless, ends_by_close] = Default::default();
-        Self { phase: Mutex::new((phase, now)), is_excused, unread, endless, ends_by_close }
+impl ConnectionActivity {
+    /// Starts tracking a connection adopted at `now`. `has_bytes` is true if part of a request has already been read.
+    pub(crate) fn new(has_bytes: bool, now: Instant) -> Self {
+        let phase = if has_bytes { ConnectionPhase::Head } else { ConnectionPhase::Idle };
+        let [has_stall_grace, unread, is_long_lived, ends_by_close] = Default::default();
+        Self {
+            phase: Mutex::new((phase, now)),
+            has_stall_grace,
+            has_unread_input: unread,
+            is_long_lived,
+            is_close_delimited: ends_by_close,
+        }
     }
 
-    /// Bytes came from the peer. Only the first of a request starts its clock, and none while an answer without end goes out: TLS
-    /// may change its keys then.
-    pub fn received(&self, now: Instant) {
-        self.update(|phase| (phase == Phase::Idle && !self.is_endless()).then_some((Phase::Head, now)));
+    /// Records incoming bytes. Only the first byte of a request starts the header timeout. Bytes during a long-lived
+    /// response do not, as they may be TLS key updates.
+    pub(crate) fn on_bytes_received(&self, now: Instant) {
+        self.update(|phase| {
+            (phase == ConnectionPhase::Idle && !self.is_long_lived()).then_some((ConnectionPhase::Head, now))
+        });
     }
 
-    /// The handshake is over, and the first request is due.
-    pub fn secured(&self, now: Instant) {
-        self.update(|_| Some((Phase::Head, now)));
+    /// Records the end of the TLS handshake and restarts the header timeout.
+    pub(crate) fn on_handshake_done(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Head, now)));
     }
 
-    /// The header fields are complete.
-    pub fn requested(&self, now: Instant) {
-        self.update(|_| Some((Phase::Answer, now)));
+    /// Records that the request headers are complete and starts the request timeout.
+    pub(crate) fn on_request_head(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Response, now)));
     }
 
-    /// The answer is made.
-    pub fn answered(&self, now: Instant) {
-        self.update(|_| Some((Phase::Idle, now)));
+    /// Records that the handler has produced its response and starts the idle timeout.
+    pub(crate) fn on_response_ready(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Idle, now)));
     }
 
-    /// The peer took bytes of an answer that is already made: it reads, so it may go on.
-    pub fn sent(&self, now: Instant) {
-        self.update(|phase| (phase == Phase::Idle).then_some((Phase::Idle, now)));
+    /// Records a successful write, which restarts the idle timeout while a response body is being sent.
+    pub(crate) fn on_bytes_sent(&self, now: Instant) {
+        self.update(|phase| (phase == ConnectionPhase::Idle).then_some((ConnectionPhase::Idle, now)));
     }
 
-    /// The connection ends after its answer although the peer may still be sending.
-    pub fn leaves_unread(&self) {
-        self.unread.store(true, Ordering::Relaxed);
+    /// Marks that the connection will close after this response while the peer may still be sending.
+    pub(crate) fn set_unread_input(&self) {
+        self.has_unread_input.store(true, Ordering::Relaxed);
     }
 
-    /// Whether what the peer is still sending goes unread.
-    pub fn is_left_unread(&self) -> bool {
-        self.unread.load(Ordering::Relaxed)
+    /// Returns true if the connection is closing with request bytes unread.
+    pub(crate) fn has_unread_input(&self) -> bool {
+        self.has_unread_input.load(Ordering::Relaxed)
     }
 
-    /// Whether the answer that is under way is worth nothing once its reader has left.
-    pub fn becomes_endless(&self, is_endless: bool) {
-        self.endless.store(is_endless, Ordering::Relaxed);
+    /// Marks the current response as long-lived (a long poll or event stream), so that it is cancelled when the peer
+    /// closes its side.
+    pub(crate) fn set_long_lived(&self, is_long_lived: bool) {
+        self.is_long_lived.store(is_long_lived, Ordering::Relaxed);
     }
 
-    /// Whether to look for the end of the reader's side.
-    pub fn is_endless(&self) -> bool {
-        self.endless.load(Ordering::Relaxed)
+    /// Returns true if the connection should watch for the peer closing its side.
+    pub(crate) fn is_long_lived(&self) -> bool {
+        self.is_long_lived.load(Ordering::Relaxed)
     }
 
-    /// Nothing but the end of the connection tells where the answer ends that is about to go out.
-    pub fn ends_by_close(&self) {
-        self.ends_by_close.store(true, Ordering::Relaxed);
+    /// Marks the next response as delimited only by closing the connection (HTTP/1.0 without a length).
+    pub(crate) fn is_close_delimited(&self) {
+        self.is_close_delimited.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that was said since the last call.
-    pub fn take_end_by_close(&self) -> bool {
-        self.ends_by_close.swap(false, Ordering::Relaxed)
+    /// Returns and clears the flag that marks the next response as delimited by closing the connection.
+    pub(crate) fn take_close_delimited(&self) -> bool {
+        self.is_close_delimited.swap(false, Ordering::Relaxed)
     }
 
-    /// When the connection is to be given up if nothing changes.
-    pub fn deadline(&self, limits: &HttpLimits) -> Instant {
+    /// Time at which the connection times out unless its phase changes.
+    pub(crate) fn deadline(&self, limits: &HttpLimits) -> Instant {
         let (phase, since) = *self.phase();
         since
             + match phase {
-                Phase::Idle => limits.idle_timeout,
-                Phase::Head => limits.head_timeout,
-                Phase::Answer => limits.request_timeout,
+                ConnectionPhase::Idle => limits.idle_timeout,
+                ConnectionPhase::Head => limits.head_timeout,
+                ConnectionPhase::Response => limits.request_timeout,
             }
     }
 
-    /// Ends once the deadline has passed. To be polled after whatever may change the phase: a deadline that has come nearer,
-    /// as that of a head does behind an idle time, is seen then; one that has moved away is seen when the time has passed.
-    pub async fn expired(&self, limits: &HttpLimits) {
+    /// Resolves once the connection has timed out. Poll it after anything that can change the phase: an earlier
+    /// deadline is picked up on that poll, a later one when the old timer fires.
+    pub(crate) async fn expired(&self, limits: &HttpLimits) {
         loop {
             self.until_deadline(limits).await;
-            // Timers may go off first, but sockets are looked at before a task that yields has its next turn.
+            // The timer may fire before pending I/O is seen. Yielding lets the runtime poll the sockets first.
             tokio::task::yield_now().await;
-            if self.is_over(limits, Instant::now()) {
+            if self.is_expired(limits, Instant::now()) {
                 return;
             }
         }
     }
 
-    /// Whether the deadline has passed. After a standstill it is put off instead, and those by other limits with it.
-    fn is_over(&self, limits: &HttpLimits, now: Instant) -> bool {
+    /// Returns true if the deadline has passed. After a thread stall the phase is extended once instead, which moves
+    /// the deadline under any `limits`.
+    fn is_expired(&self, limits: &HttpLimits, now: Instant) -> bool {
         let Some(late) = now.checked_duration_since(self.deadline(limits)) else { return false };
-        if late <= STOOD_STILL || self.is_excused.swap(true, Ordering::Relaxed) {
+        if late <= STALL_THRESHOLD || self.has_stall_grace.swap(true, Ordering::Relaxed) {
             return true;
         }
-        self.phase().1 += late + AFTER_STANDSTILL;
+        self.phase().1 += late + STALL_GRACE;
         false
     }
 
@@ -152,15 +162,15 @@ impl Activity {
         .await;
     }
 
-    fn phase(&self) -> MutexGuard<'_, (Phase, Instant)> {
+    fn phase(&self) -> MutexGuard<'_, (ConnectionPhase, Instant)> {
         self.phase.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, next: impl FnOnce(Phase) -> Option<(Phase, Instant)>) {
+    fn update(&self, next: impl FnOnce(ConnectionPhase) -> Option<(ConnectionPhase, Instant)>) {
         let mut state = self.phase();
         if let Some(changed) = next(state.0) {
             *state = changed;
-            self.is_excused.store(false, Ordering::Relaxed);
+            self.has_stall_grace.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -170,17 +180,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standstill_puts_all_deadlines_off_once_in_a_phase() {
+    fn thread_stall_extends_deadlines_once_per_phase() {
         let (limits, start) = (HttpLimits::default(), Instant::now());
         let sooner = HttpLimits { request_timeout: Duration::from_secs(43), ..limits };
         let after = |seconds| start + Duration::from_secs(seconds);
-        let activity = Activity::new(true, start);
+        let activity = ConnectionActivity::new(true, start);
         assert_eq!(
-            [9, 11, 12, 16, 30].map(|at| activity.is_over(&limits, after(at))),
+            [9, 11, 12, 16, 30].map(|at| activity.is_expired(&limits, after(at))),
             [false, true, false, false, true]
         );
-        activity.requested(start);
-        assert!(!activity.is_over(&sooner, after(45)));
+        activity.on_request_head(start);
+        assert!(!activity.is_expired(&sooner, after(45)));
         assert_eq!([sooner, limits].map(|limits| activity.deadline(&limits)), [after(50), after(52)]);
     }
 
@@ -189,24 +199,24 @@ mod tests {
         let limits = HttpLimits::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let activity = Activity::new(false, start);
+        let activity = ConnectionActivity::new(false, start);
         assert_eq!(activity.deadline(&limits), after(60));
-        activity.received(after(3));
-        activity.received(after(9));
+        activity.on_bytes_received(after(3));
+        activity.on_bytes_received(after(9));
         assert_eq!(activity.deadline(&limits), after(13));
-        activity.requested(after(10));
-        activity.received(after(11));
+        activity.on_request_head(after(10));
+        activity.on_bytes_received(after(11));
         assert_eq!(activity.deadline(&limits), after(55));
-        activity.sent(after(12));
+        activity.on_bytes_sent(after(12));
         assert_eq!(activity.deadline(&limits), after(55));
-        activity.answered(after(12));
+        activity.on_response_ready(after(12));
         assert_eq!(activity.deadline(&limits), after(72));
-        activity.sent(after(20));
+        activity.on_bytes_sent(after(20));
         assert_eq!(activity.deadline(&limits), after(80));
-        activity.becomes_endless(true);
-        activity.received(after(21));
-        activity.sent(after(30));
+        activity.set_long_lived(true);
+        activity.on_bytes_received(after(21));
+        activity.on_bytes_sent(after(30));
         assert_eq!(activity.deadline(&limits), after(90));
-        assert_eq!(Activity::new(true, start).deadline(&limits), after(10));
+        assert_eq!(ConnectionActivity::new(true, start).deadline(&limits), after(10));
     }
 }

@@ -1,110 +1,113 @@
-//! The audit log: who changed what, and who tried to. Target `audit` of the log; never a query or a body.
+//! Audit log of attempted and completed mutations, under the log target `audit`. Query strings and bodies are never
+//! logged.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::{Method, Request, Response};
-use streamcast_auth::Gate;
+use streamcast_auth::Authenticator;
 
-use super::caller::{Caller, head};
+use super::caller::{HttpCaller, request_head};
 
-/// What there is to say of a request that changes something besides adding rows.
-pub struct Record {
+/// The request fields of one audit line. Inserts are not audited.
+pub struct AuditRecord {
     method: Method,
     path: String,
-    /// Where it came from, also through a proxy that the policy believes.
+    /// Client address, taken from the forwarding header if the peer is a trusted proxy.
     peer: Option<std::net::IpAddr>,
 }
 
-/// Longest path that is written, in bytes.
+/// Paths are truncated to this many bytes in the audit log.
 const MAX_PATH_BYTES: usize = 512;
 
-/// The status of a request whose connection ended before its answer, as nginx logs it.
-const UNANSWERED: u16 = 499;
+/// Status logged when the connection closed before the response, following nginx.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-/// Lines in a second for requests that are refused before anybody is known. More would push those of others out of the log.
-const STRANGERS_A_SECOND: u32 = 20;
+/// Maximum audit lines per second for unauthenticated requests, so that they cannot flood the log.
+const UNAUTHENTICATED_LINES_PER_S: u32 = 20;
 
-/// Of the process, as the log is.
-static STRANGERS: Mutex<Strangers> = Mutex::new(Strangers { since: None, told: 0, left_out: 0 });
+/// The limiter is process-wide, like the log it protects.
+static UNAUTHENTICATED_LIMITER: Mutex<AuditRateLimiter> =
+    Mutex::new(AuditRateLimiter { since: None, logged: 0, suppressed: 0 });
 
-/// Their lines in the second that began last.
+/// Fixed-window rate limiter for audit lines of unauthenticated requests.
 #[derive(Default)]
-struct Strangers {
+struct AuditRateLimiter {
     since: Option<Instant>,
-    told: u32,
-    left_out: u64,
+    logged: u32,
+    suppressed: u64,
 }
 
-impl Strangers {
-    /// How many lines were left out before this one, unless it is too.
-    fn tell(&mut self, now: Instant) -> Option<u64> {
+impl AuditRateLimiter {
+    /// Returns `None` if this line must be suppressed, otherwise the number of lines suppressed since the last one
+    /// logged.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now >= since + Duration::from_secs(1)) {
-            (self.since, self.told) = (Some(now), 0);
+            (self.since, self.logged) = (Some(now), 0);
         }
-        if self.told == STRANGERS_A_SECOND {
-            self.left_out += 1;
+        if self.logged == UNAUTHENTICATED_LINES_PER_S {
+            self.suppressed += 1;
             return None;
         }
-        self.told += 1;
-        Some(std::mem::take(&mut self.left_out))
+        self.logged += 1;
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
-/// A request that is under way. Its line is written however it ends: a change may be carried out although nobody is told.
-pub struct Pending<'a> {
-    record: Record,
-    caller: &'a Caller,
+/// Writes a request's audit line on drop, so that a mutation is logged even if its request is cancelled.
+pub struct AuditGuard<'a> {
+    record: AuditRecord,
+    caller: &'a HttpCaller,
     status: u16,
-    created: Option<Created>,
+    created: Option<CreatedStreamName>,
 }
 
-/// The name of the stream that a request has made, with its answer: it is not in the path.
+/// Response extension that carries the name of a newly created stream to the audit log, as the name is not in the path.
 #[derive(Clone)]
-pub struct Created(pub String);
+pub struct CreatedStreamName(pub String);
 
-impl Pending<'_> {
-    /// Writes the line with what came of it.
-    pub fn answered<B>(mut self, response: &Response<B>) {
+impl AuditGuard<'_> {
+    /// Writes the audit line with the response's status.
+    pub(crate) fn finish<B>(mut self, response: &Response<B>) {
         self.status = response.status().as_u16();
         self.created = response.extensions().get().cloned();
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for AuditGuard<'_> {
     fn drop(&mut self) {
         self.record.write(self.caller, self.status, self.created.as_ref());
     }
 }
 
-impl Record {
-    /// The record of a request, if it is one for the log.
-    pub fn of<B>(request: &Request<B>, gate: &Gate) -> Option<Self> {
+impl AuditRecord {
+    /// Returns the audit record for a request, or `None` if the request is not audited.
+    pub(crate) fn of<B>(request: &Request<B>, authenticator: &Authenticator) -> Option<Self> {
         let path = request.uri().path();
-        let ours = path.starts_with("/control/") || path.starts_with("/v1/");
-        let changes = match *request.method() {
+        let is_api = path.starts_with("/control/") || path.starts_with("/v1/");
+        let is_mutation = match *request.method() {
             Method::PUT | Method::PATCH | Method::DELETE => true,
-            // Rows are data: the streams themselves keep them.
+            // Inserts are not audited: the stream itself is their record.
             Method::POST => !path.ends_with("/entries"),
             _ => false,
         };
-        (ours && changes).then(|| Self {
+        (is_api && is_mutation).then(|| Self {
             method: request.method().clone(),
             path: path[..path.floor_char_boundary(MAX_PATH_BYTES)].to_owned(),
-            peer: gate.client(&head(request)),
+            peer: authenticator.client_address(&request_head(request)),
         })
     }
 
-    /// The request of `caller` is taken up.
-    pub fn begin(self, caller: &Caller) -> Pending<'_> {
-        Pending { record: self, caller, status: UNANSWERED, created: None }
+    /// Starts auditing the request on behalf of `caller`.
+    pub(crate) fn begin(self, caller: &HttpCaller) -> AuditGuard<'_> {
+        AuditGuard { record: self, caller, status: CLIENT_CLOSED_REQUEST, created: None }
     }
 
-    fn write(&self, caller: &Caller, status: u16, created: Option<&Created>) {
+    fn write(&self, caller: &HttpCaller, status: u16, created: Option<&CreatedStreamName>) {
         let mut left_out = 0;
         if caller.name().is_empty() || caller.principal().is_anonymous() && status == 401 {
-            let told = STRANGERS.lock().unwrap_or_else(PoisonError::into_inner).tell(Instant::now());
-            let Some(before) = told else { return };
+            let admitted = UNAUTHENTICATED_LIMITER.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
+            let Some(before) = admitted else { return };
             left_out = before;
         }
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
@@ -131,39 +134,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_is_that_of_the_client_behind_a_proxy_that_is_believed() {
+    fn client_address_is_logged_behind_a_trusted_proxy() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "trusted_proxies = [\"10.0.0.5\"]").expect("written");
-        let gate = Gate::open(
+        let authenticator = Authenticator::open(
             &PolicySources { policy: Some(path), keys: None },
             || (),
-            &streamcast_sys::telemetry::Vitals::default(),
+            &streamcast_sys::telemetry::PanicMonitor::default(),
         )
         .expect("a policy");
         for (proxy, logged) in [("10.0.0.5", "203.0.113.9"), ("10.0.0.6", "10.0.0.6")] {
             let mut request = Request::delete("/v1/streams/a").header("x-forwarded-for", "203.0.113.9");
             request = request.extension(PeerAddress(proxy.parse().expect("an address")));
-            let record = Record::of(&request.body(()).expect("a request"), &gate).expect("a record");
+            let record = AuditRecord::of(&request.body(()).expect("a request"), &authenticator).expect("a record");
             assert_eq!(record.peer.map(|peer| peer.to_string()).as_deref(), Some(logged));
         }
     }
 
     #[test]
-    fn strangers_get_few_lines_and_the_next_counts_the_others() {
-        let (mut strangers, now) = (Strangers::default(), Instant::now());
-        assert_eq!((0..1000).filter_map(|_| strangers.tell(now)).collect::<Vec<_>>(), [0; 20]);
-        assert_eq!([(); 2].map(|()| strangers.tell(now + Duration::from_secs(1))), [Some(980), Some(0)]);
+    fn unauthenticated_lines_are_rate_limited_and_counted() {
+        let (mut limiter, now) = (AuditRateLimiter::default(), Instant::now());
+        assert_eq!((0..1000).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 20]);
+        assert_eq!([(); 2].map(|()| limiter.admit(now + Duration::from_secs(1))), [Some(980), Some(0)]);
     }
 
     #[test]
-    fn a_long_path_is_cut_between_characters() {
+    fn long_path_is_truncated_at_a_char_boundary() {
         let request = Request::delete(format!("/v1/a{}", "é".repeat(10_000))).body(()).expect("a request");
-        assert_eq!(Record::of(&request, &Gate::public()).expect("a record").path.len(), MAX_PATH_BYTES - 1);
+        assert_eq!(
+            AuditRecord::of(&request, &Authenticator::public()).expect("a record").path.len(),
+            MAX_PATH_BYTES - 1
+        );
     }
 
     #[test]
-    fn changes_are_recorded_and_reading_and_rows_are_not() {
+    fn mutations_are_audited_but_reads_and_inserts_are_not() {
         for (method, path, recorded) in [
             ("PUT", "/control/v1/streams/a?x=secret", true),
             ("POST", "/control/v1/streams/a/migrations", true),
@@ -175,7 +181,7 @@ mod tests {
             ("POST", "/stats", false),
         ] {
             let request = Request::builder().method(method).uri(path).body(()).expect("a request");
-            let record = Record::of(&request, &Gate::public());
+            let record = AuditRecord::of(&request, &Authenticator::public());
             assert_eq!(record.is_some(), recorded, "{method} {path}");
             assert!(record.is_none_or(|record| !record.path.contains("secret")));
         }

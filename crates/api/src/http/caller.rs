@@ -1,4 +1,4 @@
-//! Who has sent a request, as its handler sees it.
+//! The authenticated caller of an HTTP request, and authorization checks on it.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -8,135 +8,145 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
-    Action, Gate, Grants, Outcome, Pass, Pattern, Principal, Refusal, RequestHead, Resource, is_local,
+    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, GrantSet, Principal,
+    ResourcePattern, SessionGrant, is_local_request,
 };
 
-use super::errors::{authentication_required, envelope, envelope_with, forbidden};
-use super::upgrade::asks_for_websocket;
+use super::errors::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
+use super::upgrade::is_websocket_upgrade;
 
-/// The caller of a request. Handlers take it as an argument; it is known before any of them runs, and requests
-/// without valid credentials have been answered 401 by then where a policy asks for some.
+/// The authenticated principal behind an HTTP request, available to handlers as an extractor. Authentication runs
+/// before routing, so invalid credentials have already been answered with 401.
 #[derive(Debug, Clone)]
-pub struct Caller {
+pub struct HttpCaller {
     principal: Principal,
-    /// Whether it is this host itself, and no page of another site.
+    /// True if the request comes directly from this host and is not cross-origin.
     local: bool,
-    /// Who let it in.
-    gate: Option<Gate>,
+    /// The authenticator that admitted the caller, for re-checking its credentials later.
+    authenticator: Option<Authenticator>,
 }
 
-/// Where a connection came from; every request of it carries one.
+/// Request extension that holds the IP address of the connection's peer.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddress(pub IpAddr);
 
-/// The parts of a request that say who asks.
-pub fn head<B>(request: &Request<B>) -> RequestHead<'_> {
+/// Extracts the parts of a request that authentication needs.
+pub fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
     let peer = request.extensions().get::<PeerAddress>().map(|peer| peer.0);
     let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let fields = request.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-    let head = RequestHead::new(request.method().as_str(), target.as_bytes(), fields, peer);
-    RequestHead { for_websocket: asks_for_websocket(request), ..head }
+    let head = AuthRequestHead::new(request.method().as_str(), target.as_bytes(), fields, peer);
+    AuthRequestHead { for_websocket: is_websocket_upgrade(request), ..head }
 }
 
-impl Caller {
-    /// Finds out who sent a request, or gives the answer that turns it away.
-    pub async fn of<B>(gate: &Gate, request: &Request<B>) -> Result<Self, Response<Body>> {
-        let head = head(request);
-        match gate.authenticate(&head).await {
-            Outcome::Principal(principal) => Ok(Self { principal, local: is_local(&head), gate: Some(gate.clone()) }),
-            Outcome::Anonymous => Err(authentication_required()),
-            Outcome::Refused(refusal) => Err(refused(refusal)),
+impl HttpCaller {
+    /// Authenticates a request, or returns the response that rejects it.
+    pub(crate) async fn authenticate<B>(
+        authenticator: &Authenticator,
+        request: &Request<B>,
+    ) -> Result<Self, Response<Body>> {
+        let head = request_head(request);
+        match authenticator.authenticate(&head).await {
+            AuthOutcome::Principal(principal) => {
+                Ok(Self { principal, local: is_local_request(&head), authenticator: Some(authenticator.clone()) })
+            }
+            AuthOutcome::Anonymous => Err(authentication_required()),
+            AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
         }
     }
 
-    /// A caller who may do nothing.
-    pub fn nobody() -> Self {
-        Self { principal: Principal::new("", Grants::default(), None), local: false, gate: None }
+    /// Returns a caller with no name and no grants.
+    pub(crate) fn unauthenticated() -> Self {
+        Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None }
     }
 
-    /// A caller that no request was needed for.
+    /// Returns a caller with the given name and grants, without authenticating a request.
     #[cfg(test)]
-    pub fn of_test(name: &str, grants: Grants) -> Self {
-        Self { principal: Principal::new(name, grants, None), local: false, gate: None }
+    pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {
+        Self { principal: Principal::new(name, grants, None), local: false, authenticator: None }
     }
 
-    /// The principal.
+    /// The caller's principal, with its grants.
     #[must_use]
-    pub fn principal(&self) -> &Principal {
+    pub(crate) fn principal(&self) -> &Principal {
         &self.principal
     }
 
-    /// The principal's name: what idempotency receipts are kept under (wire.md section 11.4).
+    /// Name of the caller's principal. The control API scopes idempotency keys by this name.
     #[must_use]
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.principal.name()
     }
 
-    /// Whether it is this host itself that asks: no proxy for somebody else, and no page of another site.
+    /// Returns true if the request comes directly from this host: neither proxied nor cross-origin.
     #[must_use]
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.local
     }
 
-    /// Whether the caller may do this.
+    /// Returns true if the caller's grants allow `action` on `resource`.
     #[must_use]
-    pub fn allows(&self, action: Action, resource: Resource<'_>) -> bool {
+    pub(crate) fn allows(&self, action: AuthAction, resource: AuthResource<'_>) -> bool {
         self.principal.allows(action, resource)
     }
 
-    /// Whether what the caller may do to a stream, as it was let in, it may do now: its credentials may have ended
-    /// meanwhile, or the policy have changed.
+    /// Re-checks an action that was allowed when the request started, in case the credentials have expired or the
+    /// policy has changed.
     #[must_use]
-    pub fn still_allows(&self, action: Action, stream: &str) -> bool {
-        let Some(gate) = self.gate.as_ref().filter(|gate| gate.has_policy()) else { return true };
-        gate.renewed(&Pass { principal: self.principal.clone(), action, stream: stream.to_owned() }).is_some()
+    pub(crate) fn still_allows(&self, action: AuthAction, stream: &str) -> bool {
+        let Some(authenticator) = self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()) else {
+            return true;
+        };
+        authenticator
+            .revalidate(&SessionGrant { principal: self.principal.clone(), action, stream: stream.to_owned() })
+            .is_some()
     }
 
-    /// Whether the caller may do this to every stream there is or will be; for answers that are about all of them.
+    /// Requires a grant of `action` on all present and future streams, for responses that cover every stream.
     ///
     /// # Errors
-    /// The answer that says no.
+    /// The 403 response, or 401 for an anonymous caller.
     #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
-    pub fn require_all(&self, action: Action) -> Result<(), Response<Body>> {
-        match self.principal.grants().patterns(action).contains(&Pattern::Everything) {
+    pub(crate) fn require_all(&self, action: AuthAction) -> Result<(), Response<Body>> {
+        match self.principal.grants().patterns(action).contains(&ResourcePattern::Everything) {
             true => Ok(()),
             false if self.principal.is_anonymous() => Err(authentication_required()),
             false => Err(forbidden()),
         }
     }
 
-    /// Whether the caller may do this, as a step of a handler.
+    /// Requires a grant of `action` on `resource`.
     ///
     /// # Errors
-    /// The 403 that answers the request; a 401 for somebody who has shown nothing yet.
+    /// The 403 response, or 401 for an anonymous caller.
     #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
-    pub fn require(&self, action: Action, resource: Resource<'_>) -> Result<(), Response<Body>> {
+    pub(crate) fn require(&self, action: AuthAction, resource: AuthResource<'_>) -> Result<(), Response<Body>> {
         match self.allows(action, resource) {
             true => Ok(()),
-            // It has shown nothing yet, and could.
+            // An anonymous caller might succeed with credentials, so ask for them.
             false if self.principal.is_anonymous() => Err(authentication_required()),
             false => Err(forbidden()),
         }
     }
 }
 
-fn refused(refusal: Refusal) -> Response<Body> {
-    match refusal {
-        Refusal::Credentials => authentication_required(),
-        Refusal::Origin => {
-            let why = "the page's Origin is neither the Host of the request nor among the policy's origins; a proxy has to pass Host on";
-            envelope_with(StatusCode::FORBIDDEN, "forbidden", why)
+fn rejection_response(rejection: AuthRejection) -> Response<Body> {
+    match rejection {
+        AuthRejection::Credentials => authentication_required(),
+        AuthRejection::Origin => {
+            let reason = "the page's Origin is neither the Host of the request nor among the policy's origins; a proxy has to pass Host on";
+            error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason)
         }
-        Refusal::TooManyFailures => envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),
-        Refusal::Busy => envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
+        AuthRejection::TooManyFailures => error_envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),
+        AuthRejection::Busy => error_envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Caller {
+impl<S: Sync> FromRequestParts<S> for HttpCaller {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        // A request that came past the gate in no way has no rights.
-        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(Self::nobody))
+        // Fail closed: a request that somehow skipped authentication has no grants.
+        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(Self::unauthenticated))
     }
 }

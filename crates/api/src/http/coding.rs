@@ -1,4 +1,4 @@
-//! Codings of request bodies: none is undone here, so that a body is what its bytes say and its limits are limits.
+//! `Content-Encoding` of request bodies. Only `identity` is accepted, so size limits cannot be bypassed by compression.
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
@@ -6,17 +6,17 @@ use axum::http::{HeaderMap, HeaderValue, Response};
 
 use super::errors::with_header;
 
-/// The codings that a body was sent in, if it is not just as it is.
-pub fn of_body(headers: &HeaderMap) -> Option<String> {
+/// Returns the request's `Content-Encoding` list if it contains anything other than `identity`.
+pub fn unsupported_encodings(headers: &HeaderMap) -> Option<String> {
     let fields = headers.get_all(CONTENT_ENCODING).iter().map(|field| String::from_utf8_lossy(field.as_bytes()));
     let codings = fields.collect::<Vec<_>>().join(", ");
-    let plain = |coding: &str| coding.trim().is_empty() || coding.trim().eq_ignore_ascii_case("identity");
-    (!codings.split(',').all(plain)).then_some(codings)
+    let is_identity = |coding: &str| coding.trim().is_empty() || coding.trim().eq_ignore_ascii_case("identity");
+    (!codings.split(',').all(is_identity)).then_some(codings)
 }
 
-/// The refusal of a coded body, with the coding that would do (RFC 9110 section 15.5.16).
-pub fn only_plain(refusal: Response<Body>) -> Response<Body> {
-    with_header(refusal, ACCEPT_ENCODING, HeaderValue::from_static("identity"))
+/// Adds `Accept-Encoding: identity` to a 415 response (RFC 9110 section 15.5.16).
+pub fn with_accept_identity(response: Response<Body>) -> Response<Body> {
+    with_header(response, ACCEPT_ENCODING, HeaderValue::from_static("identity"))
 }
 
 #[cfg(test)]
@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_is_plain_unless_a_coding_is_named() {
+    fn only_identity_encoding_is_supported() {
         for (fields, coded) in [
             (&[][..], None),
             (&[""], None),
@@ -38,7 +38,7 @@ mod tests {
             for field in fields {
                 headers.append(CONTENT_ENCODING, HeaderValue::from_static(field));
             }
-            assert_eq!(of_body(&headers).as_deref(), coded, "{fields:?}");
+            assert_eq!(unsupported_encodings(&headers).as_deref(), coded, "{fields:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One HTTP connection, from its hand-over to its end.
+//! Serves one HTTP connection, from its hand-off by a shard until it closes or upgrades.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, TcpStream};
@@ -18,72 +18,74 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use super::activity::Activity;
+use super::activity::ConnectionActivity;
 use super::caller::PeerAddress;
-use super::handed::HandedSocket;
-use super::lent::lend;
-use super::pieces::in_pieces;
-use super::places::Place;
-use super::routes::App;
-use super::spelled::Spelled;
-use super::upgrade::asks_for_websocket;
+use super::handed::PrefixedSocket;
+use super::lent::track_body;
+use super::pieces::limit_chunk_size;
+use super::places::ConnectionPermit;
+use super::routes::HttpApp;
+use super::spelled::TargetEscapingStream;
+use super::upgrade::is_websocket_upgrade;
 
-/// A connection on its way from a shard.
-pub struct Adopted {
+/// A connection handed from a shard or the control listener to the HTTP thread.
+pub struct AdoptedConnection {
     pub socket: TcpStream,
     pub already_read: Vec<u8>,
-    pub place: Place,
-    /// Whether it came by the address of the control API.
-    pub by_control_address: bool,
+    pub permit: ConnectionPermit,
+    /// True if the connection arrived on the control API's separate listener.
+    pub is_control_listener: bool,
 }
 
-/// Which kind of place a connection has.
-enum Seat {
-    Handshake(Arc<Place>),
-    Http { _place: Place },
+/// The limit that a connection currently counts against: TLS handshakes or HTTP connections.
+enum ConnectionPermitKind {
+    Handshake(Arc<ConnectionPermit>),
+    Http { _permit: ConnectionPermit },
 }
 
-impl Seat {
-    /// Whether there is a place of the kind that a request needs. A first one for a WebSocket takes the handshake's along.
-    fn admit<B>(&mut self, app: &App, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
-        if let Self::Handshake(place) = self
-            && asks_for_websocket(request)
+impl ConnectionPermitKind {
+    /// Returns false if the request needs an HTTP connection permit and none is free. A WebSocket upgrade as the first
+    /// request keeps the handshake permit instead.
+    fn admit<B>(&mut self, app: &HttpApp, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
+        if let Self::Handshake(permit) = self
+            && is_websocket_upgrade(request)
         {
-            request.extensions_mut().insert(Arc::clone(place));
+            request.extensions_mut().insert(Arc::clone(permit));
             return true;
         }
-        self.stay(app, peer)
+        self.ensure_http_permit(app, peer)
     }
 
-    /// Has or takes a place for HTTP; false if there is none.
-    fn stay(&mut self, app: &App, peer: Option<IpAddr>) -> bool {
+    /// Exchanges a handshake permit for an HTTP connection permit if necessary. Returns false if none is free.
+    fn ensure_http_permit(&mut self, app: &HttpApp, peer: Option<IpAddr>) -> bool {
         if matches!(self, Self::Handshake(_)) {
-            let Some(place) = app.places.take(peer) else { return false };
-            *self = Self::Http { _place: place };
+            let Some(permit) = app.connection_limiter.try_acquire(peer) else { return false };
+            *self = Self::Http { _permit: permit };
         }
         true
     }
 }
 
-/// Marks requests that came by the address of the control API.
+/// Request extension that marks requests received on the control API's separate listener.
 #[derive(Debug, Clone, Copy)]
-pub struct ByControlAddress;
+pub struct FromControlListener;
 
-/// Marks answers that go on until their reader leaves.
+/// Response extension that marks a response that continues until the client disconnects.
 #[derive(Debug, Clone, Copy)]
-pub struct Endless;
+pub struct LongLivedResponse;
 
-/// Serves a connection until it ends, is upgraded, runs out of time, or the broker stops.
-pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Option<Duration>>) {
+/// Serves a connection until it closes, upgrades or times out, or the broker shuts down.
+pub async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stopping: watch::Receiver<Option<Duration>>) {
     let limits = app.settings.limits;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
-    // It has been reset, and what it sent can still be read: a guess would be counted, and a change logged, for nobody.
-    if peer.is_none() && app.settings.gate.has_policy() {
+    // The peer has reset the connection, but its request is still readable. Drop it, since failed logins and mutations
+    // could not be attributed to an address.
+    if peer.is_none() && app.settings.authenticator.has_policy() {
         return;
     }
-    let from = (peer, adopted.by_control_address);
-    let activity = Arc::new(Activity::new(!adopted.already_read.is_empty(), Instant::now()));
-    let socket = match HandedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
+    let origin = (peer, adopted.is_control_listener);
+    let activity = Arc::new(ConnectionActivity::new(!adopted.already_read.is_empty(), Instant::now()));
+    let socket = match PrefixedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
             tracing::debug!(%error, "an http connection was lost at its hand-over");
@@ -91,93 +93,113 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
         }
     };
     let Some(certificates) = &app.settings.certificates else {
-        return converse(app, socket, from, Seat::Http { _place: adopted.place }, activity, stopping).await;
+        return serve_requests(
+            app,
+            socket,
+            origin,
+            ConnectionPermitKind::Http { _permit: adopted.permit },
+            activity,
+            stopping,
+        )
+        .await;
     };
-    // A handshake is what comes before the first request: it has the time of a head.
+    // The TLS handshake runs under the header timeout.
     let handshake = async {
-        // An alert is tried only once, and what was read before can call for one at once.
+        // A TLS alert is written only once, and the bytes already read can trigger one immediately, so wait until the
+        // socket is writable.
         socket.writable().await?;
-        TlsAcceptor::from(certificates.current()).accept(socket.with_records()).await
+        TlsAcceptor::from(certificates.current()).accept(socket.with_tls_records()).await
     };
-    activity.received(Instant::now());
-    let shaken = tokio::select! {
+    activity.on_bytes_received(Instant::now());
+    let handshake_result = tokio::select! {
         biased;
-        shaken = handshake => shaken,
+        handshake_result = handshake => handshake_result,
         () = activity.expired(&limits) => return tracing::debug!(?peer, "a TLS handshake took too long"),
     };
-    match shaken {
-        Ok(secured) => {
-            activity.secured(Instant::now());
-            converse(app, secured, from, Seat::Handshake(Arc::new(adopted.place)), activity, stopping).await;
+    match handshake_result {
+        Ok(tls_stream) => {
+            activity.on_handshake_done(Instant::now());
+            serve_requests(
+                app,
+                tls_stream,
+                origin,
+                ConnectionPermitKind::Handshake(Arc::new(adopted.permit)),
+                activity,
+                stopping,
+            )
+            .await;
         }
         Err(error) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 
-/// Ends when the broker stops, and what peers had sent by then has been seen to be there: a connection that looks idle is
-/// closed, and nobody should be who has just asked.
-async fn told_to_end(stopping: &mut watch::Receiver<Option<Duration>>) {
-    // The broker is gone altogether if there is no sender.
+/// Resolves at shutdown, after the runtime has polled the sockets once more. Otherwise a connection whose request has
+/// just arrived would be closed as idle.
+async fn shutdown_requested(stopping: &mut watch::Receiver<Option<Duration>>) {
+    // A dropped sender also means shutdown.
     let _ = stopping.wait_for(Option::is_some).await;
-    // Sockets are looked at before a task that yields has its next turn, unless it is woken, as this one may just have been.
+    // A yielding task resumes after the I/O poll only if nothing else wakes it. This task may just have been woken, so
+    // yield in a new one.
     let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
-/// Answers the requests of a connection from an address, which may be the control API's.
-async fn converse<S>(
-    app: Arc<App>,
+/// Runs the HTTP/1 request loop on a plain or TLS connection.
+async fn serve_requests<S>(
+    app: Arc<HttpApp>,
     socket: S,
-    (peer, by_control_address): (Option<IpAddr>, bool),
-    seat: Seat,
-    activity: Arc<Activity>,
+    (peer, is_control_listener): (Option<IpAddr>, bool),
+    permit_kind: ConnectionPermitKind,
+    activity: Arc<ConnectionActivity>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let limits = app.settings.limits;
-    let seat = Mutex::new(seat);
-    let seat = || seat.lock().unwrap_or_else(PoisonError::into_inner);
+    let permit_kind = Mutex::new(permit_kind);
+    let permit_kind = || permit_kind.lock().unwrap_or_else(PoisonError::into_inner);
     let service = service_fn(|mut request: Request<Incoming>| {
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
         }
-        if by_control_address {
-            request.extensions_mut().insert(ByControlAddress);
+        if is_control_listener {
+            request.extensions_mut().insert(FromControlListener);
         }
         let (app, activity) = (app.clone(), activity.clone());
-        let has_chunks = request.version() > Version::HTTP_10;
-        let answer = async move {
-            if !seat().admit(&app, peer, &mut request) {
+        let supports_chunked = request.version() > Version::HTTP_10;
+        let respond = async move {
+            if !permit_kind().admit(&app, peer, &mut request) {
                 app.count_refused();
-                activity.leaves_unread();
+                activity.set_unread_input();
                 return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1"), (CONNECTION, "close")]).into_response();
             }
-            activity.requested(Instant::now());
-            activity.becomes_endless(false);
-            // A peer that pipelines never has to wait, and sockets would be looked at once in a thousand of its requests.
+            activity.on_request_head(Instant::now());
+            activity.set_long_lived(false);
+            // Yield once per request. A pipelining peer never blocks, so other sockets would otherwise be polled only
+            // about every thousand requests.
             tokio::task::yield_now().await;
             request.extensions_mut().insert(Arc::clone(&activity));
             let (head, body) = request.into_parts();
-            let (lent, lender) = lend(&head.headers, body);
-            let mut response = app.respond(Request::from_parts(head, lent)).await;
+            let (tracked, drain) = track_body(&head.headers, body);
+            let mut response = app.respond(Request::from_parts(head, tracked)).await;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS
-                && !(lender.read_away(limits.rest_timeout).await && seat().stay(&app, peer))
+                && !(drain.drain(limits.drain_timeout).await && permit_kind().ensure_http_permit(&app, peer))
             {
-                activity.leaves_unread();
+                activity.set_unread_input();
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            let is_endless = response.extensions().get::<Endless>().is_some() && !response.body().is_end_stream();
-            activity.becomes_endless(is_endless);
-            if !has_chunks && response.body().size_hint().exact().is_none() {
-                activity.ends_by_close();
+            let is_long_lived =
+                response.extensions().get::<LongLivedResponse>().is_some() && !response.body().is_end_stream();
+            activity.set_long_lived(is_long_lived);
+            if !supports_chunked && response.body().size_hint().exact().is_none() {
+                activity.is_close_delimited();
             }
-            activity.answered(Instant::now());
-            response.map(in_pieces)
+            activity.on_response_ready(Instant::now());
+            response.map(limit_chunk_size)
         };
-        answer.map(move |mut response| {
+        respond.map(move |mut response| {
             let says_close = || response.headers().get(CONNECTION).is_some_and(|value| value == "close");
-            if !has_chunks && (says_close() || response.body().size_hint().exact().is_none()) {
-                // To any other version hyper adds the `keep-alive` that was asked for.
+            if !supports_chunked && (says_close() || response.body().size_hint().exact().is_none()) {
+                // Unless the response is HTTP/1.0, hyper adds the `keep-alive` that the client asked for.
                 *response.version_mut() = Version::HTTP_10;
             }
             Ok::<_, Infallible>(response)
@@ -187,12 +209,12 @@ async fn converse<S>(
         .max_buf_size(limits.max_head_bytes.max(8_192))
         .max_headers(limits.max_header_count)
         .header_read_timeout(None)
-        // Many a client that has said everything shuts its side, and still wants its answer.
+        // Many clients shut down their write side after the request and still expect the response.
         .half_close(true)
-        .serve_connection(TokioIo::new(Spelled::new(socket, Arc::clone(&activity))), service)
+        .serve_connection(TokioIo::new(TargetEscapingStream::new(socket, Arc::clone(&activity))), service)
         .with_upgrades();
     let mut connection = pin!(connection);
-    let mut asked_to_end = false;
+    let mut is_shutting_down = false;
     loop {
         tokio::select! {
             biased;
@@ -203,8 +225,8 @@ async fn converse<S>(
                 return;
             }
             () = activity.expired(&limits) => return,
-            () = told_to_end(&mut stopping), if !asked_to_end => {
-                asked_to_end = true;
+            () = shutdown_requested(&mut stopping), if !is_shutting_down => {
+                is_shutting_down = true;
                 connection.as_mut().graceful_shutdown();
             }
         }

@@ -1,4 +1,5 @@
-//! What the console page shows: one sample of the telemetry a second, as a row of the built-in stream `_console`.
+//! Data source of the web console: one telemetry sample per second, published as a row of the built-in stream
+//! `_console`.
 
 mod history;
 mod percentile;
@@ -7,36 +8,37 @@ mod sample;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use history::{HISTORY_PATH, History};
-pub use sample::{MAX_LISTED_STREAMS, PrevSample, sample};
-use streamcast_sys::telemetry::Telemetry;
+pub use history::{HISTORY_PATH, SampleHistory};
+pub use sample::{MAX_LISTED_STREAMS, PreviousSample, sample};
+use streamcast_sys::telemetry::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 
-/// The built-in stream that carries the samples. It has no log, and it is listed nowhere.
-pub const STREAM: &str = "_console";
+/// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
+/// listing.
+pub const CONSOLE_STREAM: &str = "_console";
 
-/// Between two samples.
-const PERIOD: Duration = Duration::from_secs(1);
+/// Interval between two telemetry samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a stream is one of our own, hidden from `/stats` and from the list of a 4404.
+/// Returns true for built-in streams, which are hidden from `/stats` and from the stream list of close code 4404.
 #[must_use]
-pub fn is_internal(name: &str) -> bool {
-    name == STREAM
+pub fn is_internal_stream(name: &str) -> bool {
+    name == CONSOLE_STREAM
 }
 
-/// Takes a sample a second for as long as the runtime lives, keeps it in `history` and hands its row to `publish`. The
-/// row also tells the page where statistics are served, if anywhere.
+/// Spawns a task that samples the telemetry every second, appends the sample to `history` and passes it to `publish`.
+/// Each sample also carries `stats_path`.
 pub fn spawn_sampler(
     runtime: &Handle,
-    telemetry: Arc<Telemetry>,
-    history: Arc<History>,
+    telemetry: Arc<BrokerTelemetry>,
+    history: Arc<SampleHistory>,
     stats_path: Option<String>,
     publish: impl Fn(Vec<u8>) + Send + 'static,
 ) {
     runtime.spawn(async move {
-        let mut previous = PrevSample::default();
-        let mut ticks = tokio::time::interval(PERIOD);
+        let mut previous = PreviousSample::default();
+        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

@@ -5,9 +5,9 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use streamcast_auth::Gate;
+use streamcast_auth::Authenticator;
 
-use super::upgrade::asks_for_websocket;
+use super::upgrade::is_websocket_upgrade;
 
 /// How long a browser may go by the answer to a preflight request, in seconds.
 const PERMITTED_S: u32 = 600;
@@ -17,13 +17,13 @@ pub struct Page(HeaderValue);
 
 impl Page {
     /// The page that has sent a request, if it is of one of `origins`. WebSockets need no permission.
-    pub fn of<B>(request: &Request<B>, gate: &Gate) -> Option<Self> {
+    pub(crate) fn of<B>(request: &Request<B>, gate: &Authenticator) -> Option<Self> {
         let origin = request.headers().get(header::ORIGIN)?;
-        (gate.lists_origin(origin.as_bytes()) && !asks_for_websocket(request)).then(|| Self(origin.clone()))
+        (gate.is_origin_listed(origin.as_bytes()) && !is_websocket_upgrade(request)).then(|| Self(origin.clone()))
     }
 
     /// Lets the page have an answer, also a refusal, with all of its fields.
-    pub fn let_read(self, response: &mut Response<Body>) {
+    pub(crate) fn let_read(self, response: &mut Response<Body>) {
         let fields = response.headers_mut();
         fields.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, self.0);
         fields.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));

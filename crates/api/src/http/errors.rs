@@ -1,4 +1,4 @@
-//! Answers that say no, in the two forms of wire.md section 11.2, and the one error of the start.
+//! Constructors for HTTP responses, including the error formats in `docs/reference/http-api.md`, "Errors".
 
 use std::convert::Infallible;
 
@@ -6,24 +6,24 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
 
-/// Why the HTTP side did not start, or did not end in order.
+/// Failure to start or stop the HTTP server.
 #[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// The thread or its runtime could not be made.
+pub enum HttpServerError {
+    /// The HTTP thread or its tokio runtime could not be created.
     #[error("the http thread did not start: {0}; check the limits on threads and open files")]
     Start(#[from] std::io::Error),
-    /// The thread has panicked.
+    /// The HTTP thread panicked.
     #[error("the http thread ended by itself, which is a defect; the log has its last words")]
     Panicked,
 }
 
-/// The envelope of a refusal: `code` is one word or several joined by `_`.
-pub fn envelope(status: StatusCode, code: &str) -> Response<Body> {
-    envelope_with(status, code, &code.replace('_', " "))
+/// Builds a JSON error response whose message is `code` with spaces in place of underscores.
+pub fn error_envelope(status: StatusCode, code: &str) -> Response<Body> {
+    error_envelope_with_message(status, code, &code.replace('_', " "))
 }
 
-/// The same with a message that says more than its code.
-pub fn envelope_with(status: StatusCode, code: &str, message: &str) -> Response<Body> {
+/// Builds a JSON error response with a custom message. Statuses 429 and 503 are marked retryable.
+pub fn error_envelope_with_message(status: StatusCode, code: &str, message: &str) -> Response<Body> {
     let retryable = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     let error = serde_json::json!({"error": {
         "code": code,
@@ -38,34 +38,34 @@ pub fn envelope_with(status: StatusCode, code: &str, message: &str) -> Response<
     response
 }
 
-/// The caller has to show who it is.
+/// Builds the 401 response for a request without valid credentials.
 pub fn authentication_required() -> Response<Body> {
-    challenged(envelope(StatusCode::UNAUTHORIZED, "authentication_required"))
+    with_challenge(error_envelope(StatusCode::UNAUTHORIZED, "authentication_required"))
 }
 
-/// A 401 with what would do.
-pub fn challenged(response: Response<Body>) -> Response<Body> {
+/// Adds the `WWW-Authenticate` challenge to a 401 response.
+pub fn with_challenge(response: Response<Body>) -> Response<Body> {
     let challenge = HeaderValue::from_static("Basic realm=\"streamcast\", charset=\"UTF-8\"");
     with_header(response, WWW_AUTHENTICATE, challenge)
 }
 
-/// The caller is known and may not do this, whether there is such a stream or not.
+/// Builds the 403 response for an authenticated caller that lacks a grant. Does not reveal whether the stream exists.
 pub fn forbidden() -> Response<Body> {
-    envelope(StatusCode::FORBIDDEN, "forbidden")
+    error_envelope(StatusCode::FORBIDDEN, "forbidden")
 }
 
-/// A defect: told to the log, and not to the caller.
-pub fn internal(error: &dyn std::error::Error) -> Response<Body> {
+/// Logs `error` and builds a 500 response that does not disclose it.
+pub fn internal_error(error: &dyn std::error::Error) -> Response<Body> {
     tracing::error!(%error, "an answer could not be made");
     json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"detail":"Internal Server Error"}"#)
 }
 
-/// Nothing is served at this path.
+/// Builds the 404 response for an unknown path.
 pub fn not_found() -> Response<Body> {
     json(StatusCode::NOT_FOUND, r#"{"detail":"Not Found"}"#)
 }
 
-/// The path is served, but not for this method.
+/// Builds a 405 response with the given `Allow` header.
 pub fn method_not_allowed(allow: &'static str) -> Response<Body> {
     with_header(
         json(StatusCode::METHOD_NOT_ALLOWED, r#"{"detail":"Method Not Allowed"}"#),
@@ -74,31 +74,31 @@ pub fn method_not_allowed(allow: &'static str) -> Response<Body> {
     )
 }
 
-/// A JSON body.
+/// Builds an `application/json` response.
 pub fn json(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
-    typed(status, "application/json", body)
+    with_content_type(status, "application/json", body)
 }
 
-/// 200 with a JSON body whose pieces are not copied together.
-pub fn json_in_pieces(pieces: Vec<Bytes>) -> Response<Body> {
-    let length = HeaderValue::from(pieces.iter().map(Bytes::len).sum::<usize>());
-    let body = Body::from_stream(futures_util::stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
+/// Builds a 200 JSON response from chunks without concatenating them.
+pub fn json_chunked(chunks: Vec<Bytes>) -> Response<Body> {
+    let length = HeaderValue::from(chunks.iter().map(Bytes::len).sum::<usize>());
+    let body = Body::from_stream(futures_util::stream::iter(chunks.into_iter().map(Ok::<_, Infallible>)));
     with_header(json(StatusCode::OK, body), CONTENT_LENGTH, length)
 }
 
-/// A plain text body.
+/// Builds a UTF-8 plain text response.
 pub fn text(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
-    typed(status, "text/plain; charset=utf-8", body)
+    with_content_type(status, "text/plain; charset=utf-8", body)
 }
 
-/// A body of the given media type.
-pub fn typed(status: StatusCode, media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+/// Builds a response with the given `Content-Type`.
+pub fn with_content_type(status: StatusCode, media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     with_header(response, CONTENT_TYPE, HeaderValue::from_static(media_type))
 }
 
-/// The same response with one more header field.
+/// Sets one header on a response.
 pub fn with_header(mut response: Response<Body>, name: HeaderName, value: HeaderValue) -> Response<Body> {
     response.headers_mut().insert(name, value);
     response

@@ -1,4 +1,4 @@
-//! A socket that somebody else began to read: it yields those bytes first.
+//! A TCP socket adopted from a shard, which first yields the bytes that the shard has already read.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -6,190 +6,191 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use streamcast_session::tls::RecordEdge;
-use streamcast_sys::manner::give_way;
+use streamcast_session::tls::TlsRecordTracker;
+use streamcast_sys::manner::throttle;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use super::activity::Activity;
+use super::activity::ConnectionActivity;
 use super::settings::HttpLimits;
 
-/// Bytes taken at a time from a peer whose request is not read, and in all: many clients send their whole body before they
-/// look for an answer, and one that is a little too large is to learn that it is.
-const LINGER_PIECE_BYTES: usize = 16 << 10;
+/// Chunk size and total limit for discarding input during a lingering close. Many clients send their whole body before
+/// reading, and a slightly oversized one should still see its 413.
+const LINGER_CHUNK_BYTES: usize = 16 << 10;
 const MAX_LINGER_BYTES: usize = 32 << 20;
 
-/// Bytes that a socket takes beyond those on their way. Only a write shows that a peer reads, and with megabytes in the socket there
-/// would be none for minutes where it reads slowly.
-const UNSENT_BYTES: u32 = 128 << 10;
+/// `TCP_NOTSENT_LOWAT` of HTTP sockets. Only a completed write resets the idle timeout, and with megabytes buffered a
+/// slow reader would cause none for minutes.
+const NOTSENT_LOWAT_BYTES: u32 = 128 << 10;
 
-/// Records of TLS after which others have their turn: those that say nothing, such as new keys, never get as far as a request.
-const RECORDS_IN_A_ROW: usize = 32;
+/// Number of TLS records after which a read yields to other tasks. Records without data, such as key updates, never
+/// reach the per-request yield.
+const RECORDS_BEFORE_YIELD: usize = 32;
 
-/// Bounds what a socket has not sent, and how long its peer's host may take nothing: writes to one that has vanished succeed for a
-/// quarter of an hour. Without a `silence` it is as the system has it. A socket that refuses works as before.
-fn watch_progress(socket: &TcpStream, silence: Option<Duration>) {
+/// Sets `TCP_NOTSENT_LOWAT` and `TCP_USER_TIMEOUT`, without which writes to a vanished host keep succeeding for 15
+/// minutes. `None` restores the system defaults. Errors are ignored.
+fn set_progress_limits(socket: &TcpStream, user_timeout: Option<Duration>) {
     let socket = socket2::SockRef::from(socket);
-    let _ = socket.set_tcp_notsent_lowat(silence.map_or(0, |_| UNSENT_BYTES));
-    let _ = socket.set_tcp_user_timeout(silence);
+    let _ = socket.set_tcp_notsent_lowat(user_timeout.map_or(0, |_| NOTSENT_LOWAT_BYTES));
+    let _ = socket.set_tcp_user_timeout(user_timeout);
 }
 
-/// A handed-over socket with the bytes read from it before.
-pub struct HandedSocket {
+/// A TCP socket that replays already-read bytes before reading more, and reports its I/O to the connection's timeouts.
+pub struct PrefixedSocket {
     socket: TcpStream,
     already_read: Vec<u8>,
-    taken: usize,
-    /// Where records of TLS end in what was read, if there are any.
-    edge: Option<RecordEdge>,
-    /// Records since others last had their turn.
+    consumed: usize,
+    /// Tracks TLS record boundaries in the bytes read; `None` on plain connections.
+    record_boundary: Option<TlsRecordTracker>,
+    /// TLS records read since the last yield.
     records: usize,
-    activity: Arc<Activity>,
-    /// How long a peer whose request is not read may go on sending before its connection is reset.
-    patience: Duration,
-    linger: Option<Linger>,
-    /// Whether closing the socket resets its connection.
-    resets: bool,
-    /// Whether bytes have come since the last write, which would have acknowledged them.
+    activity: Arc<ConnectionActivity>,
+    /// How long unread input is discarded after shutdown before the connection is reset.
+    linger_timeout: Duration,
+    linger: Option<LingeringClose>,
+    /// True while `SO_LINGER` is zero, so that closing the socket sends a reset.
+    resets_on_close: bool,
+    /// True if bytes have arrived since the last write, which would have carried their ACK.
     needs_ack: bool,
 }
 
-/// A socket that is shut for writing and still read, for closing it with bytes unread would take the answer from the
-/// peer that is sending them.
-struct Linger {
+/// State of a lingering close, which discards input after shutdown. Closing with unread input sends a reset, and the
+/// peer could lose the response.
+struct LingeringClose {
     until: Pin<Box<Sleep>>,
     read: usize,
 }
 
-impl HandedSocket {
-    /// Takes the socket over; the calling task must run on a tokio runtime.
+impl PrefixedSocket {
+    /// Registers the socket with the current tokio runtime.
     ///
     /// # Errors
-    /// If the runtime cannot watch the socket.
-    pub fn new(
+    /// Fails if the socket cannot be made non-blocking or registered.
+    pub(crate) fn new(
         socket: std::net::TcpStream,
         already_read: Vec<u8>,
-        activity: Arc<Activity>,
+        activity: Arc<ConnectionActivity>,
         limits: &HttpLimits,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let socket = TcpStream::from_std(socket)?;
-        watch_progress(&socket, Some(limits.idle_timeout));
+        set_progress_limits(&socket, Some(limits.idle_timeout));
         Ok(Self {
             socket,
             already_read,
-            taken: 0,
-            edge: None,
+            consumed: 0,
+            record_boundary: None,
             records: 0,
             activity,
-            patience: limits.linger,
+            linger_timeout: limits.linger,
             linger: None,
-            resets: false,
+            resets_on_close: false,
             needs_ack: false,
         })
     }
 
-    /// The same, with records of TLS in it.
+    /// Enables tracking of TLS record boundaries.
     #[must_use]
-    pub fn with_records(mut self) -> Self {
-        self.edge = Some(RecordEdge::default());
+    pub(crate) fn with_tls_records(mut self) -> Self {
+        self.record_boundary = Some(TlsRecordTracker::default());
         self
     }
 
-    /// The bare socket, non-blocking, and what was not yet taken of the bytes before.
+    /// Returns the non-blocking socket and the unconsumed part of the prefix.
     ///
     /// # Errors
-    /// If the runtime cannot let go of the socket.
-    pub fn into_parts(self) -> io::Result<(std::net::TcpStream, Vec<u8>)> {
-        let rest = self.already_read.get(self.taken..).unwrap_or_default().to_vec();
-        watch_progress(&self.socket, None);
+    /// Fails if the socket cannot be deregistered from the runtime.
+    pub(crate) fn into_parts(self) -> io::Result<(std::net::TcpStream, Vec<u8>)> {
+        let rest = self.already_read.get(self.consumed..).unwrap_or_default().to_vec();
+        set_progress_limits(&self.socket, None);
         Ok((self.socket.into_std()?, rest))
     }
 
-    /// Waits until the runtime knows that the socket takes bytes.
+    /// Waits until the socket is writable.
     ///
     /// # Errors
-    /// If the runtime is ending.
-    pub async fn writable(&self) -> io::Result<()> {
+    /// Fails if the runtime is shutting down.
+    pub(crate) async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await
     }
 
-    /// An answer that ends with its connection would look whole wherever it breaks off, also behind a proxy that asks with
-    /// HTTP/1.0. So from its first byte to its last, closing the socket resets the connection, and so does the death of the process.
+    /// Sets `SO_LINGER` to zero while a close-delimited response is being sent. A truncated response then ends in a
+    /// reset, even if the process dies, instead of looking complete to an HTTP/1.0 client or proxy.
     fn before_write(&mut self) -> io::Result<()> {
-        if self.activity.take_end_by_close() {
+        if self.activity.take_close_delimited() {
             socket2::SockRef::from(&self.socket).set_linger(Some(Duration::ZERO))?;
-            self.resets = true;
+            self.resets_on_close = true;
         }
         Ok(())
     }
 
-    /// Has the kernel acknowledge now what has come. It would wait 40 ms for an answer to carry that, while a peer without
-    /// TCP_NODELAY keeps the rest of its request back until then.
-    fn ask_for_rest(&mut self) {
+    /// Sends the pending ACK immediately. A peer using Nagle's algorithm would otherwise hold back the rest of its
+    /// request for the 40 ms ACK delay.
+    fn send_quick_ack(&mut self) {
         if std::mem::take(&mut self.needs_ack) {
-            // A socket that refuses is only slower.
+            // If the option cannot be set, the request is only slower.
             let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
         }
     }
 
-    fn sent(&mut self) {
+    fn after_write(&mut self) {
         self.needs_ack = false;
-        self.activity.sent(Instant::now());
-        // Hundreds of readers are served in one go, and a send takes longer than all else that is done for one of them.
-        give_way();
+        self.activity.on_bytes_sent(Instant::now());
+        // One tick serves hundreds of readers and the send dominates the cost of each, so apply the CPU throttle here.
+        throttle();
     }
 
-    /// How far its records have come, the bytes before included.
+    /// Returns the position within the current TLS record, counting the unconsumed prefix as read.
     #[must_use]
-    pub fn edge(&self) -> RecordEdge {
-        let mut edge = self.edge.unwrap_or_default();
-        edge.pass(self.already_read.get(self.taken..).unwrap_or_default());
+    pub(crate) fn record_boundary(&self) -> TlsRecordTracker {
+        let mut edge = self.record_boundary.unwrap_or_default();
+        edge.advance(self.already_read.get(self.consumed..).unwrap_or_default());
         edge
     }
 }
 
-impl AsyncRead for HandedSocket {
+impl AsyncRead for PrefixedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.records >= RECORDS_IN_A_ROW {
+        if self.records >= RECORDS_BEFORE_YIELD {
             self.records = 0;
-            // Not merely woken: sockets are looked at before a task that yields has its next turn.
+            // Use `yield_now` rather than a self-wake, so that the runtime polls other sockets first.
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
-        if self.taken < self.already_read.len() {
-            let count = buf.remaining().min(self.already_read.len() - self.taken);
-            let Self { already_read, taken, edge, records, .. } = &mut *self;
-            let bytes = &already_read[*taken..*taken + count];
+        if self.consumed < self.already_read.len() {
+            let count = buf.remaining().min(self.already_read.len() - self.consumed);
+            let Self { already_read, consumed, record_boundary: edge, records, .. } = &mut *self;
+            let bytes = &already_read[*consumed..*consumed + count];
             buf.put_slice(bytes);
             if let Some(edge) = edge {
-                *records += edge.pass(bytes);
+                *records += edge.advance(bytes);
             }
-            self.taken += count;
-            if self.taken == self.already_read.len() {
+            self.consumed += count;
+            if self.consumed == self.already_read.len() {
                 self.already_read = Vec::new();
-                self.taken = 0;
+                self.consumed = 0;
             }
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
         if Pin::new(&mut self.socket).poll_read(cx, buf)?.is_pending() {
-            self.ask_for_rest();
+            self.send_quick_ack();
             return Poll::Pending;
         }
         if buf.filled().len() > before {
             self.needs_ack = true;
-            self.activity.received(Instant::now());
+            self.activity.on_bytes_received(Instant::now());
         }
-        self.records += self.edge.as_mut().map_or(0, |edge| edge.pass(&buf.filled()[before..]));
+        self.records += self.record_boundary.as_mut().map_or(0, |edge| edge.advance(&buf.filled()[before..]));
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for HandedSocket {
+impl AsyncWrite for PrefixedSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.before_write()?;
         let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
-        self.sent();
+        self.after_write();
         Poll::Ready(Ok(written))
     }
 
@@ -199,23 +200,24 @@ impl AsyncWrite for HandedSocket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if std::mem::take(&mut this.resets) {
+        if std::mem::take(&mut this.resets_on_close) {
             socket2::SockRef::from(&this.socket).set_linger(None)?;
         }
         if this.linger.is_none() {
             ready!(Pin::new(&mut this.socket).poll_shutdown(cx))?;
-            if !this.activity.is_left_unread() {
+            if !this.activity.has_unread_input() {
                 return Poll::Ready(Ok(()));
             }
         }
-        let patience = this.patience;
-        let linger =
-            this.linger.get_or_insert_with(|| Linger { until: Box::pin(tokio::time::sleep(patience)), read: 0 });
-        let mut piece = [0; LINGER_PIECE_BYTES];
+        let linger_timeout = this.linger_timeout;
+        let linger = this
+            .linger
+            .get_or_insert_with(|| LingeringClose { until: Box::pin(tokio::time::sleep(linger_timeout)), read: 0 });
+        let mut chunk = [0; LINGER_CHUNK_BYTES];
         while linger.read < MAX_LINGER_BYTES && linger.until.as_mut().poll(cx).is_pending() {
-            let mut piece = ReadBuf::new(&mut piece);
-            match ready!(Pin::new(&mut this.socket).poll_read(cx, &mut piece)) {
-                Ok(()) if !piece.filled().is_empty() => linger.read += piece.filled().len(),
+            let mut chunk = ReadBuf::new(&mut chunk);
+            match ready!(Pin::new(&mut this.socket).poll_read(cx, &mut chunk)) {
+                Ok(()) if !chunk.filled().is_empty() => linger.read += chunk.filled().len(),
                 _ => break,
             }
         }
@@ -229,7 +231,7 @@ impl AsyncWrite for HandedSocket {
     ) -> Poll<io::Result<usize>> {
         self.before_write()?;
         let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, bufs))?;
-        self.sent();
+        self.after_write();
         Poll::Ready(Ok(written))
     }
 

@@ -1,21 +1,21 @@
-//! Whether the broker takes work: starting, ready, or draining.
+//! Readiness of the broker, as reported by `/readyz`.
 
 use tokio::sync::watch;
 
-/// Where the broker is in its life.
+/// Lifecycle phase of the broker: starting, ready or draining.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readiness {
-    /// Streams are being opened.
+pub enum BrokerReadiness {
+    /// Streams are still being opened.
     Starting,
-    /// Connections are served.
+    /// The broker accepts and serves connections.
     Ready,
-    /// No new work is taken; what there is, is finished.
+    /// The broker is shutting down: it finishes current work and accepts no more.
     Draining,
 }
 
-impl Readiness {
-    /// The word in answers.
-    pub fn word(self) -> &'static str {
+impl BrokerReadiness {
+    /// The value of `status` in the `/readyz` response.
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Ready => "ready",
@@ -24,30 +24,30 @@ impl Readiness {
     }
 }
 
-/// The readiness, told by the broker and read by requests.
-pub struct Health(watch::Sender<Readiness>);
+/// The current readiness, set by the broker and read by request handlers.
+pub struct ReadinessState(watch::Sender<BrokerReadiness>);
 
-impl Default for Health {
+impl Default for ReadinessState {
     fn default() -> Self {
-        Self(watch::channel(Readiness::Starting).0)
+        Self(watch::channel(BrokerReadiness::Starting).0)
     }
 }
 
-impl Health {
-    /// What was told last; starting before that.
-    pub fn readiness(&self) -> Readiness {
+impl ReadinessState {
+    /// Returns the current readiness, initially `Starting`.
+    pub(crate) fn readiness(&self) -> BrokerReadiness {
         *self.0.borrow()
     }
 
-    /// Tells it.
-    pub fn set(&self, readiness: Readiness) {
+    /// Updates the readiness and wakes tasks waiting for it.
+    pub(crate) fn set(&self, readiness: BrokerReadiness) {
         self.0.send_replace(readiness);
     }
 
-    /// Ends when the broker is draining.
-    pub async fn draining(&self) {
-        let mut told = self.0.subscribe();
-        // The sender is here, so it does not fail.
-        let _ = told.wait_for(|readiness| *readiness == Readiness::Draining).await;
+    /// Resolves once the broker is draining.
+    pub(crate) async fn draining(&self) {
+        let mut receiver = self.0.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _ = receiver.wait_for(|readiness| *readiness == BrokerReadiness::Draining).await;
     }
 }

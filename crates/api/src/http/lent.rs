@@ -1,7 +1,7 @@
-//! Request bodies that come back when a handler is done, so that what it left unread does not spoil the connection.
+//! Drains request bodies that a handler left unread, so that the connection can be reused.
 //!
-//! An answer that is made before its request's body was read leaves the body in the way of the next request. The
-//! rest is read away if it is short; otherwise the answer says that the connection ends with it.
+//! An unread body blocks the next request on the connection. A short remainder is read and discarded; otherwise the
+//! response gets `Connection: close`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,38 +14,42 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
 
-/// The most that is read away of a body that nobody wants, in bytes.
-const MAX_READ_AWAY_BYTES: usize = 256 << 10;
+/// Maximum number of unread body bytes that are discarded to keep a connection alive.
+const MAX_DRAIN_BYTES: usize = 256 << 10;
 
-/// A request body lent to a handler.
-pub struct Lent {
-    /// `None` once it has ended.
+/// A request body that returns its unread remainder to a [`BodyDrainGuard`] when dropped.
+pub struct DrainableBody {
+    /// `None` once the body has ended.
     body: Option<Incoming>,
-    /// A peer that waits to be asked for its body is asked by the first reading.
-    unasked: bool,
-    back: Option<oneshot::Sender<Left>>,
+    /// True while the peer waits for `100 Continue`, which the first read triggers.
+    awaits_continue: bool,
+    return_to: Option<oneshot::Sender<UnreadBody>>,
 }
 
-/// Where a lent body comes back to.
-pub struct Lender(oneshot::Receiver<Left>);
+/// Receives the part of a request body that the handler did not read.
+pub struct BodyDrainGuard(oneshot::Receiver<UnreadBody>);
 
-struct Left {
+struct UnreadBody {
     body: Incoming,
-    unasked: bool,
+    awaits_continue: bool,
 }
 
-/// Lends the body of a request with these header fields.
-pub fn lend(headers: &HeaderMap, body: Incoming) -> (Lent, Lender) {
-    let (back, left) = oneshot::channel();
+/// Wraps a request body, and returns the guard that drains it after the handler has finished.
+pub fn track_body(headers: &HeaderMap, body: Incoming) -> (DrainableBody, BodyDrainGuard) {
+    let (return_to, receiver) = oneshot::channel();
     let body = (!body.is_end_stream()).then_some(body);
-    (Lent { body, unasked: headers.contains_key(EXPECT), back: Some(back) }, Lender(left))
+    (
+        DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to) },
+        BodyDrainGuard(receiver),
+    )
 }
 
-impl Lender {
-    /// Reads away what the handler left, for so long, and says whether the next request can follow on the connection.
-    pub async fn read_away(mut self, timeout: Duration) -> bool {
-        let Ok(Left { mut body, unasked }) = self.0.try_recv() else { return true };
-        if unasked || body.size_hint().lower() > MAX_READ_AWAY_BYTES as u64 {
+impl BodyDrainGuard {
+    /// Discards the unread remainder of the body within `timeout`. Returns true if the connection can carry another
+    /// request.
+    pub(crate) async fn drain(mut self, timeout: Duration) -> bool {
+        let Ok(UnreadBody { mut body, awaits_continue }) = self.0.try_recv() else { return true };
+        if awaits_continue || body.size_hint().lower() > MAX_DRAIN_BYTES as u64 {
             return false;
         }
         let reading = async {
@@ -53,7 +57,7 @@ impl Lender {
             while let Some(frame) = body.frame().await {
                 let Ok(frame) = frame else { return false };
                 read += frame.data_ref().map_or(0, Bytes::len);
-                if read > MAX_READ_AWAY_BYTES {
+                if read > MAX_DRAIN_BYTES {
                     return false;
                 }
             }
@@ -63,12 +67,12 @@ impl Lender {
     }
 }
 
-impl Body for Lent {
+impl Body for DrainableBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        self.unasked = false;
+        self.awaits_continue = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(cx);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
@@ -86,11 +90,13 @@ impl Body for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for DrainableBody {
     fn drop(&mut self) {
-        if let (Some(body), Some(back)) = (self.body.take().filter(|body| !body.is_end_stream()), self.back.take()) {
-            // Nobody waits any more if the connection is gone.
-            let _ = back.send(Left { body, unasked: self.unasked });
+        if let (Some(body), Some(return_to)) =
+            (self.body.take().filter(|body| !body.is_end_stream()), self.return_to.take())
+        {
+            // The receiver is gone if the connection has closed.
+            let _ = return_to.send(UnreadBody { body, awaits_continue: self.awaits_continue });
         }
     }
 }

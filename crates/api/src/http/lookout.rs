@@ -1,48 +1,50 @@
-//! Who stays: whether they may still do what they do.
+//! Periodically re-checks the credentials of long-running requests.
 
 use std::time::{Duration, Instant};
 
-use streamcast_auth::Action;
+use streamcast_auth::AuthAction;
 
-use crate::batches::ApiError;
-use crate::http::caller::Caller;
+use crate::batches::BatchApiError;
+use crate::http::caller::HttpCaller;
 
-/// How long what was found out about somebody is believed.
-const BELIEVED: Duration = Duration::from_secs(1);
+/// How long the result of an authorization check is reused.
+const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks now and then whether the credentials of a reader, or of who sends slowly, still hold, as those of WebSockets are looked
-/// after (docs/security.md).
-pub struct Lookout {
-    caller: Caller,
-    action: Action,
-    looked: Instant,
+/// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for
+/// WebSockets.
+pub struct CredentialRevalidator {
+    caller: HttpCaller,
+    action: AuthAction,
+    checked_at: Instant,
 }
 
-impl Lookout {
-    /// The caller was let in for this at this moment.
-    pub fn new(caller: &Caller, action: Action) -> Self {
-        Self { caller: caller.clone(), action, looked: Instant::now() }
+impl CredentialRevalidator {
+    /// Starts from a caller that has just been authorized for `action`.
+    pub(crate) fn new(caller: &HttpCaller, action: AuthAction) -> Self {
+        Self { caller: caller.clone(), action, checked_at: Instant::now() }
     }
 
-    /// Whether the caller may still do this to the stream of this name.
-    pub fn holds(&mut self, stream: &str) -> bool {
+    /// Returns true if the caller may still perform the action on `stream`. Checks at most once per second and returns
+    /// true in between.
+    pub(crate) fn is_still_allowed(&mut self, stream: &str) -> bool {
         let now = Instant::now();
-        if now.saturating_duration_since(self.looked) < BELIEVED {
+        if now.saturating_duration_since(self.checked_at) < REVALIDATION_INTERVAL {
             return true;
         }
-        self.looked = now;
+        self.checked_at = now;
         self.caller.still_allows(self.action, stream)
     }
 
-    /// To be asked before rows are given to whoever has waited for them, or anything is done that somebody has asked for slowly.
+    /// Re-checks authorization. Call this before returning rows after a wait, and before acting on a body that may have
+    /// arrived slowly.
     ///
     /// # Errors
-    /// 401 when the caller may not do that any more.
-    pub fn look(&mut self, stream: &str) -> Result<(), ApiError> {
-        if self.holds(stream) {
+    /// 401 if the caller has lost access.
+    pub(crate) fn check(&mut self, stream: &str) -> Result<(), BatchApiError> {
+        if self.is_still_allowed(stream) {
             return Ok(());
         }
         let message = "what the request was let in with does not hold any more; ask again with other credentials";
-        Err(ApiError::new(401, "authentication_required", message))
+        Err(BatchApiError::new(401, "authentication_required", message))
     }
 }

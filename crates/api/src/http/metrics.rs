@@ -1,4 +1,4 @@
-//! `/metrics`: everything in the telemetry, and the process itself, in the Prometheus text format.
+//! Renders the telemetry and process statistics for `/metrics` in the Prometheus text format.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -7,35 +7,39 @@ use std::time::SystemTime;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use streamcast_sys::telemetry;
-use streamcast_sys::telemetry::{CloseCause, ShardCounters, StreamCounters, Telemetry};
+use streamcast_sys::telemetry::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters};
 
 use super::process;
 
-/// The media type of the answer.
+/// Media type of the Prometheus text exposition format.
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// All families as text, with `own` (those of the HTTP side itself) at the end.
+/// Renders all metrics, with `http_families` appended.
 ///
 /// # Errors
-/// If a family is malformed, which is a mistake of ours.
-pub fn render(telemetry: &Telemetry, ready: bool, own: Vec<MetricFamily>) -> prometheus::Result<String> {
-    let mut families = Families::default();
+/// Fails if a metric family is malformed, which is a bug.
+pub fn render(
+    telemetry: &BrokerTelemetry,
+    ready: bool,
+    http_families: Vec<MetricFamily>,
+) -> prometheus::Result<String> {
+    let mut families = MetricFamilies::default();
     families.broker(ready);
     families.shards(telemetry);
     families.writer(&telemetry.writer);
     families.streams(telemetry);
     families.process();
-    families.0.extend(own);
+    families.0.extend(http_families);
     families.0.retain(|family| !family.get_metric().is_empty());
     TextEncoder::new().encode_to_string(&families.0)
 }
 
 #[derive(Default)]
-struct Families(Vec<MetricFamily>);
+struct MetricFamilies(Vec<MetricFamily>);
 
-type Labels<'a> = &'a [(&'a str, &'a str)];
+type MetricLabels<'a> = &'a [(&'a str, &'a str)];
 
-impl Families {
+impl MetricFamilies {
     fn add(&mut self, kind: MetricType, name: &str, help: &str, metrics: Vec<Metric>) {
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
@@ -62,7 +66,7 @@ impl Families {
         self.counter("streamcast_lost_log_lines_total", help, telemetry::LOST_LOG_LINES_TOTAL.load(Relaxed) as f64);
     }
 
-    fn shards(&mut self, telemetry: &Telemetry) {
+    fn shards(&mut self, telemetry: &BrokerTelemetry) {
         for (name, help, read) in SHARD_COUNTERS {
             let metrics = each_shard(telemetry, |labels, shard| counter(labels, total(read(shard))));
             self.add(MetricType::COUNTER, name, help, metrics);
@@ -74,7 +78,7 @@ impl Families {
         self.gauge("streamcast_max_connections", "Connections that may be open.", total(&telemetry.max_connections));
         let cores = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.core_plus_one) - 1.0));
         self.add(MetricType::GAUGE, "streamcast_shard_core", "Processor a shard is pinned to; -1 before.", cores);
-        let longest = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.longest_turn_us) / 1e6));
+        let longest = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.loop_iteration_max_us) / 1e6));
         self.add(MetricType::GAUGE, "streamcast_longest_turn_seconds", "Longest turn of a shard's loop.", longest);
         let mut closed = Vec::new();
         for (index, shard) in telemetry.shards.iter().enumerate() {
@@ -107,14 +111,14 @@ impl Families {
         self.gauge("streamcast_receipts", "Idempotency keys of batches that are kept.", total(&writer.receipts));
         let waiting = writer.replay_waiting_requests.load(Relaxed) as f64;
         self.gauge("streamcast_replay_waiting_requests", "Requests that wait for a reader.", waiting);
-        self.gauge("streamcast_replay_kept_bytes", "Pages kept for other replays.", total(&writer.replay_kept_bytes));
+        self.gauge("streamcast_replay_kept_bytes", "Pages kept for other replays.", total(&writer.replay_cache_bytes));
         self.gauge(
             "streamcast_replay_file_bytes",
             "Rows of files kept for next pages.",
             total(&writer.replay_file_bytes),
         );
         self.gauge("streamcast_queued_bytes", "Bytes of rows waiting to be committed.", level(&writer.queued_bytes));
-        let overdue = level(&writer.overdue_bytes);
+        let overdue = level(&writer.seal_backlog_bytes);
         self.gauge("streamcast_overdue_bytes", "Bytes beyond those that may be unsealed.", overdue);
         let help = "Time of a transaction, from its begin to the end of its sync.";
         let commit = histogram(&writer.commit_us, |bits| (1u64 << bits) as f64 / 1e6, 1e6);
@@ -123,14 +127,14 @@ impl Families {
         self.add(MetricType::HISTOGRAM, "streamcast_group_rows", "Rows in a transaction.", vec![group]);
     }
 
-    fn streams(&mut self, telemetry: &Telemetry) {
+    fn streams(&mut self, telemetry: &BrokerTelemetry) {
         let mut streams = telemetry.streams();
-        // A stream that came into service twice is told once, with the counters of its present life.
+        // A stream that was restarted can appear twice. Report only its latest counters.
         streams.reverse();
         let mut seen = std::collections::HashSet::new();
         streams.retain(|stream| seen.insert(stream.name.clone()));
         streams.reverse();
-        let each = |make: &dyn Fn(Labels, &StreamCounters) -> Option<Metric>| -> Vec<Metric> {
+        let each = |make: &dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>| -> Vec<Metric> {
             streams.iter().filter_map(|stream| make(&[("stream", &stream.name)], stream)).collect()
         };
         for (name, help, read) in STREAM_COUNTERS {
@@ -152,8 +156,8 @@ impl Families {
         self.add(MetricType::GAUGE, "streamcast_stream_last_send_timestamp_seconds", help, sent);
     }
 
-    /// What is known of the files and tables behind the streams that have any.
-    fn tables(&mut self, each: &EachStream<'_>) {
+    /// Adds the Parquet file and Iceberg table metrics of the streams that have them.
+    fn tables(&mut self, each: &PerStreamCollector<'_>) {
         let now = SystemTime::now();
         for (name, help, read) in STREAM_TABLES {
             let metrics = each(&|labels, stream| read(stream, now).map(|value| gauge(labels, value)));
@@ -167,8 +171,8 @@ impl Families {
             self.counter("process_cpu_seconds_total", "User and system time of the process.", cpu_s);
         }
         let threads = process::threads();
-        type ReadThread = fn(&process::ThreadReading) -> f64;
-        let times: [(_, _, ReadThread); 2] = [
+        type ThreadMetricReader = fn(&process::ThreadStats) -> f64;
+        let times: [(_, _, ThreadMetricReader); 2] = [
             ("streamcast_thread_running_seconds_total", "Time threads had a processor.", |thread| thread.running_s),
             ("streamcast_thread_waiting_seconds_total", "Time they could have run.", |thread| thread.waiting_s),
         ];
@@ -192,9 +196,9 @@ impl Families {
     }
 }
 
-type ReadTable = fn(&StreamCounters, SystemTime) -> Option<f64>;
+type TableMetricReader = fn(&StreamCounters, SystemTime) -> Option<f64>;
 
-const STREAM_TABLES: [(&str, &str, ReadTable); 8] = [
+const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
     ("streamcast_stream_sealed_end_offset", "Everything before it is in files.", |stream, _| {
         stream.lake.sealed_end().map(|end| end as f64)
     }),
@@ -221,12 +225,12 @@ const STREAM_TABLES: [(&str, &str, ReadTable); 8] = [
     }),
 ];
 
-/// Makes a metric for each stream that has one.
-type EachStream<'a> = dyn Fn(&dyn Fn(Labels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
+/// Applies a metric constructor to every stream and collects the metrics it returns.
+type PerStreamCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
 
-type Read<T, C> = (&'static str, &'static str, fn(&T) -> &C);
+type AtomicMetricSpec<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 16] = [
+const SHARD_COUNTERS: [AtomicMetricSpec<ShardCounters, AtomicU64>; 16] = [
     ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
     ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
     ("streamcast_delivered_frames_total", "Live row frames handed to sockets.", |shard| &shard.delivered_frames_total),
@@ -239,13 +243,13 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 16] = [
         &shard.deflate_read_bytes_total
     }),
     ("streamcast_deflate_made_bytes_total", "Bytes of live frames after compression.", |shard| {
-        &shard.deflate_made_bytes_total
+        &shard.deflate_output_bytes_total
     }),
     ("streamcast_undeflated_frames_total", "Frames that there was no time to compress.", |shard| {
         &shard.undeflated_frames_total
     }),
     ("streamcast_received_bytes_total", "Bytes read from sockets.", |shard| &shard.received_bytes_total),
-    ("streamcast_turns_total", "Turns of a shard's loop.", |shard| &shard.turns_total),
+    ("streamcast_turns_total", "Turns of a shard's loop.", |shard| &shard.loop_iterations_total),
     ("streamcast_stalls_total", "Turns that took longer than 10 ms.", |shard| &shard.stalls_total),
     ("streamcast_demoted_subscribers_total", "Subscribers sent back to the log.", |shard| &shard.demoted_total),
     ("streamcast_shed_subscribers_total", "Subscribers that a shard had no room for.", |shard| &shard.shed_total),
@@ -255,7 +259,7 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 16] = [
     ("streamcast_read_waits_total", "Large messages that waited for their turn.", |shard| &shard.read_waits_total),
 ];
 
-const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 10] = [
+const SHARD_GAUGES: [AtomicMetricSpec<ShardCounters, AtomicI64>; 10] = [
     ("streamcast_connections", "Connections open.", |shard| &shard.connections),
     ("streamcast_tls_shard_connections", "Connections whose TLS the shard does.", |shard| &shard.tls_shard_connections),
     ("streamcast_tls_kernel_connections", "Connections whose TLS the kernel does.", |shard| {
@@ -266,11 +270,13 @@ const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 10] = [
     ("streamcast_incoming_bytes", "Bytes read from peers and not passed on yet.", |shard| &shard.incoming_bytes),
     ("streamcast_outgoing_bytes", "Bytes of replays and replies that wait for peers.", |shard| &shard.outgoing_bytes),
     ("streamcast_filter_bytes", "About what the filters of subscribers take.", |shard| &shard.filter_bytes),
-    ("streamcast_held_bytes", "Bytes of publish frames waiting for room in the queue.", |shard| &shard.held_bytes),
+    ("streamcast_held_bytes", "Bytes of publish frames waiting for room in the queue.", |shard| {
+        &shard.backpressured_bytes
+    }),
     ("streamcast_feed_max_lag_frames", "Frames the slowest subscriber is behind.", |shard| &shard.max_lag_frames),
 ];
 
-const STREAM_COUNTERS: [Read<StreamCounters, AtomicU64>; 6] = [
+const STREAM_COUNTERS: [AtomicMetricSpec<StreamCounters, AtomicU64>; 6] = [
     ("streamcast_stream_rows_total", "Rows a stream took.", |stream| &stream.rows_total),
     ("streamcast_stream_frame_bytes_total", "Bytes of row frames built.", |stream| &stream.frame_bytes_total),
     ("streamcast_stream_refused_frames_total", "Publish frames refused.", |stream| &stream.refused_frames_total),
@@ -279,13 +285,13 @@ const STREAM_COUNTERS: [Read<StreamCounters, AtomicU64>; 6] = [
     ("streamcast_stream_table_errors_total", "Passes that failed.", |stream| &stream.lake.errors_total),
 ];
 
-const STREAM_GAUGES: [Read<StreamCounters, AtomicI64>; 3] = [
+const STREAM_GAUGES: [AtomicMetricSpec<StreamCounters, AtomicI64>; 3] = [
     ("streamcast_stream_subscribers", "Subscribers attached.", |stream| &stream.subscribers),
     ("streamcast_stream_publishers", "Publisher connections.", |stream| &stream.publishers),
     ("streamcast_stream_queued_rows", "Rows waiting to be committed.", |stream| &stream.queued_rows),
 ];
 
-fn each_shard(telemetry: &Telemetry, make: impl Fn(Labels, &ShardCounters) -> Metric) -> Vec<Metric> {
+fn each_shard(telemetry: &BrokerTelemetry, make: impl Fn(MetricLabels, &ShardCounters) -> Metric) -> Vec<Metric> {
     let with_index = |(index, shard): (usize, &ShardCounters)| make(&[("shard", &index.to_string())], shard);
     telemetry.shards.iter().enumerate().map(with_index).collect()
 }
@@ -298,11 +304,11 @@ fn level(value: &AtomicI64) -> f64 {
     value.load(Relaxed) as f64
 }
 
-fn metric(labels: Labels) -> Metric {
+fn metric(labels: MetricLabels) -> Metric {
     let pair = |&(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name(name.to_owned());
-        // The text format escapes `\`, `"` and line feeds; the lone carriage return would still end a line.
+        // The text format escapes `\`, `"` and line feeds, but a carriage return would still end the line.
         pair.set_value(value.replace('\r', "\u{fffd}"));
         pair
     };
@@ -311,7 +317,7 @@ fn metric(labels: Labels) -> Metric {
     metric
 }
 
-fn counter(labels: Labels, value: f64) -> Metric {
+fn counter(labels: MetricLabels, value: f64) -> Metric {
     let mut inner = Counter::default();
     inner.set_value(value);
     let mut metric = metric(labels);
@@ -319,7 +325,7 @@ fn counter(labels: Labels, value: f64) -> Metric {
     metric
 }
 
-fn gauge(labels: Labels, value: f64) -> Metric {
+fn gauge(labels: MetricLabels, value: f64) -> Metric {
     let mut inner = Gauge::default();
     inner.set_value(value);
     let mut metric = metric(labels);
@@ -327,8 +333,9 @@ fn gauge(labels: Labels, value: f64) -> Metric {
     metric
 }
 
-/// `bound` gives the upper bound of the values with that many bits; sums are divided by `unit`.
-fn histogram(counts: &telemetry::Histogram, bound: impl Fn(usize) -> f64, unit: f64) -> Metric {
+/// Converts a power-of-two histogram. `bound` maps a bucket's bit count to its upper bound, and the sum is divided by
+/// `unit`.
+fn histogram(counts: &telemetry::Log2Histogram, bound: impl Fn(usize) -> f64, unit: f64) -> Metric {
     let mut below = 0;
     let mut buckets = Vec::with_capacity(counts.buckets.len());
     let last = counts.buckets.len() - 1;
@@ -356,13 +363,13 @@ mod tests {
 
     use super::*;
 
-    fn rendered(telemetry: &Telemetry) -> String {
+    fn rendered(telemetry: &BrokerTelemetry) -> String {
         render(telemetry, true, Vec::new()).expect("text")
     }
 
     #[test]
     fn counters_carry_shard_and_cause() {
-        let telemetry = Telemetry::new(2);
+        let telemetry = BrokerTelemetry::new(2);
         telemetry.shards[1].connections.store(7, Relaxed);
         telemetry.shards[1].closed_total[CloseCause::TooSlow as usize].store(3, Relaxed);
         telemetry.shards[0].core_plus_one.store(5, Relaxed);
@@ -382,7 +389,7 @@ mod tests {
 
     #[test]
     fn histograms_are_cumulative_and_in_seconds() {
-        let telemetry = Telemetry::new(1);
+        let telemetry = BrokerTelemetry::new(1);
         for commit_us in [0, 300, 500, 3_000, u64::MAX >> 1] {
             telemetry.writer.commit_us.record(commit_us);
         }
@@ -407,7 +414,7 @@ mod tests {
 
     #[test]
     fn unusual_stream_names_stay_one_well_formed_line_each() {
-        let telemetry = Telemetry::new(1);
+        let telemetry = BrokerTelemetry::new(1);
         for name in ["", "a b/c", "quote\"s", "back\\slash", "two\nlines", "cr\rlf", "é😀", "twice", "twice"] {
             let stream = StreamCounters::new(name, false, None);
             stream.rows_total.store(1, Relaxed);

@@ -1,7 +1,7 @@
-//! The HTTP side of the listener: statistics, metrics, health and the console page, served on background cores.
+//! The HTTP server: batch API, control API, statistics, metrics, health checks and console, served on background cores.
 //!
-//! A shard accepts every connection. What does not ask for a WebSocket is handed over with
-//! [`HttpHandle::adopt`]; a connection that asks for one later goes back through [`HttpSettings::on_upgrade`].
+//! Shards accept all connections and pass those that are not WebSocket upgrades to [`HttpServerHandle::adopt`]. A
+//! connection that upgrades later returns to a shard through [`HttpSettings::on_upgrade`].
 
 mod access;
 mod activity;
@@ -36,8 +36,8 @@ mod upgrade;
 #[cfg(test)]
 mod tests;
 
-pub use caller::Caller;
-pub use errors::HttpError;
-pub use routes::is_taken;
-pub use server::{AdoptRefused, HttpHandle, start};
-pub use settings::{HttpLimits, HttpSettings, OnUpgrade, UpgradeHead};
+pub use caller::HttpCaller;
+pub use errors::HttpServerError;
+pub use routes::is_reserved_path;
+pub use server::{AdoptError, HttpServerHandle, start_http_server};
+pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};

@@ -1,4 +1,4 @@
-//! The description of the HTTP API for machines, `/openapi.json`: made from the routes themselves.
+//! Serves `/openapi.json`, generated from the annotations on the routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,31 +13,31 @@ use utoipa::openapi::{
     SecurityRequirement,
 };
 
-use super::access::AccessApi;
-use super::batches::BatchesApi;
-use super::control::ControlApi;
-use super::errors::{internal, json};
+use super::access::AccessApiDoc;
+use super::batches::BatchApiDoc;
+use super::control::ControlApiDoc;
+use super::errors::{internal_error, json};
 
-/// Where the description is.
+/// Path of the OpenAPI document.
 pub const OPENAPI_PATH: &str = "/openapi.json";
 
-/// The route. Who comes here has shown who it is, where a policy asks for that.
+/// Builds the router for the OpenAPI document. Any authenticated caller may read it.
 pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new().route(OPENAPI_PATH, get(document))
 }
 
 async fn document() -> Response<Body> {
-    match describe().to_json() {
+    match build_document().to_json() {
         Ok(text) => json(StatusCode::OK, text),
-        Err(error) => internal(&error),
+        Err(error) => internal_error(&error),
     }
 }
 
-/// Everything that is served under a version.
-fn describe() -> Document {
-    let mut document = ControlApi::openapi();
-    document.merge(BatchesApi::openapi());
-    document.merge(AccessApi::openapi());
+/// Merges the descriptions of the control, batch and access APIs into one OpenAPI document.
+fn build_document() -> Document {
+    let mut document = ControlApiDoc::openapi();
+    document.merge(BatchApiDoc::openapi());
+    document.merge(AccessApiDoc::openapi());
     document.info = InfoBuilder::new()
         .title("streamcast-uring")
         .version(env!("CARGO_PKG_VERSION"))
@@ -51,12 +51,13 @@ fn describe() -> Document {
     document
 }
 
-/// What any request may be answered before it is looked at (docs/security.md).
-pub const AT_THE_GATE: &[(u16, &str)] =
+/// Statuses and codes with which authentication can reject any request.
+pub const AUTHENTICATION_ERRORS: &[(u16, &str)] =
     &[(401, "authentication_required"), (403, "forbidden"), (429, "too_many_failures"), (503, "broker_unavailable")];
 
-/// One answer a status, whose description is the list of its codes and whose body is the schema `envelope`.
-pub fn refusals(envelope: &str, codes: &[(u16, &str)]) -> BTreeMap<String, RefOr<ApiResponse>> {
+/// Builds one OpenAPI response per status. Its description lists the error codes, and its body refers to the schema
+/// named `envelope`.
+pub fn error_responses(envelope: &str, codes: &[(u16, &str)]) -> BTreeMap<String, RefOr<ApiResponse>> {
     let mut by_status: BTreeMap<u16, BTreeSet<&str>> = BTreeMap::new();
     for (status, code) in codes {
         by_status.entry(*status).or_default().insert(code);
@@ -75,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_control_route_is_described_with_its_refusals() {
-        let document = describe();
+    fn every_route_is_described_with_its_errors() {
+        let document = build_document();
         let paths: Vec<&str> = document.paths.paths.keys().map(String::as_str).collect();
         for path in [
             "/control/v1",
@@ -101,26 +102,26 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_of_the_registry_is_described_somewhere() {
-        let text = describe().to_json().expect("a document");
-        for fault in crate::registry::Fault::ALL {
-            assert!(text.contains(&format!("`{}`", fault.code())), "{fault}");
+    fn every_control_error_is_described() {
+        let text = build_document().to_json().expect("a document");
+        for error in crate::registry::ControlApiError::ALL {
+            assert!(text.contains(&format!("`{}`", error.code())), "{error}");
         }
     }
 
     #[test]
-    fn no_name_stands_for_a_shape_of_each_api() {
+    fn schema_names_do_not_collide_between_apis() {
         let names = |document: Document| -> BTreeSet<String> {
             document.components.map(|parts| parts.schemas.into_keys().collect()).unwrap_or_default()
         };
-        let (control, batches) = (names(ControlApi::openapi()), names(BatchesApi::openapi()));
+        let (control, batches) = (names(ControlApiDoc::openapi()), names(BatchApiDoc::openapi()));
         assert!(!control.is_empty() && !batches.is_empty());
         assert_eq!(control.intersection(&batches).collect::<Vec<_>>(), Vec::<&String>::new());
     }
 
     #[test]
     fn a_status_lists_its_codes_once() {
-        let described = refusals("E", &[(409, "b"), (400, "c"), (409, "a"), (409, "b")]);
+        let described = error_responses("E", &[(409, "b"), (400, "c"), (409, "a"), (409, "b")]);
         let RefOr::T(conflict) = &described["409"] else { panic!("a reference") };
         assert_eq!((described.len(), conflict.description.as_str()), (2, "`a`, `b`"));
     }

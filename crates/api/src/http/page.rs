@@ -6,7 +6,7 @@ use axum::http::header::{
 };
 use axum::http::{HeaderValue, Response, StatusCode};
 
-use super::errors::{json, typed};
+use super::errors::{json, with_content_type};
 
 /// HTML template with `{{name}}` placeholders for the stylesheet, the script and their CSP nonce.
 const TEMPLATE: &str = include_str!("page/console.html");
@@ -41,7 +41,7 @@ pub fn console(managed: bool) -> Response<Body> {
     let Ok(policy) = HeaderValue::from_str(&policy) else {
         return json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"detail":"Internal Server Error"}"#);
     };
-    let mut response = typed(StatusCode::OK, "text/html; charset=utf-8", document(&nonce, managed));
+    let mut response = with_content_type(StatusCode::OK, "text/html; charset=utf-8", document(&nonce, managed));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -1,4 +1,4 @@
-//! Places for connections: so many in all, and fewer for any one address, so that nobody can have them all.
+//! Limits the number of open connections, in total and per client address.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -6,59 +6,65 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use streamcast_auth::network;
+use streamcast_auth::rate_limit_key;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Counters for addresses. Two that share one share its bound, too; nobody can choose with whom, and no lock is needed where a
-/// shard asks.
-const COUNTERS: usize = 4_096;
+/// Number of per-address counters. Addresses that hash to one counter share its limit. The hash is keyed, so clients
+/// cannot choose collisions, and shards need no lock.
+const ADDRESS_BUCKETS: usize = 4_096;
 
-/// The places of a broker.
-pub struct Places {
+/// Lock-free limit on open connections, in total and per client address.
+pub struct ConnectionLimiter {
     pub max: usize,
     free: Arc<Semaphore>,
-    max_each: usize,
-    taken: Arc<[AtomicUsize]>,
+    max_per_address: usize,
+    per_address: Arc<[AtomicUsize]>,
     hasher: RandomState,
 }
 
-/// A connection's place, until this is dropped.
-pub struct Place {
+/// Counts one connection against a [`ConnectionLimiter`] until dropped.
+pub struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
-    taken: Arc<[AtomicUsize]>,
-    counter: usize,
+    per_address: Arc<[AtomicUsize]>,
+    bucket: usize,
 }
 
-impl Places {
-    /// So many places, an eighth of which no single address can get.
-    pub fn new(max: usize) -> Self {
-        let taken = (0..COUNTERS).map(|_| AtomicUsize::new(0)).collect();
-        Self { max, free: Arc::new(Semaphore::new(max)), max_each: max - max / 8, taken, hasher: RandomState::new() }
+impl ConnectionLimiter {
+    /// Allows `max` connections, of which a single address may hold seven eighths.
+    pub(crate) fn new(max: usize) -> Self {
+        let per_address = (0..ADDRESS_BUCKETS).map(|_| AtomicUsize::new(0)).collect();
+        Self {
+            max,
+            free: Arc::new(Semaphore::new(max)),
+            max_per_address: max - max / 8,
+            per_address,
+            hasher: RandomState::new(),
+        }
     }
 
-    /// A place for a connection from this address, if there is one. It never waits.
-    pub fn take(&self, peer: Option<IpAddr>) -> Option<Place> {
+    /// Returns a permit for a connection from `peer`, or `None` if a limit is reached. Never blocks.
+    pub(crate) fn try_acquire(&self, peer: Option<IpAddr>) -> Option<ConnectionPermit> {
         let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
-        let counter = self.hasher.hash_one(peer.map(network)) as usize % COUNTERS;
-        let place = Place { _permit: permit, taken: Arc::clone(&self.taken), counter };
-        // If it is one too many, dropping the place takes it back.
-        (self.taken[counter].fetch_add(1, Ordering::Relaxed) < self.max_each).then_some(place)
+        let bucket = self.hasher.hash_one(peer.map(rate_limit_key)) as usize % ADDRESS_BUCKETS;
+        let connection = ConnectionPermit { _permit: permit, per_address: Arc::clone(&self.per_address), bucket };
+        // If the address is over its limit, dropping the permit undoes the increment.
+        (self.per_address[bucket].fetch_add(1, Ordering::Relaxed) < self.max_per_address).then_some(connection)
     }
 
-    /// How many are free.
-    pub fn free(&self) -> usize {
+    /// Number of permits available.
+    pub(crate) fn free(&self) -> usize {
         self.free.available_permits()
     }
 
-    /// How many are taken.
-    pub fn taken(&self) -> usize {
+    /// Number of permits in use.
+    pub(crate) fn per_address(&self) -> usize {
         self.max - self.free()
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.taken[self.counter].fetch_sub(1, Ordering::Relaxed);
+        self.per_address[self.bucket].fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -67,17 +73,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_leaves_places_for_others() {
-        let places = Places::new(16);
-        // Whoever shares its counter with the first would say nothing about the rest.
+    fn one_address_cannot_take_all_permits() {
+        let limiter = ConnectionLimiter::new(16);
+        // Pick a second address that hashes to a different counter than the first.
         let of = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
-        let counter = |last: u8| places.hasher.hash_one(of(last).map(network)) as usize % COUNTERS;
-        let other = (2..=255).find(|last| counter(*last) != counter(1)).expect("another counter");
-        let held: Vec<Place> = std::iter::from_fn(|| places.take(of(1))).collect();
-        assert_eq!((held.len(), places.free()), (14, 2));
-        let others: Vec<Place> = std::iter::from_fn(|| places.take(of(other))).collect();
-        assert_eq!((others.len(), places.taken()), (2, 16));
+        let bucket = |last: u8| limiter.hasher.hash_one(of(last).map(rate_limit_key)) as usize % ADDRESS_BUCKETS;
+        let other = (2..=255).find(|last| bucket(*last) != bucket(1)).expect("another counter");
+        let held: Vec<ConnectionPermit> = std::iter::from_fn(|| limiter.try_acquire(of(1))).collect();
+        assert_eq!((held.len(), limiter.free()), (14, 2));
+        let others: Vec<ConnectionPermit> = std::iter::from_fn(|| limiter.try_acquire(of(other))).collect();
+        assert_eq!((others.len(), limiter.per_address()), (2, 16));
         drop(held);
-        assert!(places.take(of(1)).is_some() && places.taken() == 2);
+        assert!(limiter.try_acquire(of(1)).is_some() && limiter.per_address() == 2);
     }
 }

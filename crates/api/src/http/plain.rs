@@ -1,10 +1,10 @@
-//! Paths as routes know them: `/%73tats` is `/stats` (RFC 3986 section 6.2.2.2).
+//! Normalizes percent-encoding in request paths before routing: `/%73tats` is `/stats` (RFC 3986 section 6.2.2.2).
 
 use axum::http::Uri;
 
-/// Takes the escapes off letters, digits, `-`, `.`, `_` and `~` in the path, which mean the same with and without.
-/// Everything else stays as it was sent, so that names can still be decoded once.
-pub fn make_plain(uri: &mut Uri) {
+/// Decodes escaped letters, digits, `-`, `.`, `_` and `~` in the path. All other escapes are kept, so that stream names
+/// are decoded exactly once later.
+pub fn normalize_path(uri: &mut Uri) {
     let Some(path) = unescaped(uri.path()) else { return };
     let target = match uri.query() {
         Some(query) => format!("{path}?{query}"),
@@ -14,26 +14,27 @@ pub fn make_plain(uri: &mut Uri) {
     if let Ok(target) = target.parse() {
         parts.path_and_query = Some(target);
     }
-    if let Ok(plain) = Uri::from_parts(parts) {
-        *uri = plain;
+    if let Ok(normalized) = Uri::from_parts(parts) {
+        *uri = normalized;
     }
 }
 
-/// The plain form of a path, unless it has it, or has a `%` that is no escape: what follows must not become one.
+/// Returns the normalized path, or `None` if nothing changes. Also `None` for a malformed escape, as decoding after it
+/// could form a new escape.
 fn unescaped(path: &str) -> Option<String> {
-    let mut pieces = path.split('%');
-    let mut out = pieces.next()?.to_owned();
+    let mut segments = path.split('%');
+    let mut out = segments.next()?.to_owned();
     let mut changed = false;
-    for piece in pieces {
-        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+    for segment in segments {
+        let digits = segment.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
         let char = char::from(u8::from_str_radix(digits, 16).ok()?);
         if char.is_ascii_alphanumeric() || "-._~".contains(char) {
             out.push(char);
-            out.push_str(&piece[2..]);
+            out.push_str(&segment[2..]);
             changed = true;
         } else {
             out.push('%');
-            out.push_str(piece);
+            out.push_str(segment);
         }
     }
     changed.then_some(out)
@@ -41,13 +42,13 @@ fn unescaped(path: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::wire::target::decode;
+    use streamcast_proto::wire::target::percent_decode;
 
     use super::*;
 
     #[test]
-    fn only_escapes_that_need_not_be_go() {
-        for (sent, plain) in [
+    fn only_unreserved_characters_are_decoded() {
+        for (sent, normalized) in [
             ("/%73tats", "/stats"),
             ("/%73%74ats?x=%73", "/stats?x=%73"),
             ("/%7E%2d%5F%2E", "/~-_."),
@@ -62,17 +63,17 @@ mod tests {
             ("http://x:1/%61", "http://x:1/a"),
         ] {
             let mut uri: Uri = sent.parse().expect("a target");
-            make_plain(&mut uri);
-            assert_eq!(uri, plain, "{sent}");
+            normalize_path(&mut uri);
+            assert_eq!(uri, normalized, "{sent}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn a_plain_path_means_the_same_and_stays(path in "([/a5é%]|%[0-7c][0-9a-fA-F]|%25){0,8}") {
-            if let Some(plain) = unescaped(&path) {
-                assert_eq!(decode(plain.as_bytes(), false), decode(path.as_bytes(), false));
-                assert_eq!(unescaped(&plain), None);
+        fn normalization_preserves_meaning_and_is_idempotent(path in "([/a5é%]|%[0-7c][0-9a-fA-F]|%25){0,8}") {
+            if let Some(normalized) = unescaped(&path) {
+                assert_eq!(percent_decode(normalized.as_bytes(), false), percent_decode(path.as_bytes(), false));
+                assert_eq!(unescaped(&normalized), None);
             }
         }
     }

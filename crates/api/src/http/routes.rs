@@ -1,4 +1,4 @@
-//! Which request gets which answer.
+//! Request pipeline of the HTTP server: normalization, CORS, authentication, auditing and routing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,262 +14,281 @@ use axum::routing::{get, post};
 use http_body_util::Limited;
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
-use streamcast_auth::{Action, Resource, TICKET_LIFETIME};
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
+use streamcast_sys::telemetry::BrokerTelemetry;
 use tower::ServiceExt;
 
 use super::access::{self, ACCESS_PATH};
-use super::activity::Activity;
-use super::caller::Caller;
-use super::connection::ByControlAddress;
+use super::activity::ConnectionActivity;
+use super::caller::HttpCaller;
+use super::connection::FromControlListener;
 use super::errors::{
-    HttpError, authentication_required, envelope, internal, json, json_in_pieces, method_not_allowed, not_found, text,
-    typed, with_header,
+    HttpServerError, authentication_required, error_envelope, internal_error, json, json_chunked, method_not_allowed,
+    not_found, text, with_content_type, with_header,
 };
-use super::health::{Health, Readiness};
-use super::lent::Lent;
-use super::places::Places;
+use super::health::{BrokerReadiness, ReadinessState};
+use super::lent::DrainableBody;
+use super::places::ConnectionLimiter;
 use super::settings::HttpSettings;
 use super::{audit, batches, console, control, cors, metrics, openapi, page, plain, stats, upgrade};
-use crate::batches::ApiError;
+use crate::batches::BatchApiError;
 
-/// Where the statistics are when nobody says otherwise; switched off, this path still says so.
-const STATS_PATH: &str = "/stats";
+/// Default path of the statistics. If statistics are disabled, this path returns a JSON `not_found` error.
+const DEFAULT_STATS_PATH: &str = "/stats";
 
-/// Where tickets are had.
+/// Path at which callers obtain single-use WebSocket tickets.
 const TICKETS_PATH: &str = "/v1/tickets";
 
-/// Everything a request can be answered from.
-pub struct App {
+/// State shared by all HTTP connections: settings, limits, counters and the router.
+pub struct HttpApp {
     pub settings: HttpSettings,
-    pub telemetry: Arc<Telemetry>,
-    pub health: Health,
-    /// One for each connection that is not among the `handshakes`.
-    pub places: Places,
-    /// One for each encrypted connection, until a shard has it or it turns out to stay here.
-    pub handshakes: Places,
-    /// What the console page shows of the last minutes.
-    pub history: Arc<console::History>,
-    answers: IntCounterVec,
-    refused: prometheus::IntCounter,
+    pub telemetry: Arc<BrokerTelemetry>,
+    pub health: ReadinessState,
+    /// Limits the HTTP connections that do not hold a handshake permit.
+    pub connection_limiter: ConnectionLimiter,
+    /// Limits TLS connections until they move to a shard or send a plain HTTP request.
+    pub handshake_limiter: ConnectionLimiter,
+    /// Recent telemetry samples for the console.
+    pub history: Arc<console::SampleHistory>,
+    responses_total: IntCounterVec,
+    refused_total: prometheus::IntCounter,
     router: Router,
 }
 
-impl App {
-    /// Nothing is ready yet.
+impl HttpApp {
+    /// Builds the router and the counters. Readiness starts as `Starting`.
     ///
     /// # Errors
-    /// Never in practice; the names of the two counters are checked by their library.
-    pub fn new(settings: HttpSettings, telemetry: Arc<Telemetry>) -> Result<Arc<Self>, HttpError> {
-        let named = |error: prometheus::Error| HttpError::Start(std::io::Error::other(error));
-        let answers = Opts::new("streamcast_http_answers_total", "Answers to requests, by route and status.");
-        let answers = IntCounterVec::new(answers, &["route", "status"]).map_err(named)?;
-        // Those that are alerted on: a series that begins at 1 has not risen.
+    /// Only if the prometheus crate rejects a metric name, which is a bug.
+    pub(crate) fn new(settings: HttpSettings, telemetry: Arc<BrokerTelemetry>) -> Result<Arc<Self>, HttpServerError> {
+        let start_error = |error: prometheus::Error| HttpServerError::Start(std::io::Error::other(error));
+        let responses_total = Opts::new("streamcast_http_answers_total", "Answers to requests, by route and status.");
+        let responses_total = IntCounterVec::new(responses_total, &["route", "status"]).map_err(start_error)?;
+        // Create the series that alerts use at 0, because Prometheus sees no increase in a series that first appears at
+        // 1.
         for status in ["422", "429", "500", "503"] {
-            answers.with_label_values(&["batches", status]).reset();
+            responses_total.with_label_values(&["batches", status]).reset();
         }
-        answers.with_label_values(&["websocket", "503"]).reset();
+        responses_total.with_label_values(&["websocket", "503"]).reset();
         let help = "Connections refused at the limit on HTTP connections.";
-        let refused = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(named)?;
-        let places = Places::new(settings.limits.max_http_connections);
-        let handshakes = Places::new(settings.limits.max_handshakes);
-        let health = Health::default();
+        let refused_total = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(start_error)?;
+        let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
+        let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
+        let health = ReadinessState::default();
         Ok(Arc::new_cyclic(|app| {
-            let router = router(&settings).with_state(Shared(app.clone()));
+            let router = router(&settings).with_state(WeakHttpApp(app.clone()));
             let history = Arc::default();
-            Self { settings, telemetry, health, places, handshakes, history, answers, refused, router }
+            Self {
+                settings,
+                telemetry,
+                health,
+                connection_limiter,
+                handshake_limiter,
+                history,
+                responses_total,
+                refused_total,
+                router,
+            }
         }))
     }
 
-    /// How many connections are open.
-    pub fn connections(&self) -> usize {
-        self.places.taken() + self.handshakes.taken()
+    /// Number of open connections, including those in a TLS handshake.
+    pub(crate) fn connections(&self) -> usize {
+        self.connection_limiter.per_address() + self.handshake_limiter.per_address()
     }
 
-    /// Counts a connection that found no place.
-    pub fn count_refused(&self) {
-        self.refused.inc();
+    /// Counts a connection rejected at a connection limit.
+    pub(crate) fn count_refused(&self) {
+        self.refused_total.inc();
     }
 
-    /// Answers one request; never fails.
-    pub async fn respond(&self, mut request: Request<Lent>) -> Response<Body> {
-        plain::make_plain(request.uri_mut());
-        let route = self.route(&request);
-        let page = cors::Page::of(&request, &self.settings.gate);
-        let put_off = upgrade::PutOff::of(&request);
+    /// Produces the response to one request.
+    pub(crate) async fn respond(&self, mut request: Request<DrainableBody>) -> Response<Body> {
+        plain::normalize_path(request.uri_mut());
+        let route = self.route_label(&request);
+        let page = cors::Page::of(&request, &self.settings.authenticator);
+        let deferred = upgrade::DeferredUpgradeReject::of(&request);
         let mut response = match page.as_ref().and_then(|_| cors::preflight(&request)) {
             Some(permission) => permission,
             None => tokio::select! {
                 biased;
-                response = self.answer(request) => response,
-                // A stop does not wait for the check of its credentials, and would leave it without an answer.
-                () = self.health.draining(), if put_off.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
+                response = self.authenticate_and_serve(request) => response,
+                // Shutdown does not wait for a slow credential check, so reject a pending WebSocket upgrade now instead
+                // of dropping it.
+                () = self.health.draining(), if deferred.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
             },
         };
         if let Some(page) = page {
             page.let_read(&mut response);
         }
-        self.answers.with_label_values(&[route, response.status().as_str()]).inc();
-        match put_off {
-            Some(put_off) if response.status() == StatusCode::SERVICE_UNAVAILABLE => put_off.answer(),
+        self.responses_total.with_label_values(&[route, response.status().as_str()]).inc();
+        match deferred {
+            Some(deferred) if response.status() == StatusCode::SERVICE_UNAVAILABLE => deferred.respond(),
             _ => response,
         }
     }
 
-    /// The label of a request, one of few.
-    fn route<B>(&self, request: &Request<B>) -> &'static str {
+    /// Returns the low-cardinality `route` label of a request for the response counter.
+    fn route_label<B>(&self, request: &Request<B>) -> &'static str {
         match request.uri().path() {
-            _ if upgrade::asks_for_websocket(request) => "websocket",
+            _ if upgrade::is_websocket_upgrade(request) => "websocket",
             path if self.settings.stats_path.as_deref() == Some(path) => "stats",
-            path => served_by(path).unwrap_or("other"),
+            path => route_of(path).unwrap_or("other"),
         }
     }
 
-    async fn answer(&self, request: Request<Lent>) -> Response<Body> {
-        if !names_host(&request) {
+    async fn authenticate_and_serve(&self, request: Request<DrainableBody>) -> Response<Body> {
+        if !has_valid_host(&request) {
             return text(StatusCode::BAD_REQUEST, "a request names its host, once, in the field host\n");
         }
-        if !is_plainly_framed(&request) {
+        if !has_supported_transfer_encoding(&request) {
             return text(
                 StatusCode::NOT_IMPLEMENTED,
                 "of transfer codings only chunked is known; send the body without another\n",
             );
         }
-        // First of all who asks, before anything is looked up (wire.md section 11.4).
-        let record = audit::Record::of(&request, &self.settings.gate);
-        let (caller, refused) = match Caller::of(&self.settings.gate, &request).await {
+        // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
+        let record = audit::AuditRecord::of(&request, &self.settings.authenticator);
+        let (caller, rejection) = match HttpCaller::authenticate(&self.settings.authenticator, &request).await {
             Ok(caller) => (caller, None),
-            Err(refused) => (Caller::nobody(), Some(refused)),
+            Err(rejection) => (HttpCaller::unauthenticated(), Some(rejection)),
         };
-        let pending = record.map(|record| record.begin(&caller));
-        let response = match refused {
-            Some(refused) if !self.is_open(&request) => refused,
+        let audit_guard = record.map(|record| record.begin(&caller));
+        let response = match rejection {
+            Some(rejection) if !self.is_public(&request) => rejection,
             _ => self.serve(request, caller.clone()).await,
         };
-        if let Some(pending) = pending {
-            pending.answered(&response);
+        if let Some(audit_guard) = audit_guard {
+            audit_guard.finish(&response);
         }
         response
     }
 
-    /// Paths that answer everybody: they say no more than that a broker runs. The page has nothing in it but the way to
-    /// sign in, and whoever shows no credentials is told that some are wanted.
-    fn is_open<B>(&self, request: &Request<B>) -> bool {
-        let shows_nothing = || !request.headers().contains_key(AUTHORIZATION) && request.uri().query().is_none();
+    /// Returns true for requests that are served even if authentication fails: health checks, the console page (which
+    /// only offers a sign-in), and `/v1/access` without credentials.
+    fn is_public<B>(&self, request: &Request<B>) -> bool {
+        let has_no_credentials = || !request.headers().contains_key(AUTHORIZATION) && request.uri().query().is_none();
         match request.uri().path() {
-            // Its path is the name of a stream, whatever it is to HTTP.
-            _ if upgrade::asks_for_websocket(request) => false,
+            // The path of a WebSocket upgrade is a stream name, even if it equals an HTTP route.
+            _ if upgrade::is_websocket_upgrade(request) => false,
             "/healthz" | "/readyz" => true,
             _ if !matches!(*request.method(), Method::GET | Method::HEAD) => false,
             "/" => self.settings.console && request.uri().query().is_none(),
-            ACCESS_PATH => shows_nothing(),
+            ACCESS_PATH => has_no_credentials(),
             _ => false,
         }
     }
 
-    async fn serve(&self, mut request: Request<Lent>, caller: Caller) -> Response<Body> {
-        if upgrade::asks_for_websocket(&request) {
-            return upgrade::answer(request, &caller, &self.settings);
+    async fn serve(&self, mut request: Request<DrainableBody>, caller: HttpCaller) -> Response<Body> {
+        if upgrade::is_websocket_upgrade(&request) {
+            return upgrade::respond(request, &caller, &self.settings);
         }
-        if self.settings.control_apart && request.extensions().get::<ByControlAddress>().is_none() {
+        if self.settings.has_control_listener && request.extensions().get::<FromControlListener>().is_none() {
             let path = request.uri().path();
-            if path.starts_with(control::PREFIX) || path == openapi::OPENAPI_PATH {
+            if path.starts_with(control::CONTROL_API_PREFIX) || path == openapi::OPENAPI_PATH {
                 return not_found();
             }
         }
-        // Calls that take bodies have limits of their own, and look at them after other things.
-        if request.uri().path().starts_with(control::PREFIX) || is_batches(request.uri().path()) {
+        // The control and batch APIs enforce their own body limits, after their other checks.
+        if request.uri().path().starts_with(control::CONTROL_API_PREFIX) || is_batch_api_path(request.uri().path()) {
             request.extensions_mut().insert(caller);
-            let activity =
-                request.extensions().get::<Arc<Activity>>().filter(|_| is_batches(request.uri().path())).cloned();
-            let answer = self.routed(request.map(Body::new));
-            let Some(activity) = activity else { return answer.await };
+            let activity = request
+                .extensions()
+                .get::<Arc<ConnectionActivity>>()
+                .filter(|_| is_batch_api_path(request.uri().path()))
+                .cloned();
+            let response = self.dispatch(request.map(Body::new));
+            let Some(activity) = activity else { return response.await };
             return tokio::select! {
                 biased;
-                answer = answer => answer,
-                answer = self.too_late(&activity) => answer,
+                response = response => response,
+                response = self.timeout_response(&activity) => response,
             };
         }
         match self.settings.stats_path.as_deref() {
             Some(path) if path == request.uri().path() => return self.stats(request.method(), &caller),
-            None if request.uri().path() == STATS_PATH => return envelope(StatusCode::NOT_FOUND, "not_found"),
+            None if request.uri().path() == DEFAULT_STATS_PATH => {
+                return error_envelope(StatusCode::NOT_FOUND, "not_found");
+            }
             _ => {}
         }
         let max_body_bytes = self.settings.limits.max_body_bytes;
-        let announced = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        if announced.is_some_and(|length: usize| length > max_body_bytes) {
-            return envelope(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large");
+        let content_length =
+            request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        if content_length.is_some_and(|length: usize| length > max_body_bytes) {
+            return error_envelope(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large");
         }
         request.extensions_mut().insert(caller);
-        self.routed(request.map(|body| Body::new(Limited::new(body, max_body_bytes)))).await
+        self.dispatch(request.map(|body| Body::new(Limited::new(body, max_body_bytes)))).await
     }
 
-    /// What a call of the batch API is told just before its connection would be given up.
-    async fn too_late(&self, activity: &Activity) -> Response<Body> {
+    /// Resolves to a 503 for a batch API request shortly before its connection would time out.
+    async fn timeout_response(&self, activity: &ConnectionActivity) -> Response<Body> {
         let mut limits = self.settings.limits;
-        // The rest of a body may be waited for before the answer goes out.
-        limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.rest_timeout);
+        // Leave time to drain the request body before the response is sent.
+        limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.drain_timeout);
         activity.expired(&limits).await;
-        ApiError::unavailable(
+        BatchApiError::unavailable(
             "this has taken longer than a request may, its upload included; a change that has begun goes on, \
              and over a thin line smaller batches get through",
         )
         .into_response()
     }
 
-    async fn routed(&self, request: Request<Body>) -> Response<Body> {
+    async fn dispatch(&self, request: Request<Body>) -> Response<Body> {
         match self.router.clone().oneshot(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         }
     }
 
-    fn stats(&self, method: &Method, caller: &Caller) -> Response<Body> {
+    fn stats(&self, method: &Method, caller: &HttpCaller) -> Response<Body> {
         if method != Method::GET {
             return method_not_allowed("GET");
         }
-        if let Err(refused) = caller.require(Action::StatsRead, Resource::Collection) {
-            return refused;
+        if let Err(rejection) = caller.require(AuthAction::StatsRead, AuthResource::Collection) {
+            return rejection;
         }
-        let visible = |name: &str| caller.allows(Action::StatsRead, Resource::Stream(name));
+        let visible = |name: &str| caller.allows(AuthAction::StatsRead, AuthResource::Stream(name));
         match stats::document(&self.telemetry, visible, SystemTime::now(), Instant::now()) {
             Ok(document) => json(StatusCode::OK, document),
-            Err(error) => internal(&error),
+            Err(error) => internal_error(&error),
         }
     }
 
-    /// A ticket for whoever asks, good for one WebSocket (docs/security.md).
-    fn ticket(&self, caller: &Caller) -> Response<Body> {
-        if !self.settings.gate.has_policy() {
-            return envelope(StatusCode::NOT_FOUND, "not_found");
+    /// Issues a ticket with which the caller can open one WebSocket (`docs/reference/policy-file.md`, "Tickets").
+    fn ticket(&self, caller: &HttpCaller) -> Response<Body> {
+        if !self.settings.authenticator.has_policy() {
+            return error_envelope(StatusCode::NOT_FOUND, "not_found");
         }
         if caller.principal().is_anonymous() {
             return authentication_required();
         }
-        match self.settings.gate.ticket(caller.principal()) {
+        match self.settings.authenticator.issue_ticket(caller.principal()) {
             Some(ticket) => {
                 let expires_in_s = TICKET_LIFETIME.as_secs();
                 let body = serde_json::json!({"ticket": ticket, "expires_in_s": expires_in_s});
                 no_store(json(StatusCode::CREATED, body.to_string()))
             }
-            None => envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_tickets"),
+            None => error_envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_tickets"),
         }
     }
 
     fn metrics(&self) -> Response<Body> {
-        let mut own = self.answers.collect();
-        own.extend(self.refused.collect());
+        let mut families = self.responses_total.collect();
+        families.extend(self.refused_total.collect());
         for (name, help, value) in [
             ("streamcast_http_connections", "HTTP connections open.", self.connections()),
             (
                 "streamcast_failed_streams",
                 "Declared or recorded streams that are not as they shall be.",
-                self.settings.registry.failed() + self.settings.batches.as_ref().map_or(0, |it| it.unserved()),
+                self.settings.registry.failed_count()
+                    + self.settings.batches.as_ref().map_or(0, |it| it.unserved_count()),
             ),
             (
                 "streamcast_unpurged_seconds",
                 "Age of the oldest erasure or deletion that is not purged.",
-                self.settings.batches.as_ref().map_or(0, |it| it.unpurged_s()),
+                self.settings.batches.as_ref().map_or(0, |it| it.unpurged_age_s()),
             ),
             (
                 "streamcast_reload_unfinished",
@@ -279,12 +298,12 @@ impl App {
             (
                 "streamcast_failing_issuers",
                 "Issuers whose keys could not be read.",
-                self.settings.gate.failing_issuers(),
+                self.settings.authenticator.failing_issuers(),
             ),
         ] {
             if let Ok(gauge) = prometheus::IntGauge::new(name, help) {
                 gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
-                own.extend(gauge.collect());
+                families.extend(gauge.collect());
             }
         }
         let inboxes = Opts::new("streamcast_inbox_bytes", "Bytes of rows that wait for a shard.");
@@ -292,31 +311,31 @@ impl App {
             for (shard, bytes) in (self.settings.inbox_bytes)().into_iter().enumerate() {
                 inboxes.with_label_values(&[shard.to_string()]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
             }
-            own.extend(inboxes.collect());
+            families.extend(inboxes.collect());
         }
-        match metrics::render(&self.telemetry, self.health.readiness() == Readiness::Ready, own) {
-            Ok(text) => typed(StatusCode::OK, metrics::MEDIA_TYPE, text),
-            Err(error) => internal(&error),
+        match metrics::render(&self.telemetry, self.health.readiness() == BrokerReadiness::Ready, families) {
+            Ok(text) => with_content_type(StatusCode::OK, metrics::MEDIA_TYPE, text),
+            Err(error) => internal_error(&error),
         }
     }
 
     fn ready(&self) -> Response<Body> {
         let readiness = self.health.readiness();
         let status = match readiness {
-            Readiness::Ready => StatusCode::OK,
-            Readiness::Starting | Readiness::Draining => StatusCode::SERVICE_UNAVAILABLE,
+            BrokerReadiness::Ready => StatusCode::OK,
+            BrokerReadiness::Starting | BrokerReadiness::Draining => StatusCode::SERVICE_UNAVAILABLE,
         };
-        json(status, format!(r#"{{"status":"{}"}}"#, readiness.word()))
+        json(status, format!(r#"{{"status":"{}"}}"#, readiness.as_str()))
     }
 }
 
-/// Whether a request names its host as its version asks for: HTTP/1.1 wants one, exactly (RFC 9112 section 3.2).
-fn names_host<B>(request: &Request<B>) -> bool {
+/// Returns false for an HTTP/1.1 request without exactly one `Host` header (RFC 9112 section 3.2).
+fn has_valid_host<B>(request: &Request<B>) -> bool {
     request.version() != Version::HTTP_11 || request.headers().get_all(HOST).iter().count() == 1
 }
 
-/// Whether a body, if there is one, comes in no transfer coding but chunks, once (RFC 9112 section 6.1).
-fn is_plainly_framed<B>(request: &Request<B>) -> bool {
+/// Returns true if the request has no `Transfer-Encoding` or exactly `chunked` (RFC 9112 section 6.1).
+fn has_supported_transfer_encoding<B>(request: &Request<B>) -> bool {
     let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
     match (codings.next(), codings.next()) {
         (None, _) => true,
@@ -325,14 +344,14 @@ fn is_plainly_framed<B>(request: &Request<B>) -> bool {
     }
 }
 
-/// Whether a path answers something already, so that the statistics cannot be there.
+/// Returns true if `path` belongs to a built-in HTTP route and so cannot be configured as the statistics path.
 #[must_use]
-pub fn is_taken(path: &str) -> bool {
-    served_by(path).is_some()
+pub fn is_reserved_path(path: &str) -> bool {
+    route_of(path).is_some()
 }
 
-/// What answers a path, wherever the statistics are.
-fn served_by(path: &str) -> Option<&'static str> {
+/// Returns the name of the built-in route that serves `path`, not counting the statistics.
+fn route_of(path: &str) -> Option<&'static str> {
     match path {
         "/" | console::HISTORY_PATH => Some("console"),
         "/metrics" => Some("metrics"),
@@ -340,62 +359,64 @@ fn served_by(path: &str) -> Option<&'static str> {
         "/healthz" => Some("healthz"),
         "/readyz" => Some("readyz"),
         openapi::OPENAPI_PATH => Some("openapi"),
-        path if path.starts_with(control::PREFIX) => Some("control"),
-        path if is_batches(path) => Some("batches"),
+        path if path.starts_with(control::CONTROL_API_PREFIX) => Some("control"),
+        path if is_batch_api_path(path) => Some("batches"),
         _ => None,
     }
 }
 
-/// Whether a path belongs to the batch API.
-fn is_batches(path: &str) -> bool {
-    path.strip_prefix(batches::PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+/// Returns true if `path` is `/v1/streams` or below it.
+fn is_batch_api_path(path: &str) -> bool {
+    path.strip_prefix(batches::BATCH_API_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The application as the router's handlers see it; gone only while the process ends.
+/// Router state: a weak reference to the [`HttpApp`] that owns the router. Upgrading fails only during shutdown.
 #[derive(Clone)]
-struct Shared(std::sync::Weak<App>);
+struct WeakHttpApp(std::sync::Weak<HttpApp>);
 
-impl Shared {
-    fn answer(&self, make: impl FnOnce(&App) -> Response<Body>) -> Response<Body> {
+impl WeakHttpApp {
+    fn with_app(&self, make: impl FnOnce(&HttpApp) -> Response<Body>) -> Response<Body> {
         match self.0.upgrade() {
             Some(app) => make(&app),
-            None => envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
+            None => error_envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
         }
     }
 }
 
-fn router(settings: &HttpSettings) -> Router<Shared> {
+fn router(settings: &HttpSettings) -> Router<WeakHttpApp> {
     let mut router = Router::new()
         .route(
             "/metrics",
-            get(|State(app): State<Shared>, caller: Caller| async move {
-                match caller.require_all(Action::StatsRead) {
-                    Ok(()) => app.answer(App::metrics),
-                    Err(refused) => refused,
+            get(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+                match caller.require_all(AuthAction::StatsRead) {
+                    Ok(()) => app.with_app(HttpApp::metrics),
+                    Err(rejection) => rejection,
                 }
             }),
         )
         .route(
             TICKETS_PATH,
-            post(|State(app): State<Shared>, caller: Caller| async move { app.answer(|app| app.ticket(&caller)) })
-                .fallback(|| async { method_not_allowed("POST") }),
+            post(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+                app.with_app(|app| app.ticket(&caller))
+            })
+            .fallback(|| async { method_not_allowed("POST") }),
         )
         .route("/healthz", get(|| async { json(StatusCode::OK, r#"{"status":"ok"}"#) }))
-        .route("/readyz", get(|State(app): State<Shared>| async move { app.answer(App::ready) }));
+        .route("/readyz", get(|State(app): State<WeakHttpApp>| async move { app.with_app(HttpApp::ready) }));
     let managed = settings.registry.is_managed();
     if settings.console {
         router = router.route("/", get(move || async move { page::console(managed) })).route(
             console::HISTORY_PATH,
-            get(|State(app): State<Shared>, caller: Caller| async move {
-                match caller.require_all(Action::StatsRead) {
-                    Ok(()) => app.answer(|app| no_store(json_in_pieces(app.history.document()))),
-                    Err(refused) => refused,
+            get(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+                match caller.require_all(AuthAction::StatsRead) {
+                    Ok(()) => app.with_app(|app| no_store(json_chunked(app.history.json_chunks()))),
+                    Err(rejection) => rejection,
                 }
             }),
         );
     }
     let mut router = router
-        .merge(access::router(settings.gate.clone()))
+        .merge(access::router(settings.authenticator.clone()))
         .merge(openapi::router())
         .merge(control::router(settings.registry.clone()));
     if let Some(service) = &settings.batches {

@@ -1,4 +1,4 @@
-//! The thread behind the HTTP side, and the handle that shards and the broker hold.
+//! The HTTP thread, and the handle through which shards and the broker control it.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
@@ -6,118 +6,130 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::telemetry::{Reminder, Telemetry};
+use streamcast_sys::telemetry::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
 
-use super::connection::{Adopted, serve};
+use super::connection::{AdoptedConnection, serve};
 use super::console;
-use super::errors::HttpError;
-use super::health::Readiness;
-use super::routes::App;
+use super::errors::HttpServerError;
+use super::health::BrokerReadiness;
+use super::routes::HttpApp;
 use super::settings::HttpSettings;
-use super::upgrade::put_off_at_once;
+use super::upgrade::immediate_upgrade_reject;
 
-/// Told to a connection over the limit; the socket's buffer is empty, so this never waits.
-const BUSY: &[u8] =
+/// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
+const BUSY_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-/// How long accepting pauses after it failed, which is mostly for want of descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Pause after a failed `accept`, which is usually caused by the file descriptor limit.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The stack of every thread that may compile or run a validator. The longest chain of operators takes up to 1.4 MB of it on x86-64.
+/// Stack size of threads that compile or run validators. The longest allowed operator chain needs up to 1.4 MB on
+/// x86-64.
 const STACK_BYTES: usize = 4 << 20;
 
-/// The HTTP side of a running broker. Clones are the same one; cheap, and usable on every thread.
+/// Handle to the running HTTP server. Cheap to clone and usable from any thread.
 #[derive(Clone)]
-pub struct HttpHandle(Arc<Inner>);
+pub struct HttpServerHandle(Arc<HttpServerState>);
 
-struct Inner {
-    app: Arc<App>,
-    adopted: mpsc::UnboundedSender<Adopted>,
+struct HttpServerState {
+    app: Arc<HttpApp>,
+    adopted: mpsc::UnboundedSender<AdoptedConnection>,
     stopping: watch::Sender<Option<Duration>>,
     runtime: Handle,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Why a connection was not taken; it is closed.
+/// Reason why the HTTP server rejected and closed a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AdoptRefused {
-    /// As many connections as allowed are open, in all or from that address.
+pub enum AdoptError {
+    /// The connection limit is reached, in total or for the peer's address.
     #[error("of {max_http_connections} http connections none is left for this address")]
     Full {
-        /// The limit.
+        /// The total limit that applied to the connection.
         max_http_connections: usize,
     },
-    /// The HTTP side has ended.
+    /// The HTTP server has stopped.
     #[error("http is not served any more")]
     Stopped,
 }
 
-/// Starts serving on a thread of its own, which calls `settle` first to go where it belongs; says starting until
-/// [`HttpHandle::set_ready`].
+/// Starts the HTTP server on its own thread, which first calls `init_thread` (for example to set its CPU affinity).
+/// `/readyz` reports `starting` until [`HttpServerHandle::set_ready`].
 ///
 /// # Errors
-/// If the thread or its runtime cannot be made.
-pub fn start(
+/// Fails if the thread or its runtime cannot be created.
+pub fn start_http_server(
     settings: HttpSettings,
-    telemetry: Arc<Telemetry>,
-    settle: impl FnOnce() + Send + 'static,
-) -> Result<HttpHandle, HttpError> {
-    let app = App::new(settings, telemetry)?;
-    let (adopted, arrivals) = mpsc::unbounded_channel();
+    telemetry: Arc<BrokerTelemetry>,
+    init_thread: impl FnOnce() + Send + 'static,
+) -> Result<HttpServerHandle, HttpServerError> {
+    let app = HttpApp::new(settings, telemetry)?;
+    let (adopted, incoming) = mpsc::unbounded_channel();
     let (stopping, stop) = watch::channel(None);
     let runtime = Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build()?;
     let handle = runtime.handle().clone();
     let served = app.clone();
     let thread = std::thread::Builder::new().name("http".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-        settle();
-        runtime.block_on(run(served, arrivals, stop));
+        init_thread();
+        runtime.block_on(run(served, incoming, stop));
         runtime.shutdown_background();
     })?;
-    Ok(HttpHandle(Arc::new(Inner { app, adopted, stopping, runtime: handle, thread: Mutex::new(Some(thread)) })))
+    Ok(HttpServerHandle(Arc::new(HttpServerState {
+        app,
+        adopted,
+        stopping,
+        runtime: handle,
+        thread: Mutex::new(Some(thread)),
+    })))
 }
 
-impl HttpHandle {
-    /// Takes a connection over, with the bytes read from it so far. Does not block; safe on a shard core.
+impl HttpServerHandle {
+    /// Takes over a connection and the bytes already read from it. Never blocks, so it is safe to call on a shard.
     ///
     /// # Errors
-    /// If it was refused. The socket is closed then, after a short 503 in clear if there are too many; a request for a
-    /// WebSocket gets 101 and a close in its place.
-    pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), AdoptRefused> {
-        self.take(socket, already_read, false)
+    /// Fails and closes the socket if the server has stopped or is at its limit. At the limit a plain connection first
+    /// gets a 503, or for a WebSocket upgrade a 101 and a close frame.
+    pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), AdoptError> {
+        self.enqueue(socket, already_read, false)
     }
 
-    fn take(&self, mut socket: TcpStream, already_read: Vec<u8>, by_control_address: bool) -> Result<(), AdoptRefused> {
+    fn enqueue(
+        &self,
+        mut socket: TcpStream,
+        already_read: Vec<u8>,
+        is_control_listener: bool,
+    ) -> Result<(), AdoptError> {
         let inner = &*self.0;
         let peer = socket.peer_addr().ok().map(|address| address.ip());
         let is_encrypted = inner.app.settings.certificates.is_some();
-        let places = if is_encrypted { &inner.app.handshakes } else { &inner.app.places };
-        let Some(place) = places.take(peer) else {
+        let limiter = if is_encrypted { &inner.app.handshake_limiter } else { &inner.app.connection_limiter };
+        let Some(permit) = limiter.try_acquire(peer) else {
             inner.app.count_refused();
-            // Without blocking, whatever mode the socket came in; a peer that gets nothing sees the close, and so does one that
-            // waits for a handshake.
+            // Best effort and never blocking. A TLS client cannot read a plain response, so it only sees the connection
+            // close.
             if !is_encrypted && socket.set_nonblocking(true).is_ok() {
-                let _ = socket.write(put_off_at_once(&already_read).as_deref().unwrap_or(BUSY));
+                let _ = socket.write(immediate_upgrade_reject(&already_read).as_deref().unwrap_or(BUSY_RESPONSE));
             }
-            return Err(AdoptRefused::Full { max_http_connections: places.max });
+            return Err(AdoptError::Full { max_http_connections: limiter.max });
         };
-        let adopted = Adopted { socket, already_read, place, by_control_address };
-        inner.adopted.send(adopted).map_err(|_| AdoptRefused::Stopped)
+        let adopted = AdoptedConnection { socket, already_read, permit, is_control_listener };
+        inner.adopted.send(adopted).map_err(|_| AdoptError::Stopped)
     }
 
-    /// Accepts connections of the control API's own address until the HTTP side stops.
+    /// Accepts connections on the control API's separate listener until the server stops.
     ///
     /// # Errors
-    /// If the runtime cannot watch the listener.
+    /// Fails if the listener cannot be registered with the runtime.
     pub fn listen_for_control(&self, listener: TcpListener) -> std::io::Result<()> {
         listener.set_nonblocking(true)?;
-        let _on_the_runtime = self.0.runtime.enter();
+        let _runtime_guard = self.0.runtime.enter();
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
-            let _vital = http.0.app.telemetry.vitals.of("the listener of the control API");
-            let mut reminder = Reminder::default();
+            let _vital = http.0.app.telemetry.panic_monitor.guard("the listener of the control API");
+            let mut log_limiter = LogRateLimiter::default();
             loop {
                 let accepted = tokio::select! {
                     accepted = listener.accept() => accepted,
@@ -125,17 +137,17 @@ impl HttpHandle {
                 };
                 match accepted.and_then(|(socket, _)| socket.into_std()) {
                     Ok(socket) => {
-                        // It may become a WebSocket, where shards expect it.
+                        // The connection may upgrade to a WebSocket, and shards expect `TCP_NODELAY`.
                         let _ = socket.set_nodelay(true);
-                        if let Err(refused) = http.take(socket, Vec::new(), true) {
+                        if let Err(refused) = http.enqueue(socket, Vec::new(), true) {
                             tracing::debug!(%refused, "a control connection is refused");
                         }
                     }
                     Err(error) => {
-                        if reminder.is_due(Instant::now()) {
+                        if log_limiter.is_due(Instant::now()) {
                             tracing::warn!(%error, "a control connection cannot be accepted");
                         }
-                        tokio::time::sleep(ACCEPT_AGAIN).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -143,82 +155,83 @@ impl HttpHandle {
         Ok(())
     }
 
-    /// From now on `/readyz` says ready.
+    /// Makes `/readyz` report `ready`.
     pub fn set_ready(&self) {
-        self.0.app.health.set(Readiness::Ready);
+        self.0.app.health.set(BrokerReadiness::Ready);
     }
 
-    /// From now on `/readyz` says draining. Connections are served on.
+    /// Makes `/readyz` report `draining`. Connections are still served.
     pub fn set_draining(&self) {
-        self.0.app.health.set(Readiness::Draining);
+        self.0.app.health.set(BrokerReadiness::Draining);
     }
 
-    /// How many connections are open here, on their way to a shard or not.
+    /// Number of open connections, including those in a TLS handshake.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.0.app.connections()
     }
 
-    /// How many encrypted connections may be on their way to a shard.
+    /// Number of TLS connections that have not yet moved to a shard or sent a plain HTTP request.
     #[must_use]
     pub fn handshakes(&self) -> usize {
-        self.0.app.handshakes.taken()
+        self.0.app.handshake_limiter.per_address()
     }
 
-    /// Publishes one row a second for the console page; see [`console::sample`] for what is in it.
+    /// Starts passing one JSON telemetry sample per second to `publish`, for the console's stream.
     pub fn start_sampler(&self, publish: impl Fn(Vec<u8>) + Send + 'static) {
         let app = &self.0.app;
         let stats_path = app.settings.stats_path.clone();
         console::spawn_sampler(&self.0.runtime, app.telemetry.clone(), app.history.clone(), stats_path, publish);
     }
 
-    /// The runtime of the HTTP side, for other background work: signals, the console's sampler.
+    /// The HTTP server's tokio runtime, which can also run other background tasks such as signal handlers.
     #[must_use]
     pub fn runtime(&self) -> &Handle {
         &self.0.runtime
     }
 
-    /// Whether the thread has ended by itself, which it does only by a panic.
+    /// Returns true if the HTTP thread has exited without being stopped, which means that it panicked.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         let thread = self.0.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         thread.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Ends every connection after its present answer, waits for them no longer than `patience`, and ends the thread.
-    /// Must not be called from the runtime itself. A second call does nothing.
+    /// Closes each connection after its current response, waits up to `timeout` for that, and joins the thread. Must
+    /// not be called from the server's runtime. Later calls do nothing.
     ///
     /// # Errors
-    /// If the thread has panicked.
-    pub fn stop(&self, patience: Duration) -> Result<(), HttpError> {
+    /// Fails if the HTTP thread panicked.
+    pub fn stop(&self, timeout: Duration) -> Result<(), HttpServerError> {
         self.set_draining();
         let thread = self.0.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
         let Some(thread) = thread else { return Ok(()) };
-        self.0.stopping.send_replace(Some(patience));
-        thread.join().map_err(|_| HttpError::Panicked)
+        self.0.stopping.send_replace(Some(timeout));
+        thread.join().map_err(|_| HttpServerError::Panicked)
     }
 }
 
-/// Serves arrivals until told to stop, then lets the connections finish for as long as came with the word.
+/// Serves incoming connections until `stopping` carries a timeout, then lets them finish for that long.
 async fn run(
-    app: Arc<App>,
-    mut arrivals: mpsc::UnboundedReceiver<Adopted>,
+    app: Arc<HttpApp>,
+    mut incoming: mpsc::UnboundedReceiver<AdoptedConnection>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) {
-    let watched = stopping.clone();
+    let stop_signal = stopping.clone();
     if let Some(batches) = &app.settings.batches {
-        let (answers, vital) = (batches.answers().clone(), app.telemetry.vitals.of("the task that answers inserts"));
+        let (waiters, vital) =
+            (batches.waiters().clone(), app.telemetry.panic_monitor.guard("the task that answers inserts"));
         tokio::spawn(async move {
             let _vital = vital;
-            answers.run().await;
+            waiters.run().await;
         });
         batches.resume();
     }
     let mut connections = tokio::task::JoinSet::new();
     loop {
         tokio::select! {
-            arrived = arrivals.recv() => match arrived {
-                Some(adopted) => { connections.spawn(serve(app.clone(), adopted, watched.clone())); }
+            received = incoming.recv() => match received {
+                Some(adopted) => { connections.spawn(serve(app.clone(), adopted, stop_signal.clone())); }
                 None => break,
             },
             Some(ended) = connections.join_next() => {
@@ -229,14 +242,15 @@ async fn run(
             _ = stopping.wait_for(Option::is_some) => break,
         }
     }
-    // This thread may have waited long for its core. Who has come meanwhile is answered too, and the time counts from here.
-    arrivals.close();
-    while let Some(adopted) = arrivals.recv().await {
-        connections.spawn(serve(app.clone(), adopted, watched.clone()));
+    // This thread may have been descheduled for a while. Serve the connections queued meanwhile, and start the timeout
+    // only now.
+    incoming.close();
+    while let Some(adopted) = incoming.recv().await {
+        connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));
     }
-    let patience = stopping.borrow().unwrap_or_default();
+    let timeout = stopping.borrow().unwrap_or_default();
     let all_ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(patience, all_ended).await.is_err() {
+    if tokio::time::timeout(timeout, all_ended).await.is_err() {
         connections.shutdown().await;
     }
 }

@@ -1,108 +1,111 @@
-//! What the HTTP side is told at start, and its limits.
+//! Settings and limits of the HTTP server.
 
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_auth::{Gate, Pass};
-use streamcast_session::tls::{Certificates, Handshaken};
+use streamcast_auth::{Authenticator, SessionGrant};
+use streamcast_session::tls::{EstablishedTlsSession, ReloadableTlsConfig};
 
-use crate::batches::Service;
-use crate::registry::{Registry, RegistrySettings};
+use crate::batches::BatchService;
+use crate::registry::{RegistrySettings, StreamRegistry};
 
-/// Takes a connection back that was handed over as HTTP and then asked for a WebSocket.
+/// Callback that returns a connection to a shard after it has upgraded from HTTP to WebSocket.
 ///
-/// The `101` answer is on its way already. The arguments are the socket (non-blocking), the request, and what
-/// the peer sent behind it, and the keys of the connection if it is encrypted. Called on a background thread; it must not
-/// block.
-pub type OnUpgrade = Arc<dyn Fn(TcpStream, UpgradeHead, Vec<u8>, Option<Handshaken>) + Send + Sync>;
+/// The `101` response has already been written. The arguments are the non-blocking socket, the request, any bytes
+/// received after the request, and the TLS session if there is one. Runs on the HTTP thread and must not block.
+pub type UpgradeCallback =
+    Arc<dyn Fn(TcpStream, HttpUpgradeRequest, Vec<u8>, Option<EstablishedTlsSession>) + Send + Sync>;
 
-/// The request that became a WebSocket.
+/// The HTTP request that upgraded a connection to a WebSocket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UpgradeHead {
-    /// The request target: path and query, still percent-encoded (wire.md section 1.3), without tickets.
+pub struct HttpUpgradeRequest {
+    /// Path and query, still percent-encoded, with any ticket removed.
     pub target: String,
-    /// Field names in lower case and values in the order sent; bytes that are not UTF-8 are replaced.
+    /// Lower-case header names and their values. Invalid UTF-8 is replaced.
     pub headers: Vec<(String, String)>,
-    /// What the caller may do on it.
-    pub pass: Pass,
-    /// The answer to an offer of compression that was taken up.
+    /// The principal, action and stream that were authorized.
+    pub grant: SessionGrant,
+    /// The `Sec-WebSocket-Extensions` response value, if compression was negotiated.
     pub extension: Option<&'static str>,
 }
 
-/// How the HTTP side is set up.
+/// Configuration of the HTTP server, and its callbacks into the broker.
 pub struct HttpSettings {
-    /// Where the statistics are served (wire.md section 10); `None` turns them off.
+    /// Path of the statistics document; `None` disables it.
     pub stats_path: Option<String>,
     /// Whether the console page is served at `/`.
     pub console: bool,
-    /// Bounds on connections, requests and waiting.
+    /// Limits on connections, request sizes and timeouts.
     pub limits: HttpLimits,
-    /// Who is let in.
-    pub gate: Gate,
-    /// What is declared at run time, behind `/control/v1`.
-    pub registry: Registry,
-    /// Whether `/control/v1` and its description are only there for connections of
-    /// [`super::HttpHandle::listen_for_control`].
-    pub control_apart: bool,
-    /// The batch API; `None` turns it off.
-    pub batches: Option<Arc<Service>>,
-    /// With them every connection is encrypted.
-    pub certificates: Option<Certificates>,
-    /// Whether subscribers get compressed frames if they offer to take them.
+    /// Authenticates every request.
+    pub authenticator: Authenticator,
+    /// The stream registry behind `/control/v1`.
+    pub registry: StreamRegistry,
+    /// If true, `/control/v1` and `/openapi.json` are served only on the listener passed to
+    /// [`HttpServerHandle::listen_for_control`](crate::HttpServerHandle::listen_for_control).
+    pub has_control_listener: bool,
+    /// The batch API; `None` disables it.
+    pub batches: Option<Arc<BatchService>>,
+    /// TLS certificates. If set, every connection must use TLS.
+    pub certificates: Option<ReloadableTlsConfig>,
+    /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
     pub compression: bool,
-    /// Whether the shards can take another upgraded connection.
-    pub has_room: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Bytes of rows that wait for each shard. They are looked up when asked for: a shard that is late would tell of them late.
+    /// Returns true if the shards can accept another upgraded connection.
+    pub has_capacity: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns the bytes of rows queued in each shard's inbox. Read at scrape time, because a lagging shard would
+    /// report them late.
     pub inbox_bytes: Box<dyn Fn() -> Vec<u64> + Send + Sync>,
-    /// Where upgraded connections go.
-    pub on_upgrade: OnUpgrade,
+    /// Receives connections that have upgraded to WebSocket.
+    pub on_upgrade: UpgradeCallback,
 }
 
 impl HttpSettings {
-    /// The usual settings: `/stats`, the console, the usual limits, no policy and no registry.
+    /// Returns the defaults: `/stats` and the console enabled, default limits, and no policy, TLS, registry or batch
+    /// API.
     #[must_use]
-    pub fn new(on_upgrade: OnUpgrade) -> Self {
+    pub fn new(on_upgrade: UpgradeCallback) -> Self {
         Self {
             stats_path: Some("/stats".to_owned()),
             console: true,
             limits: HttpLimits::default(),
-            gate: Gate::public(),
-            registry: Registry::none(RegistrySettings::new(1 << 20)),
-            control_apart: false,
+            authenticator: Authenticator::public(),
+            registry: StreamRegistry::disabled(RegistrySettings::new(1 << 20)),
+            has_control_listener: false,
             batches: None,
             certificates: None,
             compression: false,
-            has_room: Box::new(|| true),
+            has_capacity: Box::new(|| true),
             inbox_bytes: Box::new(Vec::new),
             on_upgrade,
         }
     }
 }
 
-/// Every bound of the HTTP side.
+/// Connection limits, size limits and timeouts of the HTTP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpLimits {
-    /// Connections open at once; seven eighths of them from one address. One more is answered 503 and closed.
+    /// Maximum open HTTP connections, of which one address may hold seven eighths. Further connections get 503.
     pub max_http_connections: usize,
-    /// Encrypted connections besides these that may be on their way to becoming a WebSocket; seven eighths of them from one address.
-    /// One more is closed. All clients come at once after a restart.
+    /// Maximum TLS connections in their handshake or WebSocket upgrade, in addition to `max_http_connections`. One
+    /// address may hold seven eighths. Sized for all clients reconnecting after a restart; further connections are
+    /// closed.
     pub max_handshakes: usize,
-    /// Bytes of a request line with its header fields. More is answered 431.
+    /// Maximum size of the request line and headers in bytes. Larger requests get 431.
     pub max_head_bytes: usize,
-    /// Header fields of a request. More is answered 431.
+    /// Maximum number of request headers. Requests with more get 431.
     pub max_header_count: usize,
-    /// Bytes of a request body. More is answered 413.
+    /// Maximum body size in bytes outside the control and batch APIs. Larger bodies get 413.
     pub max_body_bytes: usize,
-    /// From the first byte of a request to the end of its header fields.
+    /// Time allowed from the first byte of a request to the end of its headers.
     pub head_timeout: Duration,
-    /// From the end of the header fields to the answer.
+    /// Time allowed from the end of the request headers to the response.
     pub request_timeout: Duration,
-    /// Between an answer and the first byte of the next request; also for a peer that does not read its answer.
+    /// Time allowed between requests, and for a peer that has stopped reading its response.
     pub idle_timeout: Duration,
-    /// For the rest of a body that nobody reads, before the answer says that the connection ends.
-    pub rest_timeout: Duration,
-    /// For a peer that goes on sending what nobody reads, before its connection is reset.
+    /// Time spent discarding an unread request body before responding with `Connection: close` instead.
+    pub drain_timeout: Duration,
+    /// Time spent discarding input after the last response before the connection is reset.
     pub linger: Duration,
 }
 
@@ -117,7 +120,7 @@ impl Default for HttpLimits {
             head_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(45),
             idle_timeout: Duration::from_secs(60),
-            rest_timeout: Duration::from_secs(1),
+            drain_timeout: Duration::from_secs(1),
             linger: Duration::from_secs(2),
         }
     }

@@ -1,21 +1,21 @@
-//! The statistics document of wire.md section 10.
+//! The `/stats` document (`docs/reference/http-api.md`, "Statistics").
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
-use streamcast_sys::telemetry::{StreamCounters, Telemetry};
+use streamcast_sys::telemetry::{BrokerTelemetry, StreamCounters};
 
 use super::console;
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct StatsDocument<'a> {
     served_at: f64,
-    streams: Vec<Entry<'a>>,
+    streams: Vec<StreamStatsEntry<'a>>,
 }
 
 #[derive(Serialize)]
-struct Entry<'a> {
+struct StreamStatsEntry<'a> {
     name: &'a str,
     durable: bool,
     end_offset: Option<i64>,
@@ -26,31 +26,32 @@ struct Entry<'a> {
     last_send_age_s: Option<f64>,
 }
 
-/// The document as compact JSON, with the streams whose names are `visible`, for the given wall clock and monotonic clock.
+/// Renders the statistics of the `visible` streams as compact JSON. `wall` and `now` are the current wall-clock and
+/// monotonic times.
 ///
 /// # Errors
-/// Never for these types; the signature is that of the encoder.
+/// Passes on serde's error, which cannot occur for these types.
 pub fn document(
-    telemetry: &Telemetry,
+    telemetry: &BrokerTelemetry,
     visible: impl Fn(&str) -> bool,
     wall: SystemTime,
     now: Instant,
 ) -> serde_json::Result<String> {
     let streams = telemetry.streams();
-    let listed = streams.iter().filter(|stream| !console::is_internal(&stream.name) && visible(&stream.name));
-    serde_json::to_string(&Document {
+    let listed = streams.iter().filter(|stream| !console::is_internal_stream(&stream.name) && visible(&stream.name));
+    serde_json::to_string(&StatsDocument {
         served_at: unix_s(wall),
         streams: listed.map(|stream| entry(stream, now)).collect(),
     })
 }
 
-fn entry(stream: &StreamCounters, now: Instant) -> Entry<'_> {
+fn entry(stream: &StreamCounters, now: Instant) -> StreamStatsEntry<'_> {
     let (started_wall, started) = stream.started;
     let uptime_s = now.saturating_duration_since(started).as_secs_f64();
     let last_send_us = stream.last_send_us.load(Relaxed);
     let last_send_after_s = stream.last_send_after_us.load(Relaxed) as f64 / 1e6;
     let sent = last_send_us > 0;
-    Entry {
+    StreamStatsEntry {
         name: &stream.name,
         durable: stream.durable,
         end_offset: stream.durable.then(|| stream.end_offset.load(Relaxed)),
@@ -62,7 +63,7 @@ fn entry(stream: &StreamCounters, now: Instant) -> Entry<'_> {
     }
 }
 
-/// Seconds since 1970, 0 for a clock set before it.
+/// Converts a time to seconds since the Unix epoch, or 0 if it is earlier.
 pub fn unix_s(wall: SystemTime) -> f64 {
     wall.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
@@ -75,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_document_has_the_keys_order_and_types_of_the_wire() {
-        let telemetry = Telemetry::new(1);
+    fn document_has_the_documented_keys_order_and_types() {
+        let telemetry = BrokerTelemetry::new(1);
         let mut durable = StreamCounters::new("r \"1\"", true, Some(4));
         let began = Instant::now();
         durable.started = (UNIX_EPOCH + Duration::from_secs(100), began);
@@ -86,7 +87,7 @@ mod tests {
         let mut live = StreamCounters::new("lv", false, None);
         live.started = (UNIX_EPOCH + Duration::from_millis(100_250), began);
         telemetry.add_stream(Arc::new(durable));
-        telemetry.add_stream(Arc::new(StreamCounters::new(console::STREAM, false, None)));
+        telemetry.add_stream(Arc::new(StreamCounters::new(console::CONSOLE_STREAM, false, None)));
         telemetry.add_stream(Arc::new(live));
         let wall = UNIX_EPOCH + Duration::from_secs(105);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The HTTP side over real sockets, with a stand-in for the shard that hands connections over.
+//! Tests of the HTTP server over real sockets, with a thread in place of the shard that hands off connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,33 +6,33 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_session::tls::{Certificates, TlsFiles};
-use streamcast_sys::telemetry::{StreamCounters, Telemetry};
+use streamcast_session::tls::{ReloadableTlsConfig, TlsFiles};
+use streamcast_sys::telemetry::{BrokerTelemetry, StreamCounters};
 
-use super::{AdoptRefused, HttpError, HttpHandle, HttpSettings, UpgradeHead, start};
+use super::{AdoptError, HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
-type Upgraded = (TcpStream, UpgradeHead, Vec<u8>);
+type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
 
-struct Rig {
+struct TestServer {
     address: SocketAddr,
-    handle: HttpHandle,
-    upgraded: mpsc::Receiver<Upgraded>,
-    refusals: mpsc::Receiver<AdoptRefused>,
+    handle: HttpServerHandle,
+    upgraded: mpsc::Receiver<UpgradedConnection>,
+    rejections: mpsc::Receiver<AdoptError>,
 }
 
-/// A listener whose connections are handed over after up to `read_first` bytes were read.
-fn rig(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> Rig {
-    let telemetry = Arc::new(Telemetry::new(2));
+/// Starts a server whose connections are handed off after up to `read_first` bytes have been read.
+fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> TestServer {
+    let telemetry = Arc::new(BrokerTelemetry::new(2));
     telemetry.add_stream(Arc::new(StreamCounters::new("r", true, Some(1))));
     let (upgrades, upgraded) = mpsc::channel();
     let mut settings = HttpSettings::new(Arc::new(move |socket, head, leftover, _| {
         let _ = upgrades.send((socket, head, leftover));
     }));
     change(&mut settings);
-    let handle = start(settings, telemetry, || {}).expect("started");
+    let handle = start_http_server(settings, telemetry, || {}).expect("started");
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = listener.local_addr().expect("an address");
-    let (refused, refusals) = mpsc::channel();
+    let (refused, rejections) = mpsc::channel();
     let adopting = handle.clone();
     std::thread::spawn(move || {
         for socket in listener.incoming() {
@@ -46,17 +46,17 @@ fn rig(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> Rig {
             }
         }
     });
-    Rig { address, handle, upgraded, refusals }
+    TestServer { address, handle, upgraded, rejections }
 }
 
-fn connect(rig: &Rig) -> TcpStream {
-    let socket = TcpStream::connect(rig.address).expect("connected");
+fn connect(test_server: &TestServer) -> TcpStream {
+    let socket = TcpStream::connect(test_server.address).expect("connected");
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
     socket
 }
 
-/// One answer: its head in lower case, and its body.
-fn answer(socket: &mut TcpStream) -> (String, String) {
+/// Reads one response and returns its lower-cased head and its body.
+fn read_response(socket: &mut TcpStream) -> (String, String) {
     let mut head = Vec::new();
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
@@ -75,54 +75,54 @@ fn answer(socket: &mut TcpStream) -> (String, String) {
     (head, String::from_utf8(body).expect("text"))
 }
 
-fn ask(rig: &Rig, request: &str) -> (String, String) {
-    let mut socket = connect(rig);
+fn send(test_server: &TestServer, request: &str) -> (String, String) {
+    let mut socket = connect(test_server);
     socket.write_all(request.as_bytes()).expect("sent");
-    answer(&mut socket)
+    read_response(&mut socket)
 }
 
-fn get(rig: &Rig, target: &str) -> (String, String) {
-    ask(rig, &format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n"))
+fn get(test_server: &TestServer, target: &str) -> (String, String) {
+    send(test_server, &format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n"))
 }
 
-fn status(answer: &(String, String)) -> u16 {
-    answer.0.get(9..12).and_then(|digits| digits.parse().ok()).unwrap_or(0)
+fn status(response: &(String, String)) -> u16 {
+    response.0.get(9..12).and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-fn field<'a>(answer: &'a (String, String), name: &str) -> Option<&'a str> {
-    answer.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+fn header<'a>(response: &'a (String, String), name: &str) -> Option<&'a str> {
+    response.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
 const UPGRADE: &str = "GET /a%20b?offset=0 HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\nAuthorization: Basic eA==\r\n\r\n";
 
 #[test]
-fn every_route_answers_wherever_the_shard_stopped_reading() {
+fn every_route_works_for_any_prefix_length() {
     for read_first in [0, 1, 9, 4_096] {
-        let rig = rig(read_first, |_| {});
-        let stats = get(&rig, "/stats?anything=1");
-        assert_eq!((status(&stats), field(&stats, "content-type")), (200, Some("application/json")));
+        let test_server = test_server(read_first, |_| {});
+        let stats = get(&test_server, "/stats?anything=1");
+        assert_eq!((status(&stats), header(&stats, "content-type")), (200, Some("application/json")));
         assert!(stats.1.starts_with("{\"served_at\":") && stats.1.contains("\"name\":\"r\""), "{}", stats.1);
-        let metrics = get(&rig, "/metrics");
+        let metrics = get(&test_server, "/metrics");
         assert_eq!(status(&metrics), 200);
         assert!(metrics.1.contains("streamcast_stream_end_offset{stream=\"r\"} 1"), "{}", metrics.1);
         for alerted in [r#"{route="batches",status="429"} 0"#, r#"{route="websocket",status="503"} 0"#] {
             assert!(metrics.1.contains(alerted), "the first would be no increase: {alerted}");
         }
         assert!(metrics.1.contains("streamcast_http_answers_total{route=\"stats\",status=\"200\"} 1"));
-        assert_eq!(get(&rig, "/healthz").1, r#"{"status":"ok"}"#);
-        assert_eq!((status(&get(&rig, "/%73tats")), status(&get(&rig, "/%68ealthz"))), (200, 200));
-        assert_eq!(get(&rig, "/console/history").1, "[]");
-        let page = get(&rig, "/");
-        assert_eq!((status(&page), field(&page, "content-type")), (200, Some("text/html; charset=utf-8")));
-        let unknown = get(&rig, "/r");
+        assert_eq!(get(&test_server, "/healthz").1, r#"{"status":"ok"}"#);
+        assert_eq!((status(&get(&test_server, "/%73tats")), status(&get(&test_server, "/%68ealthz"))), (200, 200));
+        assert_eq!(get(&test_server, "/console/history").1, "[]");
+        let page = get(&test_server, "/");
+        assert_eq!((status(&page), header(&page, "content-type")), (200, Some("text/html; charset=utf-8")));
+        let unknown = get(&test_server, "/r");
         assert_eq!((status(&unknown), &*unknown.1), (404, r#"{"detail":"Not Found"}"#));
     }
 }
 
 #[test]
-fn other_methods_are_told_what_is_allowed() {
-    let rig = rig(0, |_| {});
+fn unsupported_methods_get_405_with_allow() {
+    let test_server = test_server(0, |_| {});
     for (method, path, allow) in [
         ("POST", "/stats", "get"),
         ("PUT", "/stats", "get"),
@@ -131,56 +131,57 @@ fn other_methods_are_told_what_is_allowed() {
         ("POST", "/metrics", "get, head"),
         ("DELETE", "/", "get, head"),
     ] {
-        let mut socket = connect(&rig);
+        let mut socket = connect(&test_server);
         write!(socket, "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
             .expect("sent");
         let mut all = String::new();
         socket.read_to_string(&mut all).expect("an answer");
         let found = (all.to_ascii_lowercase(), String::new());
-        assert_eq!((status(&found), field(&found, "allow")), (405, Some(allow)), "{method} {path}");
+        assert_eq!((status(&found), header(&found, "allow")), (405, Some(allow)), "{method} {path}");
         assert_eq!(method == "HEAD", all.ends_with("\r\n\r\n"), "{method} {path}: {all}");
     }
 }
 
 #[test]
-fn the_statistics_move_with_their_path_and_say_so_when_they_are_off() {
-    let moved = rig(0, |settings| settings.stats_path = Some("/s/{t}".to_owned()));
+fn stats_path_can_be_moved_or_disabled() {
+    let moved = test_server(0, |settings| settings.stats_path = Some("/s/{t}".to_owned()));
     assert_eq!(status(&get(&moved, "/s/{t}")), 200);
     assert_eq!(get(&moved, "/stats").1, r#"{"detail":"Not Found"}"#);
-    let off = rig(0, |settings| settings.stats_path = None);
-    let answer = get(&off, "/stats");
-    assert_eq!(status(&answer), 404);
+    let off = test_server(0, |settings| settings.stats_path = None);
+    let response = get(&off, "/stats");
+    assert_eq!(status(&response), 404);
     assert_eq!(
-        answer.1,
+        response.1,
         r#"{"error":{"code":"not_found","message":"not found","retryable":false,"operation_id":null}}"#
     );
 }
 
 #[test]
 fn readiness_follows_the_broker() {
-    let rig = rig(0, |_| {});
-    assert_eq!(status(&get(&rig, "/readyz")), 503);
-    rig.handle.set_ready();
-    assert_eq!(get(&rig, "/readyz").1, r#"{"status":"ready"}"#);
-    rig.handle.set_draining();
-    let draining = get(&rig, "/readyz");
+    let test_server = test_server(0, |_| {});
+    assert_eq!(status(&get(&test_server, "/readyz")), 503);
+    test_server.handle.set_ready();
+    assert_eq!(get(&test_server, "/readyz").1, r#"{"status":"ready"}"#);
+    test_server.handle.set_draining();
+    let draining = get(&test_server, "/readyz");
     assert_eq!((status(&draining), &*draining.1), (503, r#"{"status":"draining"}"#));
 }
 
 #[test]
-fn a_websocket_after_other_requests_goes_back_with_all_its_bytes() {
+fn late_upgrade_returns_the_socket_with_all_bytes() {
     for read_first in [0, 30] {
-        let rig = rig(read_first, |_| {});
-        let mut socket = connect(&rig);
+        let test_server = test_server(read_first, |_| {});
+        let mut socket = connect(&test_server);
         for _ in 0..2 {
             socket.write_all(b"GET /stats HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
-            assert_eq!(status(&answer(&mut socket)), 200);
+            assert_eq!(status(&read_response(&mut socket)), 200);
         }
         socket.write_all(format!("{UPGRADE}frames").as_bytes()).expect("sent");
-        let switched = answer(&mut socket);
+        let switched = read_response(&mut socket);
         assert_eq!(status(&switched), 101);
-        assert_eq!(field(&switched, "sec-websocket-accept"), Some("s3pplmbitxaq9kygzzhzrbk+xoo="));
-        let (mut server, head, mut got) = rig.upgraded.recv_timeout(Duration::from_secs(60)).expect("handed back");
+        assert_eq!(header(&switched, "sec-websocket-accept"), Some("s3pplmbitxaq9kygzzhzrbk+xoo="));
+        let (mut server, head, mut got) =
+            test_server.upgraded.recv_timeout(Duration::from_secs(60)).expect("handed back");
         assert_eq!(head.target, "/a%20b?offset=0");
         assert!(head.headers.contains(&("authorization".to_owned(), "Basic eA==".to_owned())));
         socket.write_all(b" and more").expect("sent");
@@ -193,13 +194,13 @@ fn a_websocket_after_other_requests_goes_back_with_all_its_bytes() {
         let mut heard = String::new();
         socket.read_to_string(&mut heard).expect("heard");
         assert_eq!(heard, "hello");
-        assert_eq!(rig.handle.connections(), 0);
+        assert_eq!(test_server.handle.connections(), 0);
     }
 }
 
 #[test]
-fn a_bad_websocket_request_is_refused_and_the_server_lives() {
-    let rig = rig(0, |_| {});
+fn invalid_upgrades_are_rejected() {
+    let test_server = test_server(0, |_| {});
     for (from, to, expected) in [
         ("dGhlIHNhbXBsZSBub25jZQ==", "AA==", 400),
         ("Version: 13", "Version: 8", 426),
@@ -209,16 +210,16 @@ fn a_bad_websocket_request_is_refused_and_the_server_lives() {
         ("Host: x\r\n", "", 400),
         ("Host: x", "Host: x\r\nHost: y", 400),
     ] {
-        assert_eq!(status(&ask(&rig, &UPGRADE.replacen(from, to, 1))), expected, "{to}");
+        assert_eq!(status(&send(&test_server, &UPGRADE.replacen(from, to, 1))), expected, "{to}");
     }
-    assert_eq!(status(&ask(&rig, "GET /stats HTTP/1.1\r\n\r\n")), 400);
-    assert_eq!(status(&ask(&rig, "GET /stats HTTP/1.0\r\n\r\n")), 200);
-    assert_eq!(status(&get(&rig, "/stats")), 200);
+    assert_eq!(status(&send(&test_server, "GET /stats HTTP/1.1\r\n\r\n")), 400);
+    assert_eq!(status(&send(&test_server, "GET /stats HTTP/1.0\r\n\r\n")), 200);
+    assert_eq!(status(&get(&test_server, "/stats")), 200);
 }
 
 #[test]
-fn bodies_in_transfer_codings_that_are_not_known_are_refused() {
-    let rig = rig(0, |_| {});
+fn unknown_transfer_encodings_are_rejected() {
+    let test_server = test_server(0, |_| {});
     for (codings, expected) in [
         ("Transfer-Encoding: chunked", 405),
         ("Transfer-Encoding:  Chunked ", 405),
@@ -228,41 +229,41 @@ fn bodies_in_transfer_codings_that_are_not_known_are_refused() {
         ("Transfer-Encoding: chunked, gzip", 400),
     ] {
         let request = format!("POST /stats HTTP/1.1\r\nHost: x\r\n{codings}\r\n\r\n0\r\n\r\n");
-        assert_eq!(status(&ask(&rig, &request)), expected, "{codings}");
+        assert_eq!(status(&send(&test_server, &request)), expected, "{codings}");
     }
 }
 
 #[test]
-fn connections_over_the_limit_are_told_and_closed() {
-    let rig = rig(0, |settings| settings.limits.max_http_connections = 2);
-    let held: Vec<TcpStream> = (0..2).map(|_| connect(&rig)).collect();
-    let mut third = connect(&rig);
-    assert_eq!(status(&answer(&mut third)), 503);
-    let refused = rig.refusals.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, AdoptRefused::Full { max_http_connections: 2 });
+fn connections_over_the_limit_get_503() {
+    let test_server = test_server(0, |settings| settings.limits.max_http_connections = 2);
+    let held: Vec<TcpStream> = (0..2).map(|_| connect(&test_server)).collect();
+    let mut third = connect(&test_server);
+    assert_eq!(status(&read_response(&mut third)), 503);
+    let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
+    assert_eq!(refused, AdoptError::Full { max_http_connections: 2 });
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
-    while status(&get(&rig, "/healthz")) != 200 {
+    while status(&get(&test_server, "/healthz")) != 200 {
         assert!(Instant::now() < deadline, "the permits did not come back");
     }
 }
 
 #[test]
-fn handshakes_over_their_limit_are_closed_without_a_word() {
+fn handshakes_over_the_limit_are_closed_silently() {
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/tls");
     let files = TlsFiles { cert: testdata.join("cert.pem"), key: testdata.join("key.pem"), client_ca: None };
-    let rig = rig(0, |settings| {
-        settings.certificates = Some(Certificates::load(&files, false).expect("certificates"));
+    let test_server = test_server(0, |settings| {
+        settings.certificates = Some(ReloadableTlsConfig::load(&files, false).expect("certificates"));
         settings.limits.max_handshakes = 2;
         settings.limits.head_timeout = Duration::from_secs(600);
     });
-    let held: Vec<TcpStream> = (0..2).map(|_| connect(&rig)).collect();
-    assert_eq!(connect(&rig).read(&mut [0]).expect("closed"), 0);
-    let refused = rig.refusals.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, AdoptRefused::Full { max_http_connections: 2 });
+    let held: Vec<TcpStream> = (0..2).map(|_| connect(&test_server)).collect();
+    assert_eq!(connect(&test_server).read(&mut [0]).expect("closed"), 0);
+    let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
+    assert_eq!(refused, AdoptError::Full { max_http_connections: 2 });
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
-    while rig.handle.handshakes() > 0 {
+    while test_server.handle.handshakes() > 0 {
         assert!(Instant::now() < deadline, "the places did not come back");
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -270,7 +271,7 @@ fn handshakes_over_their_limit_are_closed_without_a_word() {
 
 #[test]
 fn heads_and_bodies_have_limits() {
-    let rig = rig(0, |settings| {
+    let test_server = test_server(0, |settings| {
         settings.limits.max_head_bytes = 8_192;
         settings.limits.max_body_bytes = 100;
         settings.limits.max_header_count = 10;
@@ -279,24 +280,24 @@ fn heads_and_bodies_have_limits() {
     let many = format!("GET /stats HTTP/1.1\r\nHost: x\r\n{}\r\n", "A: b\r\n".repeat(20));
     let body = format!("POST /healthz HTTP/1.1\r\nHost: x\r\nContent-Length: 101\r\n\r\n{}", "x".repeat(101));
     for (request, expected) in [(long, 431), (many, 431), (body, 413)] {
-        assert_eq!(status(&ask(&rig, &request)), expected);
+        assert_eq!(status(&send(&test_server, &request)), expected);
     }
 }
 
 #[test]
-fn an_answer_before_the_body_is_read_leaves_the_connection_in_order() {
-    // What comes late comes however busy the machine is.
-    let patient = |settings: &mut HttpSettings| {
+fn early_response_drains_the_body_or_closes() {
+    // Long timeouts, so that late bodies arrive in time even on a loaded machine.
+    let long_timeouts = |settings: &mut HttpSettings| {
         settings.limits.max_body_bytes = 100;
-        settings.limits.rest_timeout = Duration::from_secs(60);
+        settings.limits.drain_timeout = Duration::from_secs(60);
         settings.limits.linger = Duration::from_secs(60);
     };
-    let waits = rig(0, patient);
+    let waits = test_server(0, long_timeouts);
     let healthy = |socket: &mut TcpStream| {
         socket.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
-        status(&answer(socket))
+        status(&read_response(socket))
     };
-    // A body that comes a while after its head.
+    // A body that arrives some time after its headers.
     let mut socket = connect(&waits);
     for (target, length, expected) in
         [("healthz", 5_000, 413), ("stats", 5_000, 405), ("nowhere", 50, 404), ("control/v1/streams", 50, 405)]
@@ -305,39 +306,39 @@ fn an_answer_before_the_body_is_read_leaves_the_connection_in_order() {
         socket.write_all(head.as_bytes()).expect("sent");
         std::thread::sleep(Duration::from_millis(50));
         socket.write_all(" ".repeat(length).as_bytes()).expect("the connection is still open");
-        let refused = answer(&mut socket);
-        assert_eq!((status(&refused), field(&refused, "connection")), (expected, None), "{target}");
+        let refused = read_response(&mut socket);
+        assert_eq!((status(&refused), header(&refused, "connection")), (expected, None), "{target}");
         assert_eq!(healthy(&mut socket), 200, "{target}");
     }
-    // One that is too long to be read away: the answer gets through and says that it is the last one.
+    // A body too long to drain: the response still arrives, with `Connection: close`.
     for head in ["Content-Length: 2000000", "Transfer-Encoding: chunked"] {
         let mut socket = connect(&waits);
         socket.write_all(format!("POST /stats HTTP/1.1\r\nHost: x\r\n{head}\r\n\r\n").as_bytes()).expect("sent");
         for _ in 0..20 {
             socket.write_all(format!("186a0\r\n{}\r\n", "x".repeat(99_991)).as_bytes()).expect("still taken");
         }
-        let refused = answer(&mut socket);
-        assert_eq!(field(&refused, "connection"), Some("close"), "{head}");
+        let refused = read_response(&mut socket);
+        assert_eq!(header(&refused, "connection"), Some("close"), "{head}");
         assert!([405, 413].contains(&status(&refused)), "{head}");
         assert_eq!(socket.read_to_end(&mut Vec::new()).expect("the end, and no reset"), 0, "{head}");
     }
-    // One that never comes, and one that waits to be asked for.
-    let rig = rig(0, |settings| settings.limits.max_body_bytes = 100);
+    // A body that never arrives, and one that waits for `100 Continue`.
+    let test_server = test_server(0, |settings| settings.limits.max_body_bytes = 100);
     for expect in ["", "Expect: 100-continue\r\n"] {
-        let mut socket = connect(&rig);
+        let mut socket = connect(&test_server);
         let head = format!("POST /stats HTTP/1.1\r\nHost: x\r\nContent-Length: 50\r\n{expect}\r\n");
         socket.write_all(head.as_bytes()).expect("sent");
-        let refused = answer(&mut socket);
-        assert_eq!((status(&refused), field(&refused, "connection")), (405, Some("close")), "{expect}");
+        let refused = read_response(&mut socket);
+        assert_eq!((status(&refused), header(&refused, "connection")), (405, Some("close")), "{expect}");
         assert_eq!(socket.read_to_end(&mut Vec::new()).expect("the end"), 0);
     }
 }
 
 #[test]
-fn whoever_shuts_its_side_behind_a_request_gets_the_answer() {
-    let rig = rig(1, |_| {});
+fn half_closed_client_gets_its_response() {
+    let test_server = test_server(1, |_| {});
     for _ in 0..50 {
-        let mut socket = connect(&rig);
+        let mut socket = connect(&test_server);
         socket.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
         socket.shutdown(Shutdown::Write).expect("shut");
         let mut all = String::new();
@@ -347,21 +348,22 @@ fn whoever_shuts_its_side_behind_a_request_gets_the_answer() {
 }
 
 #[test]
-fn whoever_stops_in_the_middle_is_cut_off() {
+fn stalled_clients_time_out() {
     let short = Duration::from_secs(1);
-    // The time of a head is its own, whatever the silence before it might have been.
-    let heads = rig(0, |settings| {
+    // The header timeout applies regardless of the idle timeout.
+    let heads = test_server(0, |settings| {
         settings.limits.head_timeout = short;
         settings.limits.idle_timeout = Duration::from_secs(600);
     });
-    // A request is there before the time begins if the first byte of it is waited for.
-    let [idle, asked] = [0, 1].map(|read_first| rig(read_first, |settings| settings.limits.idle_timeout = short));
-    for (rig, sent, answered) in [
+    // Waiting for the first byte before the hand-off ensures that the request arrives before the idle timeout starts.
+    let [idle, asked] =
+        [0, 1].map(|read_first| test_server(read_first, |settings| settings.limits.idle_timeout = short));
+    for (test_server, sent, answered) in [
         (&heads, "GET /stats HT", false),
         (&idle, "", false),
         (&asked, "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n", true),
     ] {
-        let mut socket = connect(rig);
+        let mut socket = connect(test_server);
         socket.write_all(sent.as_bytes()).expect("sent");
         let mut all = String::new();
         socket.read_to_string(&mut all).expect("cut off before the test's own timeout");
@@ -371,63 +373,64 @@ fn whoever_stops_in_the_middle_is_cut_off() {
 
 #[test]
 fn a_stop_ends_idle_connections_at_once_and_stuck_ones_at_the_deadline() {
-    let rig = rig(0, |_| {});
-    let mut idle = connect(&rig);
+    let test_server = test_server(0, |_| {});
+    let mut idle = connect(&test_server);
     idle.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
-    assert_eq!(status(&answer(&mut idle)), 200);
-    let mut stuck = connect(&rig);
+    assert_eq!(status(&read_response(&mut idle)), 200);
+    let mut stuck = connect(&test_server);
     stuck.write_all(b"GET /heal").expect("sent");
-    while rig.handle.connections() < 2 {
+    while test_server.handle.connections() < 2 {
         std::thread::yield_now();
     }
     let began = Instant::now();
-    rig.handle.stop(Duration::from_millis(300)).expect("in order");
+    test_server.handle.stop(Duration::from_millis(300)).expect("in order");
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
     for socket in [&mut idle, &mut stuck] {
         let mut rest = Vec::new();
         let _ = socket.read_to_end(&mut rest);
         assert!(rest.is_empty());
     }
-    rig.handle.stop(Duration::from_secs(1)).expect("nothing is left to do");
+    test_server.handle.stop(Duration::from_secs(1)).expect("nothing is left to do");
 }
 
 #[test]
-fn a_thread_that_has_died_is_noticed() {
+fn panicked_thread_is_reported() {
     let settings = HttpSettings::new(Arc::new(|_, _, _, _| {}));
-    let handle = start(settings, Arc::new(Telemetry::new(1)), || panic!("for this test")).expect("started");
+    let handle =
+        start_http_server(settings, Arc::new(BrokerTelemetry::new(1)), || panic!("for this test")).expect("started");
     while !handle.has_ended() {
         std::thread::yield_now();
     }
-    assert!(matches!(handle.stop(Duration::ZERO), Err(HttpError::Panicked)));
-    assert!(!rig(0, |_| {}).handle.has_ended());
+    assert!(matches!(handle.stop(Duration::ZERO), Err(HttpServerError::Panicked)));
+    assert!(!test_server(0, |_| {}).handle.has_ended());
 }
 
 #[test]
 fn the_sampler_publishes_rows_that_the_history_keeps() {
-    let rig = rig(0, |_| {});
+    let test_server = test_server(0, |_| {});
     let (rows, published) = mpsc::channel();
-    rig.handle.start_sampler(move |row| {
+    test_server.handle.start_sampler(move |row| {
         let _ = rows.send(row);
     });
     let row = published.recv_timeout(Duration::from_secs(60)).expect("a row");
     let row: serde_json::Value = serde_json::from_slice(&row).expect("json");
     assert_eq!(row["streams"][0]["name"], "r");
-    let history: serde_json::Value = serde_json::from_str(&get(&rig, "/console/history").1).expect("json");
+    let history: serde_json::Value = serde_json::from_str(&get(&test_server, "/console/history").1).expect("json");
     assert_eq!(history[0], row);
 }
 
 #[test]
-fn the_control_api_can_have_an_address_of_its_own() {
-    let rig = rig(0, |settings| settings.control_apart = true);
+fn control_api_can_use_a_separate_listener() {
+    let test_server = test_server(0, |settings| settings.has_control_listener = true);
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let control = listener.local_addr().expect("an address");
-    rig.handle.listen_for_control(listener).expect("accepting");
+    test_server.handle.listen_for_control(listener).expect("accepting");
     for path in ["/control/v1", "/openapi.json"] {
-        assert_eq!(status(&get(&rig, path)), 404, "{path}");
+        assert_eq!(status(&get(&test_server, path)), 404, "{path}");
         let mut socket = TcpStream::connect(control).expect("connected");
         socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).expect("sent");
-        // Nobody may control by default; its description is for everybody who is let in.
-        assert_eq!(status(&answer(&mut socket)), if path == "/control/v1" { 403 } else { 200 }, "{path}");
+        // By default no caller may use the control API, but any admitted caller may read its description.
+        assert_eq!(status(&read_response(&mut socket)), if path == "/control/v1" { 403 } else { 200 }, "{path}");
     }
-    assert_eq!(status(&get(&rig, "/stats")), 200);
+    assert_eq!(status(&get(&test_server, "/stats")), 200);
 }

@@ -1,4 +1,4 @@
-//! A WebSocket request on a connection that began as HTTP: judged, answered 101, and handed back.
+//! WebSocket upgrades on HTTP connections: validate the handshake, respond with 101 and return the socket to a shard.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -13,54 +13,54 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
-use streamcast_auth::{Action, Pass, Resource, without_ticket};
+use streamcast_auth::{AuthAction, AuthResource, SessionGrant, without_ticket};
 use streamcast_proto::wire;
 use streamcast_proto::wire::CloseReason;
-use streamcast_session::tls::Handshaken;
+use streamcast_session::tls::EstablishedTlsSession;
 use streamcast_shards::extension;
-use streamcast_shards::head::{self, Head};
+use streamcast_shards::head::{self, ParsedRequestHead};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::errors::{method_not_allowed, text, with_header};
-use super::handed::HandedSocket;
-use super::places::Place;
+use super::handed::PrefixedSocket;
+use super::places::ConnectionPermit;
 use super::settings::{self, HttpSettings};
-use super::spelled::Spelled;
+use super::spelled::TargetEscapingStream;
 
-/// How long a peer that is put off may take to make room for the close.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for writing the close frame to a rejected WebSocket client.
+const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a request asks for a WebSocket, well-formed or not. `Upgrade` counts only where `Connection` names it (RFC 9110
-/// section 7.8).
-pub fn asks_for_websocket<B>(request: &Request<B>) -> bool {
+/// Returns true if the request asks for a WebSocket, whether or not the handshake is valid. `Upgrade` counts only if
+/// `Connection` lists it (RFC 9110 section 7.8).
+pub fn is_websocket_upgrade<B>(request: &Request<B>) -> bool {
     has_token(request.headers(), UPGRADE, "websocket") && has_token(request.headers(), CONNECTION, "upgrade")
 }
 
-/// Answers a request for a WebSocket (RFC 6455 section 4.2): 101 and the connection goes back to where it
-/// came from, or why not.
-pub fn answer<B>(mut request: Request<B>, caller: &Caller, settings: &HttpSettings) -> Response<Body> {
+/// Authorizes and validates a WebSocket upgrade (RFC 6455 section 4.2). On success, responds with 101 and hands the
+/// connection to a shard.
+pub fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings: &HttpSettings) -> Response<Body> {
     let target = request.uri().path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
-    let (stream, publish) = wire::target::wanted(target.as_bytes());
-    let action = if publish { Action::DataPublish } else { Action::DataRead };
-    if let Err(refused) = caller.require(action, Resource::Stream(&stream)) {
-        return refused;
+    let (stream, publish) = wire::target::target_access(target.as_bytes());
+    let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
+    if let Err(denied) = caller.require(action, AuthResource::Stream(&stream)) {
+        return denied;
     }
-    let accept = match judge(request.method(), request.version(), request.headers()) {
+    let accept = match validate_handshake(request.method(), request.version(), request.headers()) {
         Ok(accept) => accept,
-        Err(refusal) => return refusal.response(),
+        Err(error) => return error.response(),
     };
-    if !(settings.has_room)() {
-        // Only for the metrics: the peer gets what `PutOff` says.
+    if !(settings.has_capacity)() {
+        // This 503 is only counted in the metrics. `DeferredUpgradeReject` replaces it with a 101 and a close frame.
         return text(StatusCode::SERVICE_UNAVAILABLE, "");
     }
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
-    let extension = if settings.compression && !publish { extension::agree(offers) } else { None };
-    let head = settings::UpgradeHead {
+    let extension = if settings.compression && !publish { extension::negotiate_deflate(offers) } else { None };
+    let head = settings::HttpUpgradeRequest {
         target: String::from_utf8_lossy(&without_ticket(target.as_bytes())).into_owned(),
-        pass: Pass { principal: caller.principal().clone(), action, stream },
+        grant: SessionGrant { principal: caller.principal().clone(), action, stream },
         headers: request
             .headers()
             .iter()
@@ -69,21 +69,22 @@ pub fn answer<B>(mut request: Request<B>, caller: &Caller, settings: &HttpSettin
         extension,
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    let handed_back = hand_back(upgrade, head, Arc::clone(&settings.on_upgrade));
-    // A stop finds it among the handshakes until a shard counts it.
-    let place = request.extensions_mut().remove::<Arc<Place>>();
+    let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
+    // Hold the handshake permit until a shard has the connection, so that shutdown always finds it in one of the two
+    // counts.
+    let permit = request.extensions_mut().remove::<Arc<ConnectionPermit>>();
     tokio::spawn(async move {
-        handed_back.await;
-        drop(place);
+        hand_off.await;
+        drop(permit);
     });
-    let mut response = switching(accept);
+    let mut response = switching_protocols(accept);
     if let Some(extension) = extension {
         response.headers_mut().insert(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(extension));
     }
     response
 }
 
-fn switching(accept: HeaderValue) -> Response<Body> {
+fn switching_protocols(accept: HeaderValue) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -92,58 +93,59 @@ fn switching(accept: HeaderValue) -> Response<Body> {
     response
 }
 
-/// What it takes to answer a request for a WebSocket with 101 and a close in place of 503: clients take any status for final
-/// (wire.md section 9.3). Nothing is read from such a peer, and no shard hears of it.
-pub struct PutOff {
+/// Rejects a WebSocket upgrade with 101 and a close frame instead of 503, because clients treat any HTTP error as final
+/// (`docs/reference/protocol.md`, "Close codes"). The connection never reaches a shard.
+pub struct DeferredUpgradeReject {
     accept: HeaderValue,
     upgrade: OnUpgrade,
-    place: Option<Arc<Place>>,
+    permit: Option<Arc<ConnectionPermit>>,
 }
 
-impl PutOff {
-    /// `None` unless it is a well-formed request for a WebSocket.
-    pub fn of<B>(request: &Request<B>) -> Option<Self> {
-        let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| asks_for_websocket(request))?.clone();
-        let accept = judge(request.method(), request.version(), request.headers()).ok()?;
-        Some(Self { accept, upgrade, place: request.extensions().get::<Arc<Place>>().cloned() })
+impl DeferredUpgradeReject {
+    /// Returns `None` unless the request is a valid WebSocket upgrade.
+    pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
+        let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| is_websocket_upgrade(request))?.clone();
+        let accept = validate_handshake(request.method(), request.version(), request.headers()).ok()?;
+        Some(Self { accept, upgrade, permit: request.extensions().get::<Arc<ConnectionPermit>>().cloned() })
     }
 
-    /// The 101; the close follows when that is written.
-    pub fn answer(self) -> Response<Body> {
-        let Self { accept, upgrade, place } = self;
+    /// Returns the 101 response, and spawns a task that sends the close frame after it.
+    pub(crate) fn respond(self) -> Response<Body> {
+        let Self { accept, upgrade, permit } = self;
         tokio::spawn(async move {
             if let Ok(upgraded) = upgrade.await {
-                let (mut socket, close) = (TokioIo::new(upgraded), CloseReason::NotNow.frame());
-                let told = async {
+                let (mut socket, close) = (TokioIo::new(upgraded), CloseReason::TryAgainLater.frame());
+                let write_close = async {
                     socket.write_all(&close).await?;
                     socket.shutdown().await
                 };
-                let _ = tokio::time::timeout(CLOSE_PATIENCE, told).await;
+                let _ = tokio::time::timeout(CLOSE_WRITE_TIMEOUT, write_close).await;
             }
-            drop(place);
+            drop(permit);
         });
-        switching(accept)
+        switching_protocols(accept)
     }
 }
 
-/// The same as bytes, for a connection that is not served at all; `None` unless `sent` is a well-formed request for a WebSocket.
-pub fn put_off_at_once(sent: &[u8]) -> Option<Vec<u8>> {
-    let Head::Upgrade { response, .. } = head::parse(sent) else { return None };
-    Some([response, CloseReason::NotNow.frame()].concat())
+/// Returns the raw 101 response and close frame for a connection rejected at the connection limit, or `None` unless
+/// `sent` is a valid WebSocket upgrade.
+pub fn immediate_upgrade_reject(sent: &[u8]) -> Option<Vec<u8>> {
+    let ParsedRequestHead::Upgrade { response, .. } = head::parse_request_head(sent) else { return None };
+    Some([response, CloseReason::TryAgainLater.frame()].concat())
 }
 
-/// Why a request gets no WebSocket.
+/// Reason why a WebSocket handshake is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refusal {
-    /// It is not a GET.
+enum HandshakeError {
+    /// The method is not GET.
     Method,
-    /// It asks for another version of the protocol.
+    /// `Sec-WebSocket-Version` is not 13.
     Version,
-    /// A part of it is missing or malformed; what, in words.
+    /// A required part is missing or malformed; the text is sent to the client.
     Malformed(&'static str),
 }
 
-impl Refusal {
+impl HandshakeError {
     fn response(self) -> Response<Body> {
         match self {
             Self::Method => method_not_allowed("GET"),
@@ -152,43 +154,43 @@ impl Refusal {
                 SEC_WEBSOCKET_VERSION,
                 HeaderValue::from_static("13"),
             ),
-            Self::Malformed(what) => text(StatusCode::BAD_REQUEST, format!("{what}\n")),
+            Self::Malformed(reason) => text(StatusCode::BAD_REQUEST, format!("{reason}\n")),
         }
     }
 }
 
-/// The value of `Sec-WebSocket-Accept`, or the refusal.
-fn judge(method: &Method, version: Version, headers: &HeaderMap) -> Result<HeaderValue, Refusal> {
+/// Validates a WebSocket handshake and returns the `Sec-WebSocket-Accept` value.
+fn validate_handshake(method: &Method, version: Version, headers: &HeaderMap) -> Result<HeaderValue, HandshakeError> {
     if method != Method::GET {
-        return Err(Refusal::Method);
+        return Err(HandshakeError::Method);
     }
     if version != Version::HTTP_11 {
-        return Err(Refusal::Malformed("a websocket needs HTTP/1.1"));
+        return Err(HandshakeError::Malformed("a websocket needs HTTP/1.1"));
     }
-    // RFC 6455 section 11.3: each comes once.
+    // Each of these headers may appear only once (RFC 6455 section 11.3).
     if [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION].into_iter().any(|name| headers.get_all(name).iter().nth(1).is_some())
     {
-        return Err(Refusal::Malformed("a field of the handshake is there twice"));
+        return Err(HandshakeError::Malformed("a field of the handshake is there twice"));
     }
     match headers.get(SEC_WEBSOCKET_VERSION).map(HeaderValue::as_bytes) {
         Some(b"13") => {}
-        Some(_) => return Err(Refusal::Version),
-        None => return Err(Refusal::Malformed("the field sec-websocket-version is missing")),
+        Some(_) => return Err(HandshakeError::Version),
+        None => return Err(HandshakeError::Malformed("the field sec-websocket-version is missing")),
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
-    if !is_key(key) {
-        return Err(Refusal::Malformed("the field sec-websocket-key is not 16 bytes in base64"));
+    if !is_valid_key(key) {
+        return Err(HandshakeError::Malformed("the field sec-websocket-key is not 16 bytes in base64"));
     }
-    HeaderValue::from_str(&derive_accept_key(key)).map_err(|_| Refusal::Malformed("the key has no answer"))
+    HeaderValue::from_str(&derive_accept_key(key)).map_err(|_| HandshakeError::Malformed("the key has no answer"))
 }
 
-/// Whether the text is base64 of exactly 16 bytes: 22 digits, the last with four spare bits, and the padding.
-fn is_key(key: &[u8]) -> bool {
+/// Returns true if `key` is the base64 encoding of 16 bytes: 22 characters and `==`.
+fn is_valid_key(key: &[u8]) -> bool {
     let digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     key.len() == 24 && key[..22].iter().all(digit) && key.ends_with(b"==")
 }
 
-/// Whether a field holds `token` in one of its comma-separated lists, in any case.
+/// Returns true if any comma-separated value of the header equals `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     headers
         .get_all(name)
@@ -198,47 +200,57 @@ fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
         .any(|item| item.trim().eq_ignore_ascii_case(token))
 }
 
-/// Waits until the answer is written, then gives the socket away with what the peer sent behind its request.
-async fn hand_back(upgrade: OnUpgrade, head: settings::UpgradeHead, on_upgrade: settings::OnUpgrade) {
+/// Waits until the 101 is written, then passes the socket and any bytes received after the request to `on_upgrade`.
+async fn return_to_shard(
+    upgrade: OnUpgrade,
+    head: settings::HttpUpgradeRequest,
+    on_upgrade: settings::UpgradeCallback,
+) {
     let Ok(upgraded) = upgrade.await else {
-        return; // The peer left before the answer was written.
+        return; // The peer disconnected before the 101 was written.
     };
-    let parted = match upgraded.downcast::<TokioIo<Spelled<HandedSocket>>>() {
+    let detached = match upgraded.downcast::<TokioIo<TargetEscapingStream<PrefixedSocket>>>() {
         Ok(parts) => {
-            let (socket, held) = parts.io.into_inner().into_parts();
-            socket.into_parts().map(|(socket, unread)| (socket, [parts.read_buf.to_vec(), held, unread].concat(), None))
+            let (socket, buffered) = parts.io.into_inner().into_parts();
+            socket
+                .into_parts()
+                .map(|(socket, unread)| (socket, [parts.read_buf.to_vec(), buffered, unread].concat(), None))
         }
-        Err(upgraded) => match upgraded.downcast::<TokioIo<Spelled<TlsStream<HandedSocket>>>>() {
+        Err(upgraded) => match upgraded.downcast::<TokioIo<TargetEscapingStream<TlsStream<PrefixedSocket>>>>() {
             Ok(parts) => {
-                let (secured, held) = parts.io.into_inner().into_parts();
-                let (socket, keys) = secured.into_inner();
-                part_encrypted(socket, keys, [parts.read_buf.to_vec(), held].concat())
+                let (tls_stream, buffered) = parts.io.into_inner().into_parts();
+                let (socket, session) = tls_stream.into_inner();
+                detach_tls(socket, session, [parts.read_buf.to_vec(), buffered].concat())
             }
             Err(_) => Err(std::io::Error::other("it is not one that was handed over")),
         },
     };
-    match parted {
+    match detached {
         Ok((socket, leftover, handshaken)) => on_upgrade(socket, head, leftover, handshaken),
         Err(error) => tracing::warn!(%error, "an upgraded connection was lost on its way back to a shard"),
     }
 }
 
-type Parted = (std::net::TcpStream, Vec<u8>, Option<Handshaken>);
+type UpgradedSocketParts = (std::net::TcpStream, Vec<u8>, Option<EstablishedTlsSession>);
 
-/// Takes an encrypted connection apart. What was read of it and not opened yet is opened here.
-fn part_encrypted(socket: HandedSocket, mut keys: ServerConnection, mut plain: Vec<u8>) -> std::io::Result<Parted> {
-    let edge = socket.edge();
+/// Detaches a TLS connection from tokio, decrypting any records that were already read from the socket.
+fn detach_tls(
+    socket: PrefixedSocket,
+    mut session: ServerConnection,
+    mut plain: Vec<u8>,
+) -> std::io::Result<UpgradedSocketParts> {
+    let edge = socket.record_boundary();
     let (socket, unread) = socket.into_parts()?;
     let mut unread = unread.as_slice();
     loop {
-        let state = keys.process_new_packets().map_err(std::io::Error::other)?;
+        let state = session.process_new_packets().map_err(std::io::Error::other)?;
         let begin = plain.len();
         plain.resize(begin + state.plaintext_bytes_to_read(), 0);
-        keys.reader().read_exact(&mut plain[begin..])?;
+        session.reader().read_exact(&mut plain[begin..])?;
         if unread.is_empty() {
-            return Ok((socket, plain, Some(Handshaken { keys: Box::new(keys), edge })));
+            return Ok((socket, plain, Some(EstablishedTlsSession { connection: Box::new(session), records: edge })));
         }
-        keys.read_tls(&mut unread)?;
+        session.read_tls(&mut unread)?;
     }
 }
 
@@ -267,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_judged_as_rfc_6455_asks() {
+    fn handshake_is_validated_per_rfc_6455() {
         for (name, value, status) in [
             ("x", None, 101),
             ("sec-websocket-key", None, 400),
@@ -278,43 +290,44 @@ mod tests {
             ("sec-websocket-version", Some("8"), 426),
         ] {
             let request = request(Method::GET, (name, value));
-            assert!(asks_for_websocket(&request));
-            let got = match judge(request.method(), request.version(), request.headers()) {
+            assert!(is_websocket_upgrade(&request));
+            let got = match validate_handshake(request.method(), request.version(), request.headers()) {
                 Ok(accept) => {
                     assert_eq!(accept, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
                     101
                 }
-                Err(refusal) => refusal.response().status().as_u16(),
+                Err(error) => error.response().status().as_u16(),
             };
             assert_eq!(got, status, "{name}: {value:?}");
         }
     }
 
     #[test]
-    fn another_version_is_told_which_one_is_spoken_and_other_methods_which_is_allowed() {
+    fn rejections_name_the_supported_version_and_method() {
         let other = request(Method::GET, ("sec-websocket-version", Some("8")));
-        let refusal = judge(other.method(), other.version(), other.headers()).expect_err("refused").response();
-        assert_eq!(refusal.headers()["sec-websocket-version"], "13");
+        let error =
+            validate_handshake(other.method(), other.version(), other.headers()).expect_err("refused").response();
+        assert_eq!(error.headers()["sec-websocket-version"], "13");
         let post = request(Method::POST, ("x", None));
-        let refusal = judge(post.method(), post.version(), post.headers()).expect_err("refused").response();
-        assert_eq!((refusal.status().as_u16(), &refusal.headers()["allow"]), (405, &HeaderValue::from_static("GET")));
+        let error = validate_handshake(post.method(), post.version(), post.headers()).expect_err("refused").response();
+        assert_eq!((error.status().as_u16(), &error.headers()["allow"]), (405, &HeaderValue::from_static("GET")));
     }
 
     #[test]
-    fn only_a_whole_request_for_a_websocket_is_put_off_at_once() {
+    fn immediate_reject_needs_a_complete_upgrade_request() {
         let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
         let sent = format!("GET /r?where={{\"a\":1}} HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
-        let answer = put_off_at_once(sent.as_bytes()).expect("an answer");
-        let head = answer.strip_suffix(&CloseReason::NotNow.frame()[..]).expect("a close");
+        let response = immediate_upgrade_reject(sent.as_bytes()).expect("an answer");
+        let head = response.strip_suffix(&CloseReason::TryAgainLater.frame()[..]).expect("a close");
         assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
         for other in ["", &sent[..sent.len() - 2], sent.replace("WebSocket", "h2c").as_str()] {
-            assert_eq!(put_off_at_once(other.as_bytes()), None, "{other}");
+            assert_eq!(immediate_upgrade_reject(other.as_bytes()), None, "{other}");
         }
     }
 
     #[test]
-    fn another_protocol_is_no_websocket() {
-        assert!(!asks_for_websocket(&request(Method::GET, ("upgrade", Some("h2c")))));
-        assert!(!asks_for_websocket(&request(Method::GET, ("connection", Some("keep-alive")))));
+    fn other_upgrades_are_not_websockets() {
+        assert!(!is_websocket_upgrade(&request(Method::GET, ("upgrade", Some("h2c")))));
+        assert!(!is_websocket_upgrade(&request(Method::GET, ("connection", Some("keep-alive")))));
     }
 }

@@ -1,65 +1,66 @@
-//! What is known of all streams, in memory: the declarations, their pending operations, and the last look at each.
+//! In-memory state of the registry: declarations, pending operations and each stream's observed state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use super::judge::Accepted;
-use super::record::{Observed, Operation, Record, State, Status, now_s};
-use super::runtime::Admission;
-use super::store::Loaded;
+use super::judge::AcceptedMutation;
+use super::record::{ControlOperation, ObservedStreamState, OperationStatus, RegistryRecord, StreamObservation, now_s};
+use super::runtime::StreamAdmission;
+use super::store::RegistryContents;
 
-/// How long an operation that has failed counts towards `max_pending`. It stays pending until it succeeds, which may be never:
-/// if it counted all that time, a few wrong declarations would keep every other stream from being changed.
-pub(super) const FAILURE_COUNTS: Duration = Duration::from_mins(1);
+/// How long a failed operation counts towards `max_pending`. It stays pending until a retry succeeds, so without this
+/// limit a few bad declarations would block changes to all other streams.
+pub(super) const FAILURE_PENDING_PERIOD: Duration = Duration::from_mins(1);
 
-/// The streams and what is pending of them.
+/// In-memory view of all declared streams and their pending operations.
 #[derive(Default)]
-pub(super) struct Book {
-    pub(super) records: BTreeMap<String, Record>,
-    pub(super) observed: HashMap<String, Observed>,
+pub(super) struct RegistryState {
+    pub(super) records: BTreeMap<String, RegistryRecord>,
+    pub(super) observed: HashMap<String, StreamObservation>,
     /// Pending operations by id.
-    pub(super) pending: HashMap<String, Operation>,
-    /// When an operation of a stream has last failed, by the stream's name.
+    pub(super) pending: HashMap<String, ControlOperation>,
+    /// Time of each stream's last failed operation, by stream name.
     pub(super) failed_at: HashMap<String, Instant>,
-    /// The number of the last accepted change of any stream.
+    /// Revision of the collection, incremented by every accepted change to any stream.
     pub(super) collection: u64,
 }
 
-impl Book {
-    /// The book of a registry that was just opened: nothing has been looked at.
-    pub(super) fn new(loaded: Loaded) -> Self {
-        let mut book = Self { collection: loaded.collection, ..Self::default() };
+impl RegistryState {
+    /// Builds the state from a freshly opened database. Every stream starts as `Unknown`.
+    pub(super) fn new(loaded: RegistryContents) -> Self {
+        let mut state = Self { collection: loaded.collection, ..Self::default() };
         for operation in loaded.pending {
-            book.pending.insert(operation.id.clone(), operation);
+            state.pending.insert(operation.id.clone(), operation);
         }
         for record in loaded.records {
             let name = record.name.clone();
-            book.records.insert(name.clone(), record);
-            book.observe(&name, State::Unknown, None, None, false);
+            state.records.insert(name.clone(), record);
+            state.observe(&name, ObservedStreamState::Unknown, None, None, false);
         }
-        book
+        state
     }
 
-    pub(super) fn state(&self, name: &str) -> State {
-        self.observed.get(name).map_or(State::Unknown, |observed| observed.state)
+    pub(super) fn observed_state(&self, name: &str) -> ObservedStreamState {
+        self.observed.get(name).map_or(ObservedStreamState::Unknown, |observed| observed.state)
     }
 
-    pub(super) fn pending_of(&self, record: &Record) -> Option<&Operation> {
+    pub(super) fn pending_of(&self, record: &RegistryRecord) -> Option<&ControlOperation> {
         self.pending.get(record.pending.as_deref()?)
     }
 
-    /// Streams other than `name` with an operation that waits, runs, or has failed within [`FAILURE_COUNTS`].
+    /// Number of streams other than `name` with an operation that is queued, running, or failed within
+    /// [`FAILURE_PENDING_PERIOD`].
     pub(super) fn others_pending(&self, name: &str) -> usize {
-        let counts = |operation: &&Operation| {
-            operation.status != Status::Failed
-                || self.failed_at.get(&operation.name).is_some_and(|at| at.elapsed() < FAILURE_COUNTS)
+        let counts = |operation: &&ControlOperation| {
+            operation.status != OperationStatus::Failed
+                || self.failed_at.get(&operation.name).is_some_and(|at| at.elapsed() < FAILURE_PENDING_PERIOD)
         };
         self.pending.values().filter(|operation| operation.name != name).filter(counts).count()
     }
 
-    /// Takes an accepted change over. `children_ready` is what a stream that is new shows.
-    pub(super) fn accept(&mut self, accepted: Accepted, children_ready: bool) {
-        let Accepted { record, operation, no_op } = accepted;
+    /// Applies an accepted mutation. `children_ready` is the initial value for a newly declared stream.
+    pub(super) fn accept(&mut self, accepted: AcceptedMutation, children_ready: bool) {
+        let AcceptedMutation { record, operation, no_op } = accepted;
         let name = record.name.clone();
         let before = self.records.insert(name.clone(), record);
         if let Some(replaced) = before.and_then(|before| before.pending) {
@@ -70,27 +71,30 @@ impl Book {
         }
         self.pending.insert(operation.id.clone(), operation);
         self.collection += 1;
-        // Looked at again, because the revision is another one.
+        // Refresh the observation so that it carries the new revision.
         match self.observed.get(&name).cloned() {
-            // A failure keeps its revision, or it could not be told from a failure of this operation.
-            Some(Observed { state: State::TransitionFailed | State::RecoveryFailed, .. }) => {}
-            Some(seen) => {
-                let admission = Admission { read: seen.read_admission, write: seen.write_admission };
-                self.observe(&name, seen.state, seen.generation, Some(admission), seen.children_ready);
+            // A failed state keeps its old revision, or it would look like a failure of the new operation.
+            Some(StreamObservation {
+                state: ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed,
+                ..
+            }) => {}
+            Some(previous) => {
+                let admission = StreamAdmission { read: previous.read_admission, write: previous.write_admission };
+                self.observe(&name, previous.state, previous.generation, Some(admission), previous.children_ready);
             }
-            None => self.observe(&name, State::Unknown, None, None, children_ready),
+            None => self.observe(&name, ObservedStreamState::Unknown, None, None, children_ready),
         }
     }
 
-    /// Takes over what has become of a stream, and of its operation.
-    pub(super) fn update(&mut self, record: Record, operation: Option<Operation>) {
+    /// Stores an updated record and the new status of its operation.
+    pub(super) fn update(&mut self, record: RegistryRecord, operation: Option<ControlOperation>) {
         self.records.insert(record.name.clone(), record);
         if let Some(operation) = operation {
-            if operation.status == Status::Failed {
+            if operation.status == OperationStatus::Failed {
                 self.failed_at.insert(operation.name.clone(), Instant::now());
             }
             match operation.status {
-                Status::Succeeded => {
+                OperationStatus::Succeeded => {
                     self.pending.remove(&operation.id);
                 }
                 _ => {
@@ -100,18 +104,18 @@ impl Book {
         }
     }
 
-    /// Notes what a stream is seen to be now.
+    /// Records the current observed state of a stream.
     pub(super) fn observe(
         &mut self,
         name: &str,
-        state: State,
+        state: ObservedStreamState,
         generation: Option<u64>,
-        admission: Option<Admission>,
+        admission: Option<StreamAdmission>,
         children_ready: bool,
     ) {
         let revision = self.records.get(name).map_or(0, |record| record.revision);
-        let admission = admission.unwrap_or(Admission { read: false, write: false });
-        let observed = Observed {
+        let admission = admission.unwrap_or(StreamAdmission { read: false, write: false });
+        let observed = StreamObservation {
             state,
             generation,
             revision,

@@ -1,36 +1,36 @@
-//! Where a listing goes on (wire.md section 11.3): the state of the collection and the last name shown.
+//! Pagination cursor of `GET /control/v1/streams`.
 
 use data_encoding::BASE64URL;
 use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 
 use super::definition::text;
 
-/// A place in the list of streams.
+/// Position in the list of declared streams, valid for one revision of the collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cursor {
-    /// The revision of the collection it was made for.
+pub struct ListCursor {
+    /// Revision of the collection for which the cursor was issued.
     pub collection: u64,
-    /// The last name before it.
+    /// Last stream name on the previous page.
     pub after: String,
 }
 
-impl Cursor {
-    /// The cursor as callers get it: `[8, "a"]`, with the space.
+impl ListCursor {
+    /// Encodes the cursor as URL-safe base64 of a JSON array such as `[8, "a"]`, including the space.
     #[must_use]
-    pub fn to_text(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         BASE64URL.encode(format!("[{}, {}]", self.collection, text(&self.after).to_text()).as_bytes())
     }
 
-    /// Reads a cursor; `None` if it is none. More padding than it needs does no harm.
+    /// Decodes a cursor, or returns `None` if it is malformed. Excess padding is accepted.
     #[must_use]
-    pub fn parse(cursor: &str) -> Option<Self> {
+    pub(crate) fn parse(cursor: &str) -> Option<Self> {
         let padded = cursor.trim_end_matches('=').len().next_multiple_of(4);
         let bytes = BASE64URL.decode(cursor.as_bytes().get(..padded)?).ok()?;
         match json::parse(&bytes).ok()? {
-            Json::Array(parts) => match parts.as_slice() {
-                // No collection ever has the revision that stands for a negative one.
-                [Json::Int(collection), Json::String(after)] => {
+            JsonValue::Array(parts) => match parts.as_slice() {
+                // A negative revision becomes `u64::MAX`, which matches no collection.
+                [JsonValue::Int(collection), JsonValue::String(after)] => {
                     Some(Self { collection: u64::try_from(*collection).unwrap_or(u64::MAX), after: after.clone() })
                 }
                 _ => None,
@@ -45,34 +45,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_comes_back_as_it_went() {
-        let cursor = Cursor { collection: 7, after: "a-1".to_owned() };
+    fn cursor_round_trips() {
+        let cursor = ListCursor { collection: 7, after: "a-1".to_owned() };
         assert_eq!(BASE64URL.decode(cursor.to_text().as_bytes()).expect("base64"), br#"[7, "a-1"]"#);
-        assert_eq!(Cursor::parse(&cursor.to_text()), Some(cursor));
-        // Other encoders leave no space, or pad too much.
+        assert_eq!(ListCursor::parse(&cursor.to_text()), Some(cursor));
+        // Other encoders omit the space or add excess padding.
         for fine in ["WzcsImIiXQ==", "WzcsImIiXQ===", "WzcsICJiIl0=", "WzcsICJiIl0=="] {
-            assert_eq!(Cursor::parse(fine).map(|cursor| cursor.after).as_deref(), Some("b"), "{fine}");
+            assert_eq!(ListCursor::parse(fine).map(|cursor| cursor.after).as_deref(), Some("b"), "{fine}");
         }
-        assert_eq!(Cursor::parse("Wy0xLCJhIl0=").map(|cursor| cursor.collection), Some(u64::MAX));
+        assert_eq!(ListCursor::parse("Wy0xLCJhIl0=").map(|cursor| cursor.collection), Some(u64::MAX));
         for bad in ["", "zz", "!", "WzFd", "WzEsMl0=", "WzcsImIiXQ", "WzcsImIiXQ=", "eyJhIjoxfQ=="] {
-            assert_eq!(Cursor::parse(bad), None, "{bad}");
+            assert_eq!(ListCursor::parse(bad), None, "{bad}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn any_cursor_comes_back_and_a_damaged_one_is_judged(
+        fn any_cursor_round_trips_and_corrupt_ones_never_panic(
             collection in 0..u64::MAX / 2,
             after in "[ -~é\n]{0,12}",
             kept in 0..60_usize,
             end in "[A-Za-z0-9_=é-]{0,6}",
         ) {
-            let cursor = Cursor { collection, after };
+            let cursor = ListCursor { collection, after };
             let mut written = cursor.to_text();
-            assert_eq!(Cursor::parse(&written), Some(cursor));
+            assert_eq!(ListCursor::parse(&written), Some(cursor));
             written.truncate(kept);
             written.push_str(&end);
-            let _ = Cursor::parse(&written);
+            let _ = ListCursor::parse(&written);
         }
     }
 }

@@ -1,27 +1,27 @@
-//! A declaration of a stream (wire.md section 11.6): read from a request, checked, and written back as it was.
+//! Parsing, validation and serialization of stream declarations (`docs/reference/http-api.md`, "Declarations").
 
 use std::collections::BTreeMap;
 
 use streamcast_proto::schema::Schema;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 
-use super::fault::Fault;
-use super::profile::Profile;
+use super::fault::ControlApiError;
+use super::profile::StorageProfile;
 
-/// What `max_replay` is when nobody says.
-const MAX_REPLAY_ROWS: u64 = 100_000;
+/// Default value of `max_replay`.
+const DEFAULT_MAX_REPLAY_ROWS: u64 = 100_000;
 
-/// Whether a stream may be created by serving it.
+/// Whether serving a declared stream may create it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Initialization {
-    /// No: its log has to be there.
+pub enum InitializationMode {
+    /// The stream must already exist in the data root.
     OpenExisting,
-    /// Yes, once.
+    /// The stream is created the first time it is served, and never recreated.
     CreateIfAbsent,
 }
 
-impl Initialization {
-    fn word(self) -> &'static str {
+impl InitializationMode {
+    fn as_str(self) -> &'static str {
         match self {
             Self::OpenExisting => "open_existing",
             Self::CreateIfAbsent => "create_if_absent",
@@ -29,101 +29,110 @@ impl Initialization {
     }
 }
 
-/// The bounds of a managed stream, as they were declared: 1 at least.
+/// Backlog and size limits of a declared stream. Each is at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DefinitionLimits {
-    /// Frames a subscriber may be behind.
+pub struct StreamDefinitionLimits {
+    /// Maximum number of frames that a subscriber may lag behind.
     pub max_backlog: i64,
-    /// Rows of all publishers that may wait for the writer.
+    /// Maximum number of rows from all publishers waiting for the writer.
     pub max_inbound: i64,
-    /// Replies one publisher may be owed.
+    /// Maximum number of unacknowledged frames per publisher.
     pub max_in_flight: i64,
-    /// The largest publish frame, in bytes.
+    /// Maximum size of a publish frame in bytes.
     pub max_message_bytes: u32,
 }
 
-/// A checked declaration with its defaults filled in.
+/// A validated stream declaration with its defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Definition {
-    /// The schema exactly as it was submitted.
-    pub schema: Json,
-    /// Columns the tables are sorted by.
+pub struct StreamDefinition {
+    /// The stream's JSON Schema, exactly as submitted.
+    pub schema: JsonValue,
+    /// Columns by which the Iceberg tables are sorted.
     pub sort_by: Vec<String>,
-    /// A profile of the host.
+    /// Name of a storage profile in the broker's configuration.
     pub storage_profile: String,
-    /// Whether serving may create the stream.
-    pub initialization: Initialization,
-    /// Whether publishers may name themselves (wire.md section 5).
+    /// Whether serving the stream may create it.
+    pub initialization: InitializationMode,
+    /// Whether publishers may use ids and sequence numbers (`docs/reference/protocol.md`, "Exactly once").
     pub exactly_once: bool,
-    /// Whether a replay may read published tables (wire.md section 7.1).
+    /// Whether replays may read from the Iceberg table.
     pub replay_published: bool,
-    /// Whether frames may share a transaction.
+    /// Whether frames of several publishers may share a transaction.
     pub group_commit: bool,
-    /// The most rows a replay may reach back; `None` for any number.
+    /// Maximum number of rows that a replay may reach back; `None` for no limit.
     pub max_replay: Option<u64>,
-    /// Bounds.
-    pub limits: DefinitionLimits,
+    /// Backlog and size limits of the stream.
+    pub limits: StreamDefinitionLimits,
 }
 
-/// What a declaration is checked against: the host's side of it.
+/// The broker settings against which stream declarations are validated.
 #[derive(Debug, Clone)]
-pub struct Rules {
-    /// The storage profiles by name.
-    pub profiles: BTreeMap<String, Profile>,
-    /// The largest message of any connection, in bytes.
+pub struct DefinitionRules {
+    /// Configured storage profiles by name.
+    pub profiles: BTreeMap<String, StorageProfile>,
+    /// Maximum size of a WebSocket message in bytes, which caps `max_message_bytes`.
     pub transport_max_bytes: u32,
 }
 
-impl Definition {
-    /// Reads and checks a declaration.
+impl StreamDefinition {
+    /// Parses and validates a declaration.
     ///
     /// # Errors
-    /// [`Fault::InvalidDeclaration`] for anything that section 11.6 does not name.
-    pub fn read(body: &Json, rules: &Rules) -> Result<Self, Fault> {
-        Reader { body, rules: Some(rules) }.read().ok_or(Fault::InvalidDeclaration)
+    /// [`ControlApiError::InvalidDeclaration`] for an unknown key or an invalid value.
+    pub(crate) fn parse(body: &JsonValue, rules: &DefinitionRules) -> Result<Self, ControlApiError> {
+        DefinitionParser { body, rules: Some(rules) }.parse().ok_or(ControlApiError::InvalidDeclaration)
     }
 
-    /// Reads a definition that was checked when it was kept, whatever the host's rules are by now.
+    /// Parses a stored declaration without checking it against the current configuration. Returns `None` if it is
+    /// malformed.
     #[must_use]
-    pub fn read_kept(body: &Json) -> Option<Self> {
-        Reader { body, rules: None }.read()
+    pub(crate) fn parse_stored(body: &JsonValue) -> Option<Self> {
+        DefinitionParser { body, rules: None }.parse()
     }
 
-    /// The schema as a plain JSON value, key order kept.
+    /// Returns the schema as a serde value, preserving key order.
     #[must_use]
     pub fn schema_value(&self) -> serde_json::Value {
         self.schema.to_value()
     }
 
-    /// The definition as it is shown and stored, in the order of section 11.3.
+    /// Serializes the declaration for responses and for storage, with keys in the documented order.
     #[must_use]
-    pub fn to_json(&self) -> Json {
+    pub(crate) fn to_json(&self) -> JsonValue {
         let limits = [
             ("max_backlog", self.limits.max_backlog),
             ("max_inbound", self.limits.max_inbound),
             ("max_in_flight", self.limits.max_in_flight),
             ("max_message_bytes", i64::from(self.limits.max_message_bytes)),
         ];
-        let limits = limits.map(|(key, value)| (key.to_owned(), Json::Int(value)));
+        let limits = limits.map(|(key, value)| (key.to_owned(), JsonValue::Int(value)));
         object([
             ("schema", self.schema.clone()),
             ("sort_by", names(&self.sort_by)),
             ("storage_profile", text(&self.storage_profile)),
-            ("initialization", text(self.initialization.word())),
-            ("exactly_once", Json::Bool(self.exactly_once)),
-            ("replay_published", Json::Bool(self.replay_published)),
-            ("group_commit", Json::Bool(self.group_commit)),
-            ("max_replay", self.max_replay.map_or(Json::Null, |rows| Json::Int(rows.try_into().unwrap_or(i64::MAX)))),
-            ("limits", Json::Object(limits.into())),
+            ("initialization", text(self.initialization.as_str())),
+            ("exactly_once", JsonValue::Bool(self.exactly_once)),
+            ("replay_published", JsonValue::Bool(self.replay_published)),
+            ("group_commit", JsonValue::Bool(self.group_commit)),
+            (
+                "max_replay",
+                self.max_replay.map_or(JsonValue::Null, |rows| JsonValue::Int(rows.try_into().unwrap_or(i64::MAX))),
+            ),
+            ("limits", JsonValue::Object(limits.into())),
         ])
     }
 
-    /// The definition with another schema and order, checked again.
+    /// Returns this declaration with a new schema and sort order, validated again.
     ///
     /// # Errors
-    /// [`Fault::InvalidDeclaration`] if it is not one.
-    pub fn migrated(&self, schema: &Json, sort_by: &Json, rules: &Rules) -> Result<Self, Fault> {
-        let Json::Object(mut members) = self.to_json() else { return Err(Fault::InternalError) };
+    /// [`ControlApiError::InvalidDeclaration`] if the result is invalid.
+    pub(crate) fn migrated(
+        &self,
+        schema: &JsonValue,
+        sort_by: &JsonValue,
+        rules: &DefinitionRules,
+    ) -> Result<Self, ControlApiError> {
+        let JsonValue::Object(mut members) = self.to_json() else { return Err(ControlApiError::InternalError) };
         for (key, value) in &mut members {
             match key.as_str() {
                 "schema" => *value = schema.clone(),
@@ -131,12 +140,13 @@ impl Definition {
                 _ => {}
             }
         }
-        // Its limits stay, whatever the ceiling is by now: connections have the lower of the two.
-        Self::read(&Json::Object(members), &Rules { transport_max_bytes: u32::MAX, ..rules.clone() })
+        // Keep the limits even if `transport_max_bytes` has been lowered since; connections use the smaller of the two.
+        Self::parse(&JsonValue::Object(members), &DefinitionRules { transport_max_bytes: u32::MAX, ..rules.clone() })
     }
 }
 
-/// The keys of a declaration. All are stored, so a new one needs a new format of the registry: earlier versions would call it damaged.
+/// The keys of a declaration. All are stored, so adding one needs a new registry format: older versions would report
+/// the row as corrupt.
 const KEYS: [&str; 9] = [
     "schema",
     "sort_by",
@@ -149,20 +159,20 @@ const KEYS: [&str; 9] = [
     "limits",
 ];
 
-struct Reader<'a> {
-    body: &'a Json,
-    /// `None` for what was checked before.
-    rules: Option<&'a Rules>,
+struct DefinitionParser<'a> {
+    body: &'a JsonValue,
+    /// `None` for a stored declaration, which was validated when it was accepted.
+    rules: Option<&'a DefinitionRules>,
 }
 
-impl Reader<'_> {
-    fn read(&self) -> Option<Definition> {
-        let Json::Object(members) = self.body else { return None };
+impl DefinitionParser<'_> {
+    fn parse(&self) -> Option<StreamDefinition> {
+        let JsonValue::Object(members) = self.body else { return None };
         if members.iter().any(|(key, _)| !KEYS.contains(&key.as_str())) {
             return None;
         }
         let schema = self.get("schema")?.clone();
-        let Json::String(storage_profile) = self.get("storage_profile")? else { return None };
+        let JsonValue::String(storage_profile) = self.get("storage_profile")? else { return None };
         let compiled = match self.rules {
             Some(rules) => {
                 rules.profiles.get(storage_profile)?;
@@ -170,7 +180,7 @@ impl Reader<'_> {
             }
             None => None,
         };
-        Some(Definition {
+        Some(StreamDefinition {
             sort_by: self.sort_by(compiled.as_ref())?,
             storage_profile: storage_profile.clone(),
             initialization: self.initialization()?,
@@ -183,27 +193,27 @@ impl Reader<'_> {
         })
     }
 
-    fn get(&self, key: &str) -> Option<&Json> {
-        member(self.body, key)
+    fn get(&self, key: &str) -> Option<&JsonValue> {
+        json_member(self.body, key)
     }
 
     fn sort_by(&self, schema: Option<&Schema>) -> Option<Vec<String>> {
         let Some(found) = self.get("sort_by") else { return Some(Vec::new()) };
-        let Json::Array(items) = found else { return None };
+        let JsonValue::Array(items) = found else { return None };
         let mut columns = Vec::new();
         for item in items {
-            let Json::String(column) = item else { return None };
+            let JsonValue::String(column) = item else { return None };
             columns.push(column.clone());
         }
-        Some(columns).filter(|columns| schema.is_none_or(|schema| schema.sort_problem(columns).is_none()))
+        Some(columns).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
     }
 
-    fn initialization(&self) -> Option<Initialization> {
+    fn initialization(&self) -> Option<InitializationMode> {
         match self.get("initialization") {
-            None => Some(Initialization::OpenExisting),
-            Some(Json::String(word)) => [Initialization::OpenExisting, Initialization::CreateIfAbsent]
+            None => Some(InitializationMode::OpenExisting),
+            Some(JsonValue::String(word)) => [InitializationMode::OpenExisting, InitializationMode::CreateIfAbsent]
                 .into_iter()
-                .find(|candidate| candidate.word() == word),
+                .find(|candidate| candidate.as_str() == word),
             Some(_) => None,
         }
     }
@@ -211,28 +221,32 @@ impl Reader<'_> {
     fn flag(&self, key: &str, default: bool) -> Option<bool> {
         match self.get(key) {
             None => Some(default),
-            Some(Json::Bool(flag)) => Some(*flag),
+            Some(JsonValue::Bool(flag)) => Some(*flag),
             Some(_) => None,
         }
     }
 
     fn max_replay(&self) -> Option<Option<u64>> {
         match self.get("max_replay") {
-            None => Some(Some(MAX_REPLAY_ROWS)),
-            Some(Json::Null) => Some(None),
-            Some(Json::Int(rows)) => u64::try_from(*rows).ok().map(Some),
+            None => Some(Some(DEFAULT_MAX_REPLAY_ROWS)),
+            Some(JsonValue::Null) => Some(None),
+            Some(JsonValue::Int(rows)) => u64::try_from(*rows).ok().map(Some),
             Some(_) => None,
         }
     }
 
-    fn limits(&self) -> Option<DefinitionLimits> {
+    fn limits(&self) -> Option<StreamDefinitionLimits> {
         let ceiling = self.rules.map_or(u32::MAX, |rules| rules.transport_max_bytes);
-        let mut limits =
-            DefinitionLimits { max_backlog: 8_192, max_inbound: 65_536, max_in_flight: 64, max_message_bytes: ceiling };
+        let mut limits = StreamDefinitionLimits {
+            max_backlog: 8_192,
+            max_inbound: 65_536,
+            max_in_flight: 64,
+            max_message_bytes: ceiling,
+        };
         let Some(found) = self.get("limits") else { return Some(limits) };
-        let Json::Object(members) = found else { return None };
+        let JsonValue::Object(members) = found else { return None };
         for (key, value) in members {
-            let Json::Int(value) = value else { return None };
+            let JsonValue::Int(value) = value else { return None };
             let value = Some(*value).filter(|value| *value >= 1)?;
             match key.as_str() {
                 "max_backlog" => limits.max_backlog = value,
@@ -248,23 +262,23 @@ impl Reader<'_> {
     }
 }
 
-/// The value of a member of an object; `None` for everything else.
+/// Returns the member `key` of a JSON object, or `None` if it is absent or `json` is not an object.
 #[must_use]
-pub fn member<'a>(json: &'a Json, key: &str) -> Option<&'a Json> {
-    let Json::Object(members) = json else { return None };
+pub fn json_member<'a>(json: &'a JsonValue, key: &str) -> Option<&'a JsonValue> {
+    let JsonValue::Object(members) = json else { return None };
     members.iter().find(|(known, _)| known == key).map(|(_, value)| value)
 }
 
-/// An object of the given members.
-pub(super) fn object<const N: usize>(members: [(&str, Json); N]) -> Json {
-    Json::Object(members.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+/// Builds a JSON object from key-value pairs.
+pub(super) fn object<const N: usize>(members: [(&str, JsonValue); N]) -> JsonValue {
+    JsonValue::Object(members.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-/// A string.
-pub(super) fn text(text: &str) -> Json {
-    Json::String(text.to_owned())
+/// Builds a JSON string.
+pub(super) fn text(text: &str) -> JsonValue {
+    JsonValue::String(text.to_owned())
 }
 
-fn names(names: &[String]) -> Json {
-    Json::Array(names.iter().map(|name| text(name)).collect())
+fn names(names: &[String]) -> JsonValue {
+    JsonValue::Array(names.iter().map(|name| text(name)).collect())
 }

@@ -1,61 +1,61 @@
-//! Why the registry cannot be opened or written.
+//! Errors of opening and writing the registry database.
 
 use std::path::PathBuf;
 
-/// Why the registry cannot be opened or written.
+/// Failure to open, read or write the registry.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// SQLite refused.
+    /// An SQLite call failed.
     #[error("cannot {action} of the registry {}: {source}", .path.display())]
     Sql {
-        /// What was being done.
+        /// The action that failed, as a verb phrase.
         action: &'static str,
-        /// The database.
+        /// Path of the registry database.
         path: PathBuf,
-        /// What SQLite said.
+        /// The error that SQLite returned.
         source: rusqlite::Error,
     },
-    /// What the last process has left cannot be made sure of.
+    /// The WAL left by the previous process could not be made durable.
     #[error(transparent)]
-    Unsynced(#[from] streamcast_journal::vfs::Unsynced),
-    /// The file is something else, or was written by a later program.
+    Unsynced(#[from] streamcast_journal::vfs::WalSyncError),
+    /// The file is not a registry, or has a newer format.
     #[error("{} is not a registry that this program can read: {what}", .path.display())]
-    Foreign {
-        /// The file.
+    NotARegistry {
+        /// Path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of what the file is instead.
         what: String,
     },
-    /// The registry belongs to another broker.
+    /// The registry was created by a broker with a different `broker_id`.
     #[error(
         "the registry {} belongs to the broker {recorded:?}, and this one is called {configured:?}; set broker_id to the former, or move the registry away",
         .path.display()
     )]
-    OtherBroker {
-        /// The database.
+    BrokerIdMismatch {
+        /// Path of the registry database.
         path: PathBuf,
-        /// The name in it.
+        /// The `broker_id` stored in the registry.
         recorded: String,
-        /// The name in the configuration.
+        /// The `broker_id` in the configuration.
         configured: String,
     },
-    /// A row makes no sense.
+    /// A row of the registry cannot be parsed or refers to a missing row.
     #[error("the registry {} is damaged: {what}; restore it from a backup", .path.display())]
-    Damaged {
-        /// The database.
+    Corrupt {
+        /// Path of the registry database.
         path: PathBuf,
-        /// Which row and why.
+        /// Description of the corrupt row.
         what: String,
     },
-    /// A stream is in the configuration file and in the registry.
+    /// A stream is declared both in the configuration file and in the registry.
     #[error(
         "stream {name:?} is declared in the configuration and in the registry; rename it in the configuration, or take it out of the registry with `streamcast-uring undeclare`"
     )]
-    Twice {
-        /// The name.
+    DuplicateStream {
+        /// Name of the stream.
         name: String,
     },
-    /// The thread for operations did not start.
+    /// The registry's worker thread could not be started.
     #[error("the registry's thread cannot start: {0}; raise the limit on processes (`ulimit -u`)")]
     Thread(std::io::Error),
 }

@@ -1,86 +1,86 @@
-//! Why a control call is refused (wire.md section 11): one status and one code each.
+//! Error statuses and codes of the control API (`docs/reference/http-api.md`, "Control API errors").
 
-/// A refusal. The message for people is the code with spaces; nothing else of the inside is told.
+/// Reason why a control API request is rejected. Clients get only the status and code, never internal details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Fault {
-    /// Nobody is asking.
+pub enum ControlApiError {
+    /// The request has no valid credentials.
     AuthenticationRequired,
-    /// The principal may not.
+    /// The principal lacks the required grant.
     Forbidden,
-    /// Starting or ending, or the system refuses a write or a thread.
+    /// The broker is starting or shutting down, or a disk write or thread spawn failed.
     BrokerUnavailable,
-    /// A mutation with a query. None knows one, and it may have been meant as a safeguard.
+    /// A mutation has a query string. None is supported, and ignoring one could defeat a safeguard the client intended.
     QueryNotAllowed,
-    /// A mutation without a key.
+    /// A mutation has no `Idempotency-Key` header.
     IdempotencyKeyRequired,
-    /// A key outside 1 to 128 visible ASCII characters.
+    /// The idempotency key is not 1 to 128 visible ASCII characters.
     InvalidIdempotencyKey,
-    /// Another media type.
+    /// The `Content-Type` is not `application/json`.
     JsonRequired,
-    /// A compressed body, or one that is coded otherwise.
+    /// The body has a `Content-Encoding` other than `identity`.
     IdentityEncodingRequired,
-    /// More bytes than `control_max_bytes`.
+    /// The body is larger than `control_max_bytes`.
     BodyTooLarge,
-    /// Not JSON, or JSON that says something twice.
+    /// The body is not valid JSON or has a duplicate key.
     InvalidJson,
-    /// As many calls under way as allowed.
+    /// `max_pending` mutations are already being processed.
     ControlBusy,
-    /// No more calls, because the broker ends.
+    /// The registry accepts no more mutations because the broker is shutting down.
     ControlEnded,
-    /// The name is that of a stream of the configuration.
+    /// The name belongs to a stream in the configuration file.
     StaticStream,
-    /// There is no registry.
+    /// The broker has no registry configured.
     ManagementDisabled,
-    /// The key was used for another request.
+    /// The idempotency key was already used for a different request.
     IdempotencyMismatch,
-    /// The broker ends.
+    /// Shutdown began while the mutation was being validated.
     BrokerStopping,
-    /// The name is outside the grammar of managed names.
+    /// The name is not valid for a declared stream.
     InvalidName,
-    /// No such declaration.
+    /// No stream with this name is declared.
     UnknownStream,
-    /// No such operation.
+    /// No operation has this id.
     UnknownOperation,
-    /// The call has to say which state it is meant for.
+    /// The mutation lacks the required `If-Match` or `If-None-Match` header.
     PreconditionRequired,
-    /// The state is another one.
+    /// The precondition header does not match the stream's current revision.
     PreconditionFailed,
-    /// An operation is under way, or has failed and waits for its retry.
+    /// The stream has an operation in progress, or a failed one that must be retried first.
     TransitionPending,
-    /// A declaration that breaks section 11.6.
+    /// The declaration has an unknown key or an invalid value.
     InvalidDeclaration,
-    /// The stream's history may not be begun anew, migrated or ended.
+    /// The stream has a history guard and cannot be recreated, migrated or retired.
     HistoryPrefixProtected,
-    /// Only a stopped stream can be changed so.
+    /// The change requires the stream to be stopped.
     MustBeStopped,
-    /// The change is one of the columns.
+    /// The schema or sort order can be changed only by a migration.
     MigrationRequired,
-    /// A stream keeps the storage it began on.
+    /// The storage location of an existing stream cannot be changed.
     ImmutableStorage,
-    /// Not a wish for a state.
+    /// The body is not a valid desired state.
     InvalidDesired,
-    /// A retired stream stays retired.
+    /// A retired stream cannot be set to another state.
     RetiredStream,
-    /// The stream was never served.
+    /// The stream cannot be retired because it has never been served.
     UnboundStream,
-    /// Not a migration.
+    /// The body is not a valid migration request.
     InvalidMigration,
-    /// The stream is another one.
+    /// The stream's UUID differs from the expected one.
     IdentityMismatch,
-    /// As many operations pending as allowed.
+    /// `max_pending` other streams already have a pending operation.
     OperationQueueFull,
-    /// Unknown parameter, or one out of range.
+    /// A listing parameter is unknown or out of range.
     InvalidPagination,
-    /// The list is another one since the cursor was made.
+    /// The set of declarations has changed since the cursor was issued.
     CollectionChanged,
-    /// The host gave the storage profile another revision.
+    /// The stream's storage profile was removed from the configuration or has a different revision.
     ProfileRevisionChanged,
-    /// A defect, or a disk that fails.
+    /// A bug, or an unexpected database error.
     InternalError,
 }
 
-impl Fault {
-    /// Every refusal.
+impl ControlApiError {
+    /// All variants, for checking that each is documented.
     #[cfg(test)]
     pub(crate) const ALL: [Self; 37] = [
         Self::AuthenticationRequired,
@@ -122,9 +122,9 @@ impl Fault {
         Self::InternalError,
     ];
 
-    /// The HTTP status and the code of the envelope.
+    /// Returns the HTTP status and the error code.
     #[must_use]
-    pub fn answer(self) -> (u16, &'static str) {
+    pub(crate) fn status_and_code(self) -> (u16, &'static str) {
         match self {
             Self::AuthenticationRequired => (401, "authentication_required"),
             Self::Forbidden => (403, "forbidden"),
@@ -166,23 +166,23 @@ impl Fault {
         }
     }
 
-    /// The HTTP status.
+    /// Returns the HTTP status.
     #[must_use]
-    pub fn status(self) -> u16 {
-        self.answer().0
+    pub(crate) fn status(self) -> u16 {
+        self.status_and_code().0
     }
 
-    /// The code of the envelope.
+    /// Returns the stable error code.
     #[must_use]
-    pub fn code(self) -> &'static str {
-        self.answer().1
+    pub(crate) fn code(self) -> &'static str {
+        self.status_and_code().1
     }
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for ControlApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.code().replace('_', " "))
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for ControlApiError {}

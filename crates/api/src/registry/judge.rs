@@ -1,255 +1,286 @@
-//! Whether a change is accepted (wire.md section 11.4, checks 10 to 15): a function of the call and of what is known.
+//! Decides whether a control API mutation is accepted, as a pure function of the request and the registry state
+//! (`docs/reference/http-api.md`, "Operations").
 
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 use streamcast_proto::stream::name::check_durable_name;
 use streamcast_proto::wire::target;
 
-use super::definition::{Definition, Rules, member};
-use super::fault::Fault;
-use super::record::{Desired, Kind, Operation, Record, State, Status};
+use super::definition::{DefinitionRules, StreamDefinition, json_member};
+use super::fault::ControlApiError;
+use super::record::{
+    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+};
 
-/// Levels of JSON in a new schema. It is listed as it was sent, to readers whose parsers stop earlier than ours.
-const MAX_SCHEMA_LEVELS: usize = 128;
+/// Maximum JSON nesting depth of a new schema. Listings return schemas verbatim, and many clients' parsers have low
+/// depth limits.
+const MAX_SCHEMA_DEPTH: usize = 128;
 
-/// A call that is well-formed and comes from somebody who may.
+/// An authorized, syntactically valid request to change one stream.
 #[derive(Debug, Clone, Copy)]
-pub struct Change<'a> {
-    /// The stream.
+pub struct StreamMutation<'a> {
+    /// Name of the stream.
     pub name: &'a str,
-    /// What is to be changed.
-    pub kind: Kind,
-    /// The body.
-    pub body: &'a Json,
-    /// The field `If-Match`, if sent.
+    /// Whether the request changes the declaration or the desired state, or migrates the stream.
+    pub kind: OperationKind,
+    /// Parsed request body.
+    pub body: &'a JsonValue,
+    /// Value of the `If-Match` header, if sent.
     pub if_match: Option<&'a str>,
-    /// The field `If-None-Match`, if sent.
+    /// Value of the `If-None-Match` header, if sent.
     pub if_none_match: Option<&'a str>,
 }
 
-/// Everything that is known when a call is judged.
+/// Snapshot of the registry state against which a mutation is validated.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
-    /// The host's side of declarations.
-    pub rules: &'a Rules,
-    /// Whether the stream's history may not be begun anew, migrated or ended.
-    pub guarded: bool,
-    /// The stream, if it is declared.
-    pub record: Option<&'a Record>,
-    /// Its pending operation.
-    pub pending: Option<&'a Operation>,
-    /// What it was last seen to be.
-    pub state: State,
-    /// Other streams with a pending operation, but for those that have failed long ago.
+pub struct MutationContext<'a> {
+    /// Storage profiles and size limit from the configuration.
+    pub rules: &'a DefinitionRules,
+    /// True if the stream may not be recreated, migrated or retired.
+    pub has_history_guard: bool,
+    /// The stream's record, if it is declared.
+    pub record: Option<&'a RegistryRecord>,
+    /// The stream's pending operation, if any.
+    pub pending: Option<&'a ControlOperation>,
+    /// The stream's last observed state.
+    pub state: ObservedStreamState,
+    /// Number of other streams with a pending operation, excluding old failures.
     pub others_pending: usize,
-    /// How many may have one.
+    /// Maximum number of streams with a pending operation.
     pub max_pending: usize,
-    /// Whether no more changes are taken.
+    /// True once the broker has begun shutting down.
     pub closing: bool,
 }
 
-/// An accepted change.
+/// The record and operation that result from a valid mutation.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Accepted {
-    /// The stream with it.
-    pub record: Record,
-    /// The operation.
-    pub operation: Operation,
-    /// Whether nothing changes: the stream is already what it shall be.
+pub struct AcceptedMutation {
+    /// The stream's record after the mutation.
+    pub record: RegistryRecord,
+    /// The operation that carries out the mutation.
+    pub operation: ControlOperation,
+    /// True if the stream is already in the requested state, so that nothing has to run.
     pub no_op: bool,
 }
 
-/// Judges a change; `operation_id` names the operation that comes of it.
+/// Validates a mutation and computes the resulting record and operation, which gets the id `operation_id`.
 ///
 /// # Errors
-/// The first check that fails.
-pub fn judge(change: Change<'_>, known: Known<'_>, operation_id: String) -> Result<Accepted, Fault> {
-    if known.closing {
-        return Err(Fault::BrokerStopping);
+/// The error of the first check that fails.
+pub fn validate_mutation(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    operation_id: String,
+) -> Result<AcceptedMutation, ControlApiError> {
+    if context.closing {
+        return Err(ControlApiError::BrokerStopping);
     }
-    if !is_managed_name(change.name) {
-        return Err(Fault::InvalidName);
+    if !is_managed_name(mutation.name) {
+        return Err(ControlApiError::InvalidName);
     }
-    let mut record = match known.record {
-        None => create(change, known)?,
-        Some(record) => alter(change, known, record.clone())?,
+    let mut record = match context.record {
+        None => create(mutation, context)?,
+        Some(record) => update(mutation, context, record.clone())?,
     };
-    check_levels(change, known)?;
-    if known.others_pending >= known.max_pending {
-        return Err(Fault::OperationQueueFull);
+    check_schema_depth(mutation, context)?;
+    if context.others_pending >= context.max_pending {
+        return Err(ControlApiError::OperationQueueFull);
     }
-    let no_op = change.kind != Kind::Migration
-        && known.state.is(record.desired)
-        && known.record.is_some_and(|before| {
-            before.desired == record.desired && same(&before.definition.to_json(), &record.definition.to_json())
+    let no_op = mutation.kind != OperationKind::Migration
+        && context.state.satisfies(record.desired)
+        && context.record.is_some_and(|before| {
+            before.desired == record.desired && same_text(&before.definition.to_json(), &record.definition.to_json())
         });
-    if let (true, Some(before)) = (no_op, known.record) {
+    if let (true, Some(before)) = (no_op, context.record) {
         record.revision = before.revision;
     }
     record.pending = (!no_op).then(|| operation_id.clone());
-    let operation = Operation {
+    let operation = ControlOperation {
         id: operation_id,
         name: record.name.clone(),
-        kind: change.kind,
+        kind: mutation.kind,
         revision: record.revision,
-        target: change.body.clone(),
-        status: if no_op { Status::Succeeded } else { Status::Accepted },
+        target: mutation.body.clone(),
+        status: if no_op { OperationStatus::Succeeded } else { OperationStatus::Accepted },
     };
-    Ok(Accepted { record, operation, no_op })
+    Ok(AcceptedMutation { record, operation, no_op })
 }
 
-fn create(change: Change<'_>, known: Known<'_>) -> Result<Record, Fault> {
-    if change.kind != Kind::Definition {
-        return Err(Fault::UnknownStream);
+fn create(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<RegistryRecord, ControlApiError> {
+    if mutation.kind != OperationKind::Definition {
+        return Err(ControlApiError::UnknownStream);
     }
-    match (change.if_none_match, change.if_match) {
-        (None, _) => return Err(Fault::PreconditionRequired),
+    match (mutation.if_none_match, mutation.if_match) {
+        (None, _) => return Err(ControlApiError::PreconditionRequired),
         (Some("*"), None) => {}
-        _ => return Err(Fault::PreconditionFailed),
+        _ => return Err(ControlApiError::PreconditionFailed),
     }
-    let definition = read_definition(change, known)?;
-    Ok(Record {
-        name: change.name.to_owned(),
-        profile_revision: profile_revision(&definition, known)?,
+    let definition = read_definition(mutation, context)?;
+    Ok(RegistryRecord {
+        name: mutation.name.to_owned(),
+        profile_revision: profile_revision(&definition, context)?,
         definition,
-        desired: Desired::Stopped,
+        desired: DesiredStreamState::Stopped,
         revision: 1,
         stream_id: None,
         pending: None,
     })
 }
 
-fn alter(change: Change<'_>, known: Known<'_>, mut record: Record) -> Result<Record, Fault> {
-    match (change.if_match, change.if_none_match) {
-        (None, _) => return Err(Fault::PreconditionRequired),
-        (Some(tag), None) if tag == etag(record.revision) => {}
-        _ => return Err(Fault::PreconditionFailed),
+fn update(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    mut record: RegistryRecord,
+) -> Result<RegistryRecord, ControlApiError> {
+    match (mutation.if_match, mutation.if_none_match) {
+        (None, _) => return Err(ControlApiError::PreconditionRequired),
+        (Some(tag), None) if tag == revision_etag(record.revision) => {}
+        _ => return Err(ControlApiError::PreconditionFailed),
     }
-    if let Some(pending) = known.pending {
-        // What failed may have been done by half. Only the same again brings it to an end.
-        let again =
-            pending.status == Status::Failed && pending.kind == change.kind && same(&pending.target, change.body);
-        // But nothing succeeds under a profile that the host has changed, before it is declared again.
-        let redeclares = pending.status == Status::Failed
-            && pending.kind == Kind::Desired
-            && change.kind == Kind::Definition
-            && profile_revision(&record.definition, known).is_ok_and(|revision| revision != record.profile_revision);
-        if !(again || redeclares) {
-            return Err(Fault::TransitionPending);
+    if let Some(pending) = context.pending {
+        // A failed operation may be half done, so only an identical retry is accepted.
+        let is_retry = pending.status == OperationStatus::Failed
+            && pending.kind == mutation.kind
+            && same_text(&pending.target, mutation.body);
+        // Exception: after its profile has changed no retry can succeed, so the stream may be declared again.
+        let redeclares = pending.status == OperationStatus::Failed
+            && pending.kind == OperationKind::DesiredStreamState
+            && mutation.kind == OperationKind::Definition
+            && profile_revision(&record.definition, context).is_ok_and(|revision| revision != record.profile_revision);
+        if !(is_retry || redeclares) {
+            return Err(ControlApiError::TransitionPending);
         }
-        if again {
-            // Whoever repeats it wants it as the host is now.
-            record.profile_revision = profile_revision(&record.definition, known)?;
+        if is_retry {
+            // A retry adopts the current revision of the profile.
+            record.profile_revision = profile_revision(&record.definition, context)?;
         }
     }
-    match change.kind {
-        Kind::Definition => define(change, known, &mut record)?,
-        Kind::Desired => record.desired = wish(change, known, &record)?,
-        Kind::Migration => migrate(change, known, &record)?,
+    match mutation.kind {
+        OperationKind::Definition => define(mutation, context, &mut record)?,
+        OperationKind::DesiredStreamState => record.desired = parse_desired(mutation, context, &record)?,
+        OperationKind::Migration => migrate(mutation, context, &record)?,
     }
     record.revision += 1;
     Ok(record)
 }
 
-fn define(change: Change<'_>, known: Known<'_>, record: &mut Record) -> Result<(), Fault> {
-    let definition = read_definition(change, known)?;
+fn define(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &mut RegistryRecord,
+) -> Result<(), ControlApiError> {
+    let definition = read_definition(mutation, context)?;
     let before = &record.definition;
-    if !same(&definition.to_json(), &before.to_json()) {
-        if known.state != State::Stopped {
-            return Err(Fault::MustBeStopped);
+    if !same_text(&definition.to_json(), &before.to_json()) {
+        if context.state != ObservedStreamState::Stopped {
+            return Err(ControlApiError::MustBeStopped);
         }
-        if definition.sort_by != before.sort_by || !same(&definition.schema, &before.schema) {
-            return Err(Fault::MigrationRequired);
+        if definition.sort_by != before.sort_by || !same_text(&definition.schema, &before.schema) {
+            return Err(ControlApiError::MigrationRequired);
         }
         if definition.storage_profile != before.storage_profile && record.stream_id.is_some() {
-            return Err(Fault::ImmutableStorage);
+            return Err(ControlApiError::ImmutableStorage);
         }
     }
-    record.profile_revision = profile_revision(&definition, known)?;
+    record.profile_revision = profile_revision(&definition, context)?;
     record.definition = definition;
     Ok(())
 }
 
-fn wish(change: Change<'_>, known: Known<'_>, record: &Record) -> Result<Desired, Fault> {
-    let desired = match change.body {
-        Json::Object(members) if members.len() == 1 => match member(change.body, "state") {
-            Some(Json::String(word)) => Desired::parse(word),
+fn parse_desired(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &RegistryRecord,
+) -> Result<DesiredStreamState, ControlApiError> {
+    let desired = match mutation.body {
+        JsonValue::Object(members) if members.len() == 1 => match json_member(mutation.body, "state") {
+            Some(JsonValue::String(word)) => DesiredStreamState::parse(word),
             _ => None,
         },
         _ => None,
     };
-    let desired = desired.ok_or(Fault::InvalidDesired)?;
-    if record.desired == Desired::Retired && desired != Desired::Retired {
-        return Err(Fault::RetiredStream);
+    let desired = desired.ok_or(ControlApiError::InvalidDesired)?;
+    if record.desired == DesiredStreamState::Retired && desired != DesiredStreamState::Retired {
+        return Err(ControlApiError::RetiredStream);
     }
-    if desired == Desired::Retired && known.guarded {
-        return Err(Fault::HistoryPrefixProtected);
+    if desired == DesiredStreamState::Retired && context.has_history_guard {
+        return Err(ControlApiError::HistoryPrefixProtected);
     }
-    if desired == Desired::Retired && record.stream_id.is_none() {
-        return Err(Fault::UnboundStream);
+    if desired == DesiredStreamState::Retired && record.stream_id.is_none() {
+        return Err(ControlApiError::UnboundStream);
     }
     Ok(desired)
 }
 
-fn migrate(change: Change<'_>, known: Known<'_>, record: &Record) -> Result<(), Fault> {
-    if known.guarded {
-        return Err(Fault::HistoryPrefixProtected);
+fn migrate(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &RegistryRecord,
+) -> Result<(), ControlApiError> {
+    if context.has_history_guard {
+        return Err(ControlApiError::HistoryPrefixProtected);
     }
-    let parts = ["stream_id", "schema", "sort_by"].map(|key| member(change.body, key));
-    let ([Some(stream_id), Some(schema), Some(sort_by)], Json::Object(members)) = (parts, change.body) else {
-        return Err(Fault::InvalidMigration);
+    let parts = ["stream_id", "schema", "sort_by"].map(|key| json_member(mutation.body, key));
+    let ([Some(stream_id), Some(schema), Some(sort_by)], JsonValue::Object(members)) = (parts, mutation.body) else {
+        return Err(ControlApiError::InvalidMigration);
     };
     if members.len() != parts.len() {
-        return Err(Fault::InvalidMigration);
+        return Err(ControlApiError::InvalidMigration);
     }
     match (stream_id, &record.stream_id) {
-        (Json::String(asked), Some(bound)) if asked == bound => {}
-        _ => return Err(Fault::IdentityMismatch),
+        (JsonValue::String(requested), Some(bound)) if requested == bound => {}
+        _ => return Err(ControlApiError::IdentityMismatch),
     }
-    let idle = matches!(known.state, State::Stopped | State::TransitionFailed | State::RecoveryFailed);
-    if !idle || record.desired != Desired::Stopped {
-        return Err(Fault::MustBeStopped);
+    let idle = matches!(
+        context.state,
+        ObservedStreamState::Stopped | ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed
+    );
+    if !idle || record.desired != DesiredStreamState::Stopped {
+        return Err(ControlApiError::MustBeStopped);
     }
-    record.definition.migrated(schema, sort_by, known.rules).map(drop)
+    record.definition.migrated(schema, sort_by, context.rules).map(drop)
 }
 
-fn check_levels(change: Change<'_>, known: Known<'_>) -> Result<(), Fault> {
-    // A later declaration has the schema of the one before, and a migration that has failed can only be repeated.
-    let is_new = known.record.is_none() || (change.kind == Kind::Migration && known.pending.is_none());
-    let levels = member(change.body, "schema").filter(|_| is_new).map_or(0, Json::levels);
-    if levels > MAX_SCHEMA_LEVELS {
-        // The answer has no room for a reason (wire.md section 11.2).
-        tracing::warn!(stream = change.name, levels, "a schema is refused: over {MAX_SCHEMA_LEVELS} levels of JSON");
-        return Err(Fault::InvalidDeclaration);
+fn check_schema_depth(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<(), ControlApiError> {
+    // Check only new schemas: a redeclaration keeps its schema, and a failed migration must stay retryable.
+    let is_new = context.record.is_none() || (mutation.kind == OperationKind::Migration && context.pending.is_none());
+    let levels = json_member(mutation.body, "schema").filter(|_| is_new).map_or(0, JsonValue::depth);
+    if levels > MAX_SCHEMA_DEPTH {
+        // Log the reason, because the error response cannot carry one.
+        tracing::warn!(stream = mutation.name, levels, "a schema is refused: over {MAX_SCHEMA_DEPTH} levels of JSON");
+        return Err(ControlApiError::InvalidDeclaration);
     }
     Ok(())
 }
 
-fn read_definition(change: Change<'_>, known: Known<'_>) -> Result<Definition, Fault> {
-    let definition = Definition::read(change.body, known.rules)?;
-    if known.guarded && definition.initialization != super::definition::Initialization::OpenExisting {
-        return Err(Fault::HistoryPrefixProtected);
+fn read_definition(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+) -> Result<StreamDefinition, ControlApiError> {
+    let definition = StreamDefinition::parse(mutation.body, context.rules)?;
+    if context.has_history_guard && definition.initialization != super::definition::InitializationMode::OpenExisting {
+        return Err(ControlApiError::HistoryPrefixProtected);
     }
     Ok(definition)
 }
 
-fn profile_revision(definition: &Definition, known: Known<'_>) -> Result<String, Fault> {
-    let profile = known.rules.profiles.get(&definition.storage_profile).ok_or(Fault::InvalidDeclaration)?;
+fn profile_revision(definition: &StreamDefinition, context: MutationContext<'_>) -> Result<String, ControlApiError> {
+    let profile = context.rules.profiles.get(&definition.storage_profile).ok_or(ControlApiError::InvalidDeclaration)?;
     Ok(profile.revision.clone())
 }
 
-/// A revision as an entity tag.
+/// Formats a stream's revision as an HTTP entity tag.
 #[must_use]
-pub fn etag(revision: u64) -> String {
+pub fn revision_etag(revision: u64) -> String {
     format!("\"{revision}\"")
 }
 
-/// Whether two values are the same text: key order counts, and `1` is not `1.0`.
-fn same(a: &Json, b: &Json) -> bool {
+/// Compares two JSON values by their serialization, so key order matters and `1` differs from `1.0`.
+fn same_text(a: &JsonValue, b: &JsonValue) -> bool {
     a.to_text() == b.to_text()
 }
 
-/// Whether a stream that is declared at run time may be called so (wire.md section 1.3). Its directory must not take the
-/// place of a file of the broker either.
+/// Returns true if `name` is valid for a declared stream and its directory would not collide with a file in the data
+/// root.
 fn is_managed_name(name: &str) -> bool {
     target::is_managed_name(name) && check_durable_name(name).is_ok()
 }

@@ -1,7 +1,7 @@
-//! The registry: streams that are declared at run time (wire.md section 11), kept in a database of their own.
+//! The registry of streams declared at run time through the control API, stored in its own SQLite database.
 //!
-//! A call is judged ([`judge`]) against what is known, kept with its receipt, answered, and then done by a worker
-//! that asks the broker through [`StreamRuntime`].
+//! A mutation is validated, stored with its idempotency receipt and acknowledged. A worker thread then carries it out
+//! by calling the broker through [`StreamRuntime`].
 
 mod book;
 mod cursor;
@@ -19,14 +19,20 @@ mod store;
 pub(crate) mod tests;
 mod worker;
 
-pub use cursor::Cursor;
-pub use definition::{Definition, DefinitionLimits, Initialization, Rules, member};
+pub use cursor::ListCursor;
+pub use definition::{DefinitionRules, InitializationMode, StreamDefinition, StreamDefinitionLimits, json_member};
 pub use error::RegistryError;
-pub use fault::Fault;
-pub use judge::{Accepted, Change, Known, etag, judge};
-pub use owner::{Call, Registry};
-pub use profile::{HistoryGuard, Profile};
-pub use record::{Desired, Kind, Observed, Operation, Record, State, Status};
-pub use runtime::{Admission, RuntimeError, Serve, Started, StreamRuntime};
+pub use fault::ControlApiError;
+pub use judge::{AcceptedMutation, MutationContext, StreamMutation, revision_etag, validate_mutation};
+pub use owner::{MutationRequest, StreamRegistry};
+pub use profile::{HistoryGuard, StorageProfile};
+pub use record::{
+    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+    StreamObservation,
+};
+pub use runtime::{DeclaredStreamSpec, StartedStream, StreamAdmission, StreamRuntime, TransitionError};
 pub use settings::RegistrySettings;
-pub use store::{KEPT_OPERATIONS, REGISTRY_FILE, Receipt, declarations, declared, rebind, undeclare};
+pub use store::{
+    MutationReceipt, REGISTRY_FILE, RETAINED_OPERATIONS, read_declaration, read_declarations, rebind_stream,
+    undeclare_stream,
+};

@@ -1,51 +1,51 @@
-//! Storage profiles: named places of the host that declarations refer to and never see (wire.md section 11.3).
+//! Storage profiles: named storage locations that declarations refer to without seeing the location.
 
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 
 use super::definition::{object, text};
 
-/// A storage profile. Only its revision is told to callers.
+/// A named storage location from the configuration. API clients see only its revision.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Profile {
-    /// What the host calls this state of the profile; a stream is bound to the one it was declared under.
+pub struct StorageProfile {
+    /// Operator-chosen version of the profile. A stream is bound to the revision under which it was declared.
     pub revision: String,
-    /// Where tables are published, a URI prefix (`file:///…`, `s3://…`); below the data root when not given.
+    /// URI prefix (`file:///…` or `s3://…`) of the Iceberg tables; `None` stores them in the data root.
     pub published: Option<String>,
 }
 
-impl Profile {
-    /// A profile with everything below the data root.
+impl StorageProfile {
+    /// Returns a profile that stores everything in the data root.
     #[must_use]
-    pub fn new(revision: impl Into<String>) -> Self {
+    pub(crate) fn new(revision: impl Into<String>) -> Self {
         Self { revision: revision.into(), ..Self::default() }
     }
 
-    /// What callers see of it.
+    /// Serializes the part of the profile that API clients may see.
     #[must_use]
-    pub fn to_json(&self) -> Json {
+    pub(crate) fn to_json(&self) -> JsonValue {
         object([
             ("revision", text(&self.revision)),
-            ("replicate", Json::Bool(false)),
-            ("maintenance", Json::Bool(true)),
+            ("replicate", JsonValue::Bool(false)),
+            ("maintenance", JsonValue::Bool(true)),
             ("replay_scope", text("retained_current_log")),
         ])
     }
 }
 
-impl std::fmt::Debug for Profile {
-    /// Leaves the place out: this ends up in logs.
+impl std::fmt::Debug for StorageProfile {
+    /// Omits the storage location, because this output ends up in logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Profile").field("revision", &self.revision).finish_non_exhaustive()
     }
 }
 
-/// A stream whose history has to reach back to its first row, and a row that proves it is the right one.
+/// Requires a stream to keep its complete history, and names a known row that proves the history is the right one.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistoryGuard {
-    /// The stream's UUID.
+    /// Expected UUID of the stream.
     pub stream_id: String,
-    /// The offset of the row that is known, at least 1.
+    /// Offset of the known row, at least 1.
     pub known_offset: i64,
-    /// The row as replays show it.
-    pub known_row: Json,
+    /// The known row as a replay returns it.
+    pub known_row: JsonValue,
 }

@@ -1,28 +1,28 @@
-//! What the registry knows: declarations, operations, and what was last seen of each stream.
+//! Data model of the registry: stream records, operations and observed states.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 
-use super::definition::{Definition, Rules, member, object, text};
-use super::fault::Fault;
-use super::profile::Profile;
+use super::definition::{DefinitionRules, StreamDefinition, json_member, object, text};
+use super::fault::ControlApiError;
+use super::profile::StorageProfile;
 
-/// What a stream shall be.
+/// The state that a client has requested for a declared stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Desired {
-    /// Open to both sides.
+pub enum DesiredStreamState {
+    /// Open to publishers and subscribers.
     Serving,
-    /// Not there.
+    /// Not served.
     Stopped,
-    /// Open to subscribers, ended for publishers.
+    /// Open to subscribers and permanently closed to publishers.
     Retired,
 }
 
-impl Desired {
-    /// The word of the contract.
+impl DesiredStreamState {
+    /// Returns the state's name in the API and the database.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Serving => "serving",
             Self::Stopped => "stopped",
@@ -30,88 +30,92 @@ impl Desired {
         }
     }
 
-    /// The state that the contract calls `word`.
+    /// Parses the name that [`DesiredStreamState::as_str`] returns.
     #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
-        [Self::Serving, Self::Stopped, Self::Retired].into_iter().find(|state| state.word() == word)
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        [Self::Serving, Self::Stopped, Self::Retired].into_iter().find(|state| state.as_str() == text)
     }
 }
 
-/// A declared stream.
+/// The registry's persistent record of a declared stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Record {
-    /// Its name.
+pub struct RegistryRecord {
+    /// Name of the stream.
     pub name: String,
-    /// Its declaration.
-    pub definition: Definition,
-    /// What it shall be.
-    pub desired: Desired,
-    /// The number of its last accepted change; its ETag.
+    /// The stream's current declaration.
+    pub definition: StreamDefinition,
+    /// The state that was last requested.
+    pub desired: DesiredStreamState,
+    /// Incremented by every accepted change, and used as the ETag.
     pub revision: u64,
-    /// Its UUID, from the first time it was served.
+    /// UUID of the stream; `None` until it is first served.
     pub stream_id: Option<String>,
-    /// The operation that is under way, or failed and waits for its retry.
+    /// Id of the operation that is in progress, or that failed and must be retried.
     pub pending: Option<String>,
-    /// The revision of its storage profile when the declaration was accepted.
+    /// Revision of the storage profile when the declaration was accepted.
     pub profile_revision: String,
 }
 
-impl Record {
-    /// What its definition becomes by a migration with this target.
+impl RegistryRecord {
+    /// Returns the declaration that results from applying the migration request `target`.
     ///
     /// # Errors
-    /// [`Fault::InvalidMigration`] and [`Fault::InvalidDeclaration`] if it is none.
-    pub fn migrated(&self, target: &Json, rules: &Rules) -> Result<Definition, Fault> {
-        let parts = ["schema", "sort_by"].map(|key| member(target, key));
-        let [Some(schema), Some(sort_by)] = parts else { return Err(Fault::InvalidMigration) };
+    /// [`ControlApiError::InvalidMigration`] or [`ControlApiError::InvalidDeclaration`] if `target` is invalid.
+    pub(crate) fn migrated(
+        &self,
+        target: &JsonValue,
+        rules: &DefinitionRules,
+    ) -> Result<StreamDefinition, ControlApiError> {
+        let parts = ["schema", "sort_by"].map(|key| json_member(target, key));
+        let [Some(schema), Some(sort_by)] = parts else { return Err(ControlApiError::InvalidMigration) };
         self.definition.migrated(schema, sort_by, rules)
     }
 }
 
-/// What an operation changes.
+/// The aspect of a stream that a control operation changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// The declaration.
+pub enum OperationKind {
+    /// Creates or replaces the declaration.
     Definition,
-    /// What the stream shall be.
-    Desired,
-    /// Schema and order, by a new log.
+    /// Sets the desired state.
+    DesiredStreamState,
+    /// Starts a new log with another schema or sort order.
     Migration,
 }
 
-impl Kind {
-    /// The word of the contract.
+impl OperationKind {
+    /// Returns the kind's name in the API and the database.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Definition => "definition",
-            Self::Desired => "desired",
+            Self::DesiredStreamState => "desired",
             Self::Migration => "migration",
         }
     }
 
-    pub(super) fn parse(word: &str) -> Option<Self> {
-        [Self::Definition, Self::Desired, Self::Migration].into_iter().find(|kind| kind.word() == word)
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        [Self::Definition, Self::DesiredStreamState, Self::Migration].into_iter().find(|kind| kind.as_str() == text)
     }
 }
 
-/// How far an operation is.
+/// Progress of a control operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Status {
-    /// Kept, not begun.
+pub enum OperationStatus {
+    /// Stored but not yet started.
     Accepted,
-    /// Begun.
+    /// Being carried out by the worker.
     Running,
-    /// Done.
+    /// Completed successfully.
     Succeeded,
-    /// Not done; the stream waits for the same call again.
+    /// Failed. The stream stays pending until the same request is retried.
     Failed,
 }
 
-impl Status {
-    /// The word of the contract.
+impl OperationStatus {
+    /// Returns the status's name in the API and the database.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Accepted => "accepted",
             Self::Running => "running",
@@ -120,73 +124,75 @@ impl Status {
         }
     }
 
-    pub(super) fn parse(word: &str) -> Option<Self> {
-        [Self::Accepted, Self::Running, Self::Succeeded, Self::Failed].into_iter().find(|status| status.word() == word)
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        [Self::Accepted, Self::Running, Self::Succeeded, Self::Failed]
+            .into_iter()
+            .find(|status| status.as_str() == text)
     }
 }
 
-/// An accepted change.
+/// An accepted control API mutation and its progress.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Operation {
-    /// 32 hexadecimal digits.
+pub struct ControlOperation {
+    /// Unique id of 32 hexadecimal digits.
     pub id: String,
-    /// The stream it concerns.
+    /// Name of the affected stream.
     pub name: String,
-    /// What it changes.
-    pub kind: Kind,
-    /// The stream's revision with it.
+    /// Whether the operation changes the declaration or the desired state, or migrates the stream.
+    pub kind: OperationKind,
+    /// Revision of the stream after the mutation.
     pub revision: u64,
-    /// The body of the call.
-    pub target: Json,
-    /// How far it is.
-    pub status: Status,
+    /// Body of the request that started the operation.
+    pub target: JsonValue,
+    /// Current progress of the operation.
+    pub status: OperationStatus,
 }
 
-impl Operation {
-    /// The operation as it is shown (wire.md section 11.3).
+impl ControlOperation {
+    /// Serializes the operation as the API returns it.
     #[must_use]
-    pub fn to_json(&self) -> Json {
+    pub(crate) fn to_json(&self) -> JsonValue {
         object([
             ("id", text(&self.id)),
             ("name", text(&self.name)),
-            ("kind", text(self.kind.word())),
+            ("kind", text(self.kind.as_str())),
             ("revision", number(self.revision)),
             ("target", self.target.clone()),
-            ("status", text(self.status.word())),
-            ("error", if self.status == Status::Failed { text("transition_failed") } else { Json::Null }),
+            ("status", text(self.status.as_str())),
+            ("error", if self.status == OperationStatus::Failed { text("transition_failed") } else { JsonValue::Null }),
         ])
     }
 }
 
-/// What a stream was last seen to be.
+/// The actual state of a declared stream (`docs/reference/http-api.md`, "Stream states").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
-    /// Not looked at yet.
+pub enum ObservedStreamState {
+    /// Not yet examined since the broker started or the stream was declared.
     Unknown,
     /// Not served.
     Stopped,
     /// Being opened.
     Starting,
-    /// Served.
+    /// Open to publishers and subscribers.
     Serving,
     /// Being closed.
     Stopping,
-    /// Getting a new log.
+    /// Switching to a new log.
     Migrating,
-    /// Being ended.
+    /// Being retired.
     Retiring,
-    /// Ended; subscribers are served.
+    /// Retired, and open to subscribers only.
     Retired,
-    /// An operation failed.
+    /// The stream's last operation failed.
     TransitionFailed,
-    /// It could not be brought back to what it shall be when the broker started.
+    /// The stream could not be brought to its desired state at startup.
     RecoveryFailed,
 }
 
-impl State {
-    /// The word of the contract, and the word for the error.
+impl ObservedStreamState {
+    /// Returns the API's `state` value, and its `error` value for the two failed states.
     #[must_use]
-    pub fn words(self) -> (&'static str, Option<&'static str>) {
+    pub(crate) fn state_and_error(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::Unknown => ("unknown", None),
             Self::Stopped => ("stopped", None),
@@ -201,77 +207,84 @@ impl State {
         }
     }
 
-    /// Whether it is what `desired` asks for.
+    /// Returns true if this state is the one that `desired` asks for.
     #[must_use]
-    pub fn is(self, desired: Desired) -> bool {
+    pub(crate) fn satisfies(self, desired: DesiredStreamState) -> bool {
         matches!(
             (self, desired),
-            (Self::Serving, Desired::Serving) | (Self::Stopped, Desired::Stopped) | (Self::Retired, Desired::Retired)
+            (Self::Serving, DesiredStreamState::Serving)
+                | (Self::Stopped, DesiredStreamState::Stopped)
+                | (Self::Retired, DesiredStreamState::Retired)
         )
     }
 }
 
-/// A look at a stream.
+/// The observed state of a declared stream at one point in time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Observed {
-    /// What it was.
-    pub state: State,
-    /// Which of the streams that came into service in this process it is; `None` while it is not in service.
+pub struct StreamObservation {
+    /// The state that was observed.
+    pub state: ObservedStreamState,
+    /// Number of stream starts in this process up to and including this one; `None` while the stream is not served.
     pub generation: Option<u64>,
-    /// The revision that was looked at.
+    /// Revision of the stream's record at the time of the observation.
     pub revision: u64,
-    /// When, in seconds since 1970.
+    /// Time of the observation in seconds since the Unix epoch.
     pub at_s: f64,
-    /// Whether subscribers were let in.
+    /// Whether subscribers were admitted.
     pub read_admission: bool,
-    /// Whether publishers were.
+    /// Whether publishers were admitted.
     pub write_admission: bool,
-    /// Whether the background work on tables ran.
+    /// Whether maintenance was running.
     pub children_ready: bool,
 }
 
-impl Observed {
-    fn to_json(&self, boot_id: &str) -> Json {
-        let (state, error) = self.state.words();
+impl StreamObservation {
+    fn to_json(&self, boot_id: &str) -> JsonValue {
+        let (state, error) = self.state.state_and_error();
         let mut json = object([
             ("state", text(state)),
             ("boot_id", text(boot_id)),
-            ("generation", self.generation.map_or(Json::Null, number)),
+            ("generation", self.generation.map_or(JsonValue::Null, number)),
             ("revision", number(self.revision)),
-            ("at", Json::Float(self.at_s)),
-            ("read_admission", Json::Bool(self.read_admission)),
-            ("write_admission", Json::Bool(self.write_admission)),
-            ("children_ready", Json::Bool(self.children_ready)),
+            ("at", JsonValue::Float(self.at_s)),
+            ("read_admission", JsonValue::Bool(self.read_admission)),
+            ("write_admission", JsonValue::Bool(self.write_admission)),
+            ("children_ready", JsonValue::Bool(self.children_ready)),
         ]);
-        if let (Json::Object(members), Some(error)) = (&mut json, error) {
+        if let (JsonValue::Object(members), Some(error)) = (&mut json, error) {
             members.push(("error".to_owned(), text(error)));
         }
         json
     }
 }
 
-/// A stream as it is shown (wire.md section 11.3).
+/// Serializes a declared stream as the API returns it.
 #[must_use]
-pub(super) fn view(record: &Record, profile: &Profile, observed: &Observed, boot_id: &str) -> Json {
+pub(super) fn view(
+    record: &RegistryRecord,
+    profile: &StorageProfile,
+    observed: &StreamObservation,
+    boot_id: &str,
+) -> JsonValue {
     object([
         ("name", text(&record.name)),
         ("definition", record.definition.to_json()),
-        ("desired", text(record.desired.word())),
+        ("desired", text(record.desired.as_str())),
         ("revision", number(record.revision)),
-        ("stream_id", record.stream_id.as_deref().map_or(Json::Null, text)),
-        ("pending", record.pending.as_deref().map_or(Json::Null, text)),
+        ("stream_id", record.stream_id.as_deref().map_or(JsonValue::Null, text)),
+        ("pending", record.pending.as_deref().map_or(JsonValue::Null, text)),
         ("profile_revision", text(&record.profile_revision)),
         ("profile", profile.to_json()),
         ("observed", observed.to_json(boot_id)),
     ])
 }
 
-/// A count. Counts stay far below the bound of an integer.
-pub(super) fn number(value: u64) -> Json {
-    Json::Int(i64::try_from(value).unwrap_or(i64::MAX))
+/// Converts a counter to a JSON integer, saturating at `i64::MAX`.
+pub(super) fn number(value: u64) -> JsonValue {
+    JsonValue::Int(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-/// The wall clock in seconds since 1970.
+/// Current wall-clock time in seconds since the Unix epoch.
 pub(super) fn now_s() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }

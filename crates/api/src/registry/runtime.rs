@@ -1,163 +1,170 @@
-//! The seam between the registry, which decides, and the broker, which does.
+//! The interface between the registry, which decides on state changes, and the broker, which carries them out.
 
-use super::definition::Definition;
-use super::fault::Fault;
-use super::profile::{HistoryGuard, Profile};
+use super::definition::StreamDefinition;
+use super::fault::ControlApiError;
+use super::profile::{HistoryGuard, StorageProfile};
 
-/// A managed stream as it is to be opened.
+/// Everything the broker needs to open a declared stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Serve {
-    /// The name it is served under.
+pub struct DeclaredStreamSpec {
+    /// Name under which the stream is served.
     pub name: String,
-    /// Its declaration.
-    pub definition: Definition,
-    /// Where it lies.
-    pub profile: Profile,
-    /// The UUID it was bound to when it was first served. A stream with another one must not be opened.
+    /// The stream's declaration.
+    pub definition: StreamDefinition,
+    /// Storage profile that locates the stream's tables.
+    pub profile: StorageProfile,
+    /// UUID to which the declaration was bound when first served. A stream with another UUID must not be opened.
     pub stream_id: Option<String>,
-    /// Whether it may be created if it is not there. Never true for a bound stream.
+    /// Whether to create the stream if it does not exist. Never true once `stream_id` is set.
     pub create: bool,
-    /// Whether it is retired: subscribers are served, publishers are closed 4410.
+    /// If true, subscribers are served and publishers are closed with code 4410.
     pub retired: bool,
-    /// What its history is checked against before anybody is let in: whole from offset 1, never migrated, kept for
-    /// ever, with the known row.
+    /// History guard to verify before admitting clients: the stream must be complete from offset 1, never migrated,
+    /// retained forever and contain the known row.
     pub guard: Option<HistoryGuard>,
 }
 
-/// A stream in service.
+/// Identity of a stream that the broker has started serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Started {
-    /// The stream's UUID.
+pub struct StartedStream {
+    /// UUID of the stream.
     pub stream_id: String,
-    /// How many streams, static ones included, came into service in this process up to this one.
+    /// Number of stream starts in this process up to and including this one, counting configured streams.
     pub generation: u64,
 }
 
-/// What a running stream lets in.
+/// The kinds of client that a served stream admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Admission {
-    /// Subscribers.
+pub struct StreamAdmission {
+    /// True if subscribers are admitted.
     pub read: bool,
-    /// Publishers.
+    /// True if publishers are admitted.
     pub write: bool,
 }
 
-/// Why a transition failed. The text is for the log; callers are told `transition_failed` and no more.
+/// Failure of a stream state transition. The text is logged; API clients see only `transition_failed`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct RuntimeError(pub String);
+pub struct TransitionError(pub String);
 
-impl RuntimeError {
-    /// Wraps any error.
+impl TransitionError {
+    /// Wraps the text of any error.
     pub fn new(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
 }
 
-/// What the registry asks of the broker. Every call blocks until it is done. Questions ([`StreamRuntime::fits`],
-/// [`StreamRuntime::may_become`]) come from any thread; everything else comes from one thread, one call after the other, and
-/// must be repeatable: after a crash the last one comes again.
+/// The broker operations that the registry uses to carry out state changes. Every method blocks until it is done.
+///
+/// Checks such as [`StreamRuntime::check_adoptable`] and [`StreamRuntime::can_migrate`] may be called from any thread.
+/// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
 pub trait StreamRuntime: Send + Sync {
-    /// Connections to these names are closed 1001 (`stream stopping`) until a call below has settled them, because
-    /// 4404 would end long-running clients for good (wire.md section 9.3). Called before anybody can connect, with the
-    /// streams that are to be served, and at the begin of every transition.
+    /// Closes connections to these names with 1001 (`stream stopping`) until they are started or released, because 4404
+    /// would stop clients from reconnecting. Called at startup for the streams to be served, and at the start of every
+    /// transition.
     fn hold(&self, names: &[String]);
 
-    /// Settles a name that [`StreamRuntime::hold`] named and that is not served: it is answered 4404 from here on.
+    /// Ends the hold on a name that is not served, so that connections to it are closed with 4404.
     fn release(&self, name: &str);
 
-    /// Settles a name after a transition: answered 4404 from here on unless it is served.
+    /// Ends the hold on a name after a transition, unless the stream is now served.
     fn release_unless_served(&self, name: &str) {
         if self.admission(name).is_none() {
             self.release(name);
         }
     }
 
-    /// Keeps others from making or deleting a stream of this name until what is returned is dropped.
+    /// Prevents other APIs from creating or deleting a stream with this name until the returned guard is dropped.
     ///
     /// # Errors
-    /// When somebody else is at it, and takes long.
-    fn reserve(&self, _name: &str) -> Result<Box<dyn Send + '_>, Fault> {
+    /// Fails if another creation or deletion of the name takes too long.
+    fn reserve(&self, _name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
         Ok(Box::new(()))
     }
 
-    /// Whether a stream can be served by its first declaration. One may be there under this name without having been declared:
-    /// if it is another, it would go out of service for good. Asks the disk and the journal, and no bucket.
+    /// Checks that a first declaration matches any undeclared stream of that name already in the data root; a mismatch
+    /// would leave that stream unserved. Reads the disk and the journal, but no bucket.
     ///
     /// # Errors
-    /// Why not, or that it cannot be told, for whoever declares it.
-    fn fits(&self, _name: &str, _definition: &Definition, _profile: &Profile) -> Result<(), Fault> {
+    /// The error to return to the client, if the stream does not match or cannot be examined.
+    fn check_adoptable(
+        &self,
+        _name: &str,
+        _definition: &StreamDefinition,
+        _profile: &StorageProfile,
+    ) -> Result<(), ControlApiError> {
         Ok(())
     }
 
-    /// Whether the tables of a stream are where a profile has them. Reads the disk at most.
+    /// Checks that a stream's existing tables are where `profile` puts them. Reads only the local disk.
     ///
     /// # Errors
-    /// [`Fault::ImmutableStorage`].
-    fn is_in_place(&self, _name: &str, _profile: &Profile) -> Result<(), Fault> {
+    /// [`ControlApiError::ImmutableStorage`].
+    fn check_location(&self, _name: &str, _profile: &StorageProfile) -> Result<(), ControlApiError> {
         Ok(())
     }
 
-    /// Whether a stream may be migrated from `present` to `target`: what can never succeed would stand in the way of all other
-    /// changes. Reads the disk at most.
-    fn may_become(&self, _name: &str, _present: &Definition, _target: &Definition) -> bool {
+    /// Returns true if the stream can be migrated from its current declaration to `target`. An impossible migration
+    /// must be rejected up front, as it would block all later changes. Reads only the local disk.
+    fn can_migrate(&self, _name: &str, _current: &StreamDefinition, _target: &StreamDefinition) -> bool {
         true
     }
 
-    /// Whether a stream has ended already, so that it can be served as such without anybody asking its bucket.
+    /// Returns true if the stream is already retired locally, so that it can be served without contacting its bucket.
     fn is_retired(&self, _name: &str) -> bool {
         false
     }
 
-    /// Whether the tables that a stream has are in a bucket. One that was taken up may have them where no profile says.
+    /// Returns true if the stream's tables are in a bucket. An adopted stream can have them there even if its profile
+    /// names none.
     fn has_bucket(&self, _name: &str) -> bool {
         false
     }
 
-    /// Opens a stream, creates it if asked to, and lets connections in.
+    /// Opens a stream, creating it if requested, and admits connections.
     ///
     /// # Errors
-    /// When there is no such stream and `create` is not set, when it is another one than `stream_id`, or when its
-    /// schema, order, history or documents do not fit. Nothing is in service then.
-    fn start(&self, stream: &Serve) -> Result<Started, RuntimeError>;
+    /// Fails if the stream is missing and `create` is false, if its UUID differs from `stream_id`, or if its schema,
+    /// sort order, history or metadata do not match. The stream is not served then.
+    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError>;
 
-    /// Takes a stream out of service: its connections are closed 1001 (`stream stopping`), its rows are committed and
-    /// published. A stream that is not in service is fine.
+    /// Stops serving a stream: closes its connections with 1001 (`stream stopping`), then commits and publishes its
+    /// rows. Does nothing if the stream is not served.
     ///
     /// # Errors
-    /// When its rows cannot be brought to an end. It is out of service nevertheless.
-    fn stop(&self, name: &str) -> Result<(), RuntimeError>;
+    /// Fails if the rows cannot be committed or published. The stream is stopped regardless.
+    fn stop(&self, name: &str) -> Result<(), TransitionError>;
 
-    /// Publishes and purges what a stop has left that has failed or was cut short.
+    /// Completes the publishing and purging left over from a failed or interrupted stop.
     ///
     /// # Errors
-    /// When that cannot be done now either.
-    fn finish_stop(&self, _stream: &Serve) -> Result<(), RuntimeError> {
+    /// Fails if that work still cannot be done.
+    fn finish_stop(&self, _stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         Ok(())
     }
 
-    /// Checks that a stopped stream is there and is the one it is bound to.
+    /// Checks that a stopped stream exists and has the UUID to which it is bound.
     ///
     /// # Errors
-    /// When it is not.
-    fn verify(&self, stream: &Serve) -> Result<(), RuntimeError>;
+    /// Fails if the stream is missing or has another UUID.
+    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError>;
 
-    /// Ends a stopped stream for good: no row follows. One that is retired already is fine.
+    /// Retires a stopped stream, so that no row can ever be appended. Succeeds if it is already retired.
     ///
     /// # Errors
-    /// When its rows cannot be published, or its documents cannot be written.
-    fn retire(&self, stream: &Serve) -> Result<(), RuntimeError>;
+    /// Fails if the rows cannot be published or the stream metadata cannot be written.
+    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError>;
 
-    /// Begins a new log for a stopped stream, with the schema and order of `target`. One that is there already, because
-    /// a crash came after it was begun, is fine.
+    /// Starts a new log for a stopped stream with the schema and sort order of `target`. Succeeds if that log already
+    /// exists from before a crash.
     ///
     /// # Errors
-    /// When it cannot.
-    fn migrate(&self, stream: &Serve, target: &Definition) -> Result<(), RuntimeError>;
+    /// Fails if the new log cannot be created.
+    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError>;
 
-    /// What a stream lets in now; `None` when it is not in service.
-    fn admission(&self, name: &str) -> Option<Admission>;
+    /// Returns the kinds of client that the stream admits, or `None` if it is not served.
+    fn admission(&self, name: &str) -> Option<StreamAdmission>;
 
-    /// Whether the background work on tables runs.
+    /// Returns true if maintenance is running.
     fn maintenance_ready(&self) -> bool;
 }

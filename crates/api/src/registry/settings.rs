@@ -1,36 +1,36 @@
-//! What the host decides about the registry.
+//! Configuration of the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::definition::Rules;
+use super::definition::DefinitionRules;
 use super::profile::HistoryGuard;
 
-/// The host's side of the control API.
+/// Identity, limits and storage profiles of the control API.
 #[derive(Debug, Clone)]
 pub struct RegistrySettings {
-    /// What the broker calls itself; a registry belongs to one broker.
+    /// Name of this broker. A registry can be opened only with the id that created it.
     pub broker_id: String,
-    /// The largest body of a call, in bytes.
+    /// Maximum size of a control request body in bytes.
     pub control_max_bytes: usize,
-    /// Calls under way at once, and other streams with a pending operation, that still let a call in.
+    /// Limit on concurrent mutations, and on the number of streams with a pending operation.
     pub max_pending: usize,
-    /// Storage profiles and the ceiling of messages.
-    pub rules: Rules,
-    /// Streams whose history is protected.
+    /// Storage profiles and message size limit against which declarations are validated.
+    pub rules: DefinitionRules,
+    /// History guards by stream name.
     pub history_guards: BTreeMap<String, HistoryGuard>,
-    /// The streams of the configuration.
+    /// Names of the streams in the configuration file, which cannot be declared.
     pub static_names: BTreeSet<String>,
 }
 
 impl RegistrySettings {
-    /// A broker without a registry: `static`, no profiles, the usual bounds (wire.md, the table of defaults).
+    /// Returns the defaults for a broker without a registry: the id `static` and no storage profiles.
     #[must_use]
     pub fn new(transport_max_bytes: u32) -> Self {
         Self {
             broker_id: "static".to_owned(),
             control_max_bytes: 262_144,
             max_pending: 32,
-            rules: Rules { profiles: BTreeMap::new(), transport_max_bytes },
+            rules: DefinitionRules { profiles: BTreeMap::new(), transport_max_bytes },
             history_guards: BTreeMap::new(),
             static_names: BTreeSet::new(),
         }

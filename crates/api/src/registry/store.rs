@@ -1,33 +1,34 @@
-//! The registry's database: declarations, operations, receipts. Every write is one transaction that is synced when the
-//! call returns.
+//! The registry's SQLite database of declarations, operations and receipts. Every write is one transaction that is
+//! synced before it returns.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use streamcast_journal::vfs::{
-    checkpoint_within, hand_over_database, keep_log_at_close, open_database, open_existing_database, sync_log,
-    write_log_again,
+    checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close, open_existing_sqlite_database,
+    open_sqlite_database, rewrite_wal, sync_wal,
 };
 use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 use streamcast_sys::disk::may_exist;
 
-use super::definition::Definition;
+use super::definition::StreamDefinition;
 use super::error::RegistryError;
-use super::record::{Desired, Kind, Operation, Record, Status};
+use super::record::{ControlOperation, DesiredStreamState, OperationKind, OperationStatus, RegistryRecord};
 
-/// The registry's file below the data root.
+/// File name of the registry database in the data root.
 pub const REGISTRY_FILE: &str = "registry.db";
 
-/// `scur` in ASCII: tells a registry from any other SQLite file.
+/// SQLite `application_id` that identifies a registry: `scur` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_7572;
-const FORMAT: i32 = 1;
+const FORMAT_VERSION: i32 = 1;
 
-/// Operations, and with them receipts, that are remembered. Pending ones are kept beyond that.
-pub const KEPT_OPERATIONS: i64 = 10_000;
+/// Number of most recent operations, with their receipts, that the registry retains. Pending operations are never
+/// dropped.
+pub const RETAINED_OPERATIONS: i64 = 10_000;
 
-const TABLES: &str = "
+const SCHEMA_SQL: &str = "
     CREATE TABLE broker (
         one INTEGER PRIMARY KEY CHECK (one = 1),
         broker_id TEXT NOT NULL,
@@ -58,53 +59,53 @@ const TABLES: &str = "
     ) STRICT;
 ";
 
-/// The answer to an accepted call, kept for the same call under the same key.
+/// The response to an accepted mutation, stored so that a retry with the same idempotency key gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Receipt {
-    /// Nothing had to change: 200 and not 202.
+pub struct MutationReceipt {
+    /// True if nothing had to change, which makes the status 200 instead of 202.
     pub no_op: bool,
-    /// The operation.
+    /// Id of the operation that the mutation created.
     pub operation_id: String,
-    /// The stream's revision with it.
+    /// Revision of the stream after the mutation.
     pub revision: u64,
 }
 
-/// Under which name a receipt is kept, and what it is for.
+/// The lookup key of an idempotency receipt, and the digest of its request.
 #[derive(Debug, Clone, Copy)]
 pub struct ReceiptKey<'a> {
-    /// Who called.
+    /// Name of the calling principal.
     pub principal: &'a str,
-    /// The field `Idempotency-Key`.
+    /// Value of the `Idempotency-Key` header.
     pub key: &'a str,
-    /// SHA-256 of everything that makes a call the same one.
+    /// SHA-256 of the request parts that a retry must repeat.
     pub digest: [u8; 32],
 }
 
-/// What a registry holds when it is opened.
-pub struct Loaded {
-    /// The streams by name.
-    pub records: Vec<Record>,
-    /// Their pending operations in the order they were accepted.
-    pub pending: Vec<Operation>,
-    /// The number of the last accepted change of any stream.
+/// The records and pending operations read from the registry database at startup.
+pub struct RegistryContents {
+    /// Declared streams, sorted by name.
+    pub records: Vec<RegistryRecord>,
+    /// Pending operations in acceptance order.
+    pub pending: Vec<ControlOperation>,
+    /// Revision of the collection, incremented by every accepted change to any stream.
     pub collection: u64,
 }
 
-/// The open database.
-pub struct Store {
+/// An open connection to the registry database.
+pub struct RegistryStore {
     connection: Connection,
     path: PathBuf,
 }
 
-impl Store {
-    /// Opens the registry of a data root, and makes it if it is not there.
+impl RegistryStore {
+    /// Opens or creates the registry database in the data root `root` and loads its contents.
     ///
     /// # Errors
-    /// When SQLite refuses, the file is something else, belongs to another broker or is damaged.
-    pub fn open(root: &Path, broker_id: &str) -> Result<(Self, Loaded), RegistryError> {
+    /// Fails on an SQLite error, or if the file is corrupt, is not a registry or belongs to another broker.
+    pub(crate) fn open(root: &Path, broker_id: &str) -> Result<(Self, RegistryContents), RegistryError> {
         let path = root.join(REGISTRY_FILE);
-        let mut store = Self { connection: connect(&path, open_database)?, path };
-        hand_over_database(&store.path);
+        let mut store = Self { connection: connect(&path, open_sqlite_database)?, path };
+        chown_database_to_parent(&store.path);
         store.prepare(broker_id)?;
         let loaded = store.load()?;
         Ok((store, loaded))
@@ -113,22 +114,22 @@ impl Store {
     fn prepare(&mut self, broker_id: &str) -> Result<(), RegistryError> {
         let path = self.path.clone();
         let fail = move |source| RegistryError::Sql { action: "read the head", path: path.clone(), source };
-        let format = format_of(&self.connection, &self.path)?;
+        let format = read_format_version(&self.connection, &self.path)?;
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
         self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
-        before_changes(&self.connection, &self.path)?;
-        if format < FORMAT {
+        enable_durable_writes(&self.connection, &self.path)?;
+        if format < FORMAT_VERSION {
             let transaction = self.connection.transaction().map_err(&fail)?;
-            transaction.execute_batch(TABLES).map_err(&fail)?;
+            transaction.execute_batch(SCHEMA_SQL).map_err(&fail)?;
             transaction.execute("INSERT INTO broker VALUES (1, ?1, 0)", [broker_id]).map_err(&fail)?;
             transaction.pragma_update(None, "application_id", APPLICATION_ID).map_err(&fail)?;
-            transaction.pragma_update(None, "user_version", FORMAT).map_err(&fail)?;
+            transaction.pragma_update(None, "user_version", FORMAT_VERSION).map_err(&fail)?;
             transaction.commit().map_err(&fail)?;
         }
         let recorded: String =
             self.connection.query_row("SELECT broker_id FROM broker", [], |row| row.get(0)).map_err(&fail)?;
         if recorded != broker_id {
-            return Err(RegistryError::OtherBroker {
+            return Err(RegistryError::BrokerIdMismatch {
                 path: self.path.clone(),
                 recorded,
                 configured: broker_id.to_owned(),
@@ -137,25 +138,25 @@ impl Store {
         Ok(())
     }
 
-    /// Moves the write-ahead log into the file and empties it for good. False if another process is in the way.
+    /// Checkpoints, truncates and syncs the WAL. Returns false if another connection prevents that.
     ///
     /// # Errors
-    /// When SQLite or the disk refuses.
-    pub fn empty_log(&self) -> Result<bool, RegistryError> {
+    /// Fails on an SQLite or disk error.
+    pub(crate) fn truncate_wal(&self) -> Result<bool, RegistryError> {
         let fail = |source| RegistryError::Sql { action: "empty the write-ahead log", path: self.path.clone(), source };
-        let is_empty = checkpoint_within(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)?;
-        sync_log(&self.path)?;
+        let is_empty = checkpoint_with_timeout(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)?;
+        sync_wal(&self.path)?;
         Ok(is_empty)
     }
 
-    fn load(&self) -> Result<Loaded, RegistryError> {
+    fn load(&self) -> Result<RegistryContents, RegistryError> {
         let fail = |source| RegistryError::Sql { action: "read the streams", path: self.path.clone(), source };
-        let mut statement = self.connection.prepare(RECORDS).map_err(fail)?;
+        let mut statement = self.connection.prepare(SELECT_RECORDS_SQL).map_err(fail)?;
         let rows = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, read_record(row)?))).map_err(fail)?;
         let mut records = Vec::new();
         for row in rows {
             let (name, record) = row.map_err(fail)?;
-            records.push(record.ok_or_else(|| self.damaged(format!("the stream {name:?}")))?);
+            records.push(record.ok_or_else(|| self.corrupt(format!("the stream {name:?}")))?);
         }
         let mut statement = self
             .connection
@@ -168,30 +169,37 @@ impl Store {
         let mut pending = Vec::new();
         for row in rows {
             let (id, operation) = row.map_err(fail)?;
-            pending.push(operation.ok_or_else(|| self.damaged(format!("the operation {id}")))?);
+            pending.push(operation.ok_or_else(|| self.corrupt(format!("the operation {id}")))?);
         }
-        let named = records.iter().filter(|record| record.pending.is_some()).count();
-        if named != pending.len() {
-            return Err(self.damaged("a stream waits for an operation that is not there".to_owned()));
+        let expected = records.iter().filter(|record| record.pending.is_some()).count();
+        if expected != pending.len() {
+            return Err(self.corrupt("a stream waits for an operation that is not there".to_owned()));
         }
         let collection =
             self.connection.query_row("SELECT collection FROM broker", [], |row| row.get::<_, i64>(0)).map_err(fail)?;
         let collection = u64::try_from(collection).unwrap_or(0);
-        Ok(Loaded { records, pending, collection })
+        Ok(RegistryContents { records, pending, collection })
     }
 
-    /// The receipt that is kept under a key.
+    /// Returns the request digest and receipt stored under a principal's idempotency key.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn receipt(&self, principal: &str, key: &str) -> Result<Option<([u8; 32], Receipt)>, RegistryError> {
+    /// Fails on an SQLite error.
+    pub(crate) fn receipt(
+        &self,
+        principal: &str,
+        key: &str,
+    ) -> Result<Option<([u8; 32], MutationReceipt)>, RegistryError> {
         self.connection
             .prepare_cached("SELECT digest, no_op, id, revision FROM operations WHERE principal = ?1 AND key = ?2")
             .and_then(|mut statement| {
                 statement
                     .query_row([principal, key], |row| {
-                        let receipt =
-                            Receipt { no_op: row.get(1)?, operation_id: row.get(2)?, revision: unsigned(row, 3)? };
+                        let receipt = MutationReceipt {
+                            no_op: row.get(1)?,
+                            operation_id: row.get(2)?,
+                            revision: unsigned(row, 3)?,
+                        };
                         Ok((row.get(0)?, receipt))
                     })
                     .optional()
@@ -199,11 +207,11 @@ impl Store {
             .map_err(|source| self.sql("read a receipt", source))
     }
 
-    /// An operation by its id.
+    /// Looks up an operation by id.
     ///
     /// # Errors
-    /// When SQLite refuses or the row is damaged.
-    pub fn operation(&self, id: &str) -> Result<Option<Operation>, RegistryError> {
+    /// Fails on an SQLite error or a corrupt row.
+    pub(crate) fn operation(&self, id: &str) -> Result<Option<ControlOperation>, RegistryError> {
         let found = self
             .connection
             .prepare_cached("SELECT id, name, kind, revision, target, status FROM operations WHERE id = ?1")
@@ -212,18 +220,18 @@ impl Store {
         match found {
             None => Ok(None),
             Some(Some(operation)) => Ok(Some(operation)),
-            Some(None) => Err(self.damaged(format!("the operation {id}"))),
+            Some(None) => Err(self.corrupt(format!("the operation {id}"))),
         }
     }
 
-    /// Keeps an accepted change with its receipt.
+    /// Stores an accepted mutation with its receipt, and drops operations beyond [`RETAINED_OPERATIONS`].
     ///
     /// # Errors
-    /// When SQLite refuses; nothing is kept then.
-    pub fn accept(
+    /// Fails on an SQLite error, and the transaction is rolled back.
+    pub(crate) fn accept(
         &mut self,
-        record: &Record,
-        operation: &Operation,
+        record: &RegistryRecord,
+        operation: &ControlOperation,
         receipt: ReceiptKey<'_>,
         no_op: bool,
     ) -> Result<(), RegistryError> {
@@ -236,10 +244,10 @@ impl Store {
                 params![
                     operation.id,
                     operation.name,
-                    operation.kind.word(),
+                    operation.kind.as_str(),
                     signed(operation.revision),
                     operation.target.to_text(),
-                    operation.status.word(),
+                    operation.status.as_str(),
                     no_op,
                     receipt.principal,
                     receipt.key,
@@ -250,7 +258,7 @@ impl Store {
             transaction.execute(
                 "DELETE FROM operations WHERE number <= ?1
                      AND id NOT IN (SELECT pending FROM streams WHERE pending IS NOT NULL)",
-                [newest - KEPT_OPERATIONS],
+                [newest - RETAINED_OPERATIONS],
             )?;
             if !no_op {
                 transaction.execute("UPDATE broker SET collection = collection + 1", [])?;
@@ -260,18 +268,22 @@ impl Store {
         self.transact(write).map_err(|source| RegistryError::Sql { action: "keep a change", path, source })
     }
 
-    /// Keeps what has become of a stream, and of an operation on it.
+    /// Stores an updated record and the new status of its operation.
     ///
     /// # Errors
-    /// When SQLite refuses; nothing is kept then.
-    pub fn update(&mut self, record: &Record, operation: Option<&Operation>) -> Result<(), RegistryError> {
+    /// Fails on an SQLite error, and the transaction is rolled back.
+    pub(crate) fn update(
+        &mut self,
+        record: &RegistryRecord,
+        operation: Option<&ControlOperation>,
+    ) -> Result<(), RegistryError> {
         let path = self.path.clone();
         let write = |transaction: &Transaction<'_>| {
             put_record(transaction, record)?;
             if let Some(operation) = operation {
                 transaction.execute(
                     "UPDATE operations SET status = ?2 WHERE id = ?1",
-                    params![operation.id, operation.status.word()],
+                    params![operation.id, operation.status.as_str()],
                 )?;
             }
             Ok(())
@@ -285,19 +297,19 @@ impl Store {
         transaction.commit()
     }
 
-    /// Overwrites a change that has failed: all of it may be in the write-ahead log, and be found there by the next start. Returns
-    /// whether the disk has taken that.
-    pub fn void(&mut self) -> bool {
-        // This pragma writes its page whatever it was.
-        self.connection.pragma_update(None, "user_version", FORMAT).is_ok()
+    /// Overwrites the WAL frames of a failed commit, which the next start could otherwise recover as committed. Returns
+    /// true on success.
+    pub(crate) fn overwrite_failed_commit(&mut self) -> bool {
+        // This pragma writes its page even if the value is unchanged.
+        self.connection.pragma_update(None, "user_version", FORMAT_VERSION).is_ok()
     }
 
     fn sql(&self, action: &'static str, source: rusqlite::Error) -> RegistryError {
         RegistryError::Sql { action, path: self.path.clone(), source }
     }
 
-    fn damaged(&self, what: String) -> RegistryError {
-        RegistryError::Damaged { path: self.path.clone(), what: format!("{what} cannot be read") }
+    fn corrupt(&self, what: String) -> RegistryError {
+        RegistryError::Corrupt { path: self.path.clone(), what: format!("{what} cannot be read") }
     }
 }
 
@@ -305,94 +317,95 @@ fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Resu
     let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
     let connection = open(path).map_err(fail)?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
-    // Until `before_changes`: a file that is refused does not get the log, which belongs to the one that is put back.
-    keep_log_at_close(&connection, true).map_err(fail)?;
+    // No checkpoint on close until `enable_durable_writes`: if the file is rejected, its WAL belongs to the database
+    // that will be restored.
+    keep_wal_on_close(&connection, true).map_err(fail)?;
     Ok(connection)
 }
 
-/// Sees to it that what is committed lasts.
-fn before_changes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
+/// Enables full syncs and checkpoint on close, and rewrites the existing WAL so that it is known to be durable.
+fn enable_durable_writes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
     let fail = |source| RegistryError::Sql { action: "choose settings", path: path.to_owned(), source };
-    keep_log_at_close(connection, false).map_err(fail)?;
+    keep_wal_on_close(connection, false).map_err(fail)?;
     connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
-    Ok(write_log_again(connection, path)?)
+    Ok(rewrite_wal(connection, path)?)
 }
 
-/// The format of a registry, 0 if it is empty. Any other file is refused, and so is that of a later version.
-fn format_of(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
+/// Returns the registry's format version, or 0 for an empty database. Rejects other files and newer formats.
+fn read_format_version(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
     let fail = |source| RegistryError::Sql { action: "read the head", path: path.to_owned(), source };
-    let foreign = |what: String| RegistryError::Foreign { path: path.to_owned(), what };
-    let head = |name: &str| connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
-    let (application, format) = match (head("application_id"), head("user_version")) {
+    let not_a_registry = |what: String| RegistryError::NotARegistry { path: path.to_owned(), what };
+    let pragma = |name: &str| connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
+    let (application, format) = match (pragma("application_id"), pragma("user_version")) {
         (Ok(application), Ok(format)) => (application, format),
         (Err(error), _) | (_, Err(error)) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) => {
             let what = "it is no database; put it back from a backup, or move it and its -wal away and declare the streams again";
-            return Err(foreign(what.to_owned()));
+            return Err(not_a_registry(what.to_owned()));
         }
         (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
     };
     let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).map_err(fail)?;
     if application != APPLICATION_ID && (application != 0 || format != 0 || tables != 0) {
-        return Err(foreign("it is the database of another program".to_owned()));
+        return Err(not_a_registry("it is the database of another program".to_owned()));
     }
-    if format > FORMAT {
-        return Err(foreign(format!(
-            "its format is {format}, a later one than {FORMAT}; run the version that wrote it"
+    if format > FORMAT_VERSION {
+        return Err(not_a_registry(format!(
+            "its format is {format}, a later one than {FORMAT_VERSION}; run the version that wrote it"
         )));
     }
     Ok(format)
 }
 
-/// The registry of a data root for a command, if there is one.
-fn open_for_command(path: &Path) -> Result<Option<Connection>, RegistryError> {
+/// Opens the registry for an offline command. Returns `None` if the data root has none.
+fn open_offline(path: &Path) -> Result<Option<Connection>, RegistryError> {
     if !may_exist(path) {
         return Ok(None);
     }
-    let connection = connect(path, open_existing_database)?;
-    if format_of(&connection, path)? == 0 {
+    let connection = connect(path, open_existing_sqlite_database)?;
+    if read_format_version(&connection, path)? == 0 {
         return Ok(None);
     }
-    // Also for who only looks: the last to close the database moves its log.
-    before_changes(&connection, path)?;
+    // Needed even for reads, because the last connection to close checkpoints the WAL.
+    enable_durable_writes(&connection, path)?;
     Ok(Some(connection))
 }
 
-/// The streams that are declared in the data root `root`, as far as they can be read. A registry that is not there declares nothing.
+/// Returns the streams declared in the data root `root`, skipping corrupt records. Empty if there is no registry.
 ///
 /// # Errors
-/// When SQLite refuses.
-pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
-    Ok(rows(root)?.into_iter().filter_map(|(_, record)| record).collect())
+/// Fails if the database cannot be opened or read.
+pub fn read_declarations(root: &Path) -> Result<Vec<RegistryRecord>, RegistryError> {
+    Ok(read_rows(root)?.into_iter().filter_map(|(_, record)| record).collect())
 }
 
-/// The name of every declared stream, with its record if that makes sense.
-fn rows(root: &Path) -> Result<Vec<(String, Option<Record>)>, RegistryError> {
+/// Returns the name of every declared stream with its record, or `None` in place of a corrupt record.
+fn read_rows(root: &Path) -> Result<Vec<(String, Option<RegistryRecord>)>, RegistryError> {
     let path = root.join(REGISTRY_FILE);
-    let Some(connection) = open_for_command(&path)? else { return Ok(Vec::new()) };
+    let Some(connection) = open_offline(&path)? else { return Ok(Vec::new()) };
     let read = || {
-        let mut statement = connection.prepare(RECORDS)?;
+        let mut statement = connection.prepare(SELECT_RECORDS_SQL)?;
         statement.query_map([], |row| Ok((row.get(0)?, read_record(row)?)))?.collect::<rusqlite::Result<_>>()
     };
     read().map_err(|source| RegistryError::Sql { action: "read the streams", path: path.clone(), source })
 }
 
-/// How a stream is declared there, if it is.
+/// Returns the record of `stream` in the data root `root`, if it is declared.
 ///
 /// # Errors
-/// As [`declarations`], and when its declaration makes no sense.
-pub fn declared(root: &Path, stream: &str) -> Result<Option<Record>, RegistryError> {
-    let Some((_, record)) = rows(root)?.into_iter().find(|(name, _)| name == stream) else { return Ok(None) };
+/// As [`read_declarations`], and if the stream's record is corrupt.
+pub fn read_declaration(root: &Path, stream: &str) -> Result<Option<RegistryRecord>, RegistryError> {
+    let Some((_, record)) = read_rows(root)?.into_iter().find(|(name, _)| name == stream) else { return Ok(None) };
     let what = format!("the declaration of stream {stream:?} cannot be read");
-    record.map(Some).ok_or_else(|| RegistryError::Damaged { path: root.join(REGISTRY_FILE), what })
+    record.map(Some).ok_or_else(|| RegistryError::Corrupt { path: root.join(REGISTRY_FILE), what })
 }
 
-/// Binds a declared stream of the data root `root` to the id that it has after a restore. One that was never served stays unbound.
+/// Binds a declared stream to the UUID that it has after a restore. A stream that was never served stays unbound.
 ///
 /// # Errors
-/// When SQLite refuses.
-pub fn rebind(root: &Path, stream: &str, stream_id: &str) -> Result<(), RegistryError> {
+/// Fails if the database cannot be opened or written.
+pub fn rebind_stream(root: &Path, stream: &str, stream_id: &str) -> Result<(), RegistryError> {
     let path = root.join(REGISTRY_FILE);
-    let Some(connection) = open_for_command(&path)? else { return Ok(()) };
+    let Some(connection) = open_offline(&path)? else { return Ok(()) };
     let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
     connection.execute(sql, [stream, stream_id]).map(drop).map_err(|source| RegistryError::Sql {
         action: "write a stream",
@@ -401,34 +414,36 @@ pub fn rebind(root: &Path, stream: &str, stream_id: &str) -> Result<(), Registry
     })
 }
 
-/// Takes the declaration of a stream out of the data root `root`, which no broker serves. False if there is none.
+/// Removes a stream's declaration from the data root `root`, on which no broker may be running. Returns false if the
+/// stream was not declared.
 ///
 /// # Errors
-/// When SQLite refuses; nothing is changed then.
-pub fn undeclare(root: &Path, stream: &str) -> Result<bool, RegistryError> {
+/// Fails if the database cannot be opened or written; nothing is changed then.
+pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, RegistryError> {
     let path = root.join(REGISTRY_FILE);
-    let Some(connection) = open_for_command(&path)? else { return Ok(false) };
-    let mut store = Store { connection, path };
-    let mut was_there = false;
+    let Some(connection) = open_offline(&path)? else { return Ok(false) };
+    let mut store = RegistryStore { connection, path };
+    let mut existed = false;
     let outcome = store.transact(|transaction| {
-        was_there = transaction.execute("DELETE FROM streams WHERE name = ?1", [stream])? > 0;
-        if was_there {
-            // A receipt that stayed would answer the same declaration under the same key, and nothing would be declared.
+        existed = transaction.execute("DELETE FROM streams WHERE name = ?1", [stream])? > 0;
+        if existed {
+            // Drop the receipts too, or repeating the declaration with the same key would be acknowledged without
+            // effect.
             transaction.execute("DELETE FROM operations WHERE name = ?1", [stream])?;
             transaction.execute("UPDATE broker SET collection = collection + 1", [])?;
         }
         Ok(())
     });
-    outcome.map(|()| was_there).map_err(|source| store.sql("take a stream out", source))
+    outcome.map(|()| existed).map_err(|source| store.sql("take a stream out", source))
 }
 
-fn put_record(transaction: &Transaction<'_>, record: &Record) -> rusqlite::Result<usize> {
+fn put_record(transaction: &Transaction<'_>, record: &RegistryRecord) -> rusqlite::Result<usize> {
     transaction.execute(
         "INSERT OR REPLACE INTO streams VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
         params![
             record.name,
             record.definition.to_json().to_text(),
-            record.desired.word(),
+            record.desired.as_str(),
             signed(record.revision),
             record.stream_id,
             record.pending,
@@ -437,16 +452,16 @@ fn put_record(transaction: &Transaction<'_>, record: &Record) -> rusqlite::Resul
     )
 }
 
-/// What [`read_record`] reads.
-const RECORDS: &str =
+/// Selects the columns that [`read_record`] expects.
+const SELECT_RECORDS_SQL: &str =
     "SELECT name, definition, desired, revision, stream_id, pending, profile_revision FROM streams ORDER BY name";
 
-fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<Record>> {
-    let definition = parse(&row.get::<_, String>(1)?).as_ref().and_then(Definition::read_kept);
-    let (Some(definition), Some(desired)) = (definition, Desired::parse(&row.get::<_, String>(2)?)) else {
+fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<RegistryRecord>> {
+    let definition = parse(&row.get::<_, String>(1)?).as_ref().and_then(StreamDefinition::parse_stored);
+    let (Some(definition), Some(desired)) = (definition, DesiredStreamState::parse(&row.get::<_, String>(2)?)) else {
         return Ok(None);
     };
-    Ok(Some(Record {
+    Ok(Some(RegistryRecord {
         name: row.get(0)?,
         definition,
         desired,
@@ -457,20 +472,20 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<Record>> {
     }))
 }
 
-fn read_operation(row: &Row<'_>) -> rusqlite::Result<Option<Operation>> {
-    let kind = Kind::parse(&row.get::<_, String>(2)?);
+fn read_operation(row: &Row<'_>) -> rusqlite::Result<Option<ControlOperation>> {
+    let kind = OperationKind::parse(&row.get::<_, String>(2)?);
     let target = parse(&row.get::<_, String>(4)?);
-    let status = Status::parse(&row.get::<_, String>(5)?);
+    let status = OperationStatus::parse(&row.get::<_, String>(5)?);
     let (Some(kind), Some(target), Some(status)) = (kind, target, status) else { return Ok(None) };
     let (id, name, revision) = (row.get(0)?, row.get(1)?, unsigned(row, 3)?);
-    Ok(Some(Operation { id, name, kind, revision, target, status }))
+    Ok(Some(ControlOperation { id, name, kind, revision, target, status }))
 }
 
-fn parse(text: &str) -> Option<Json> {
+fn parse(text: &str) -> Option<JsonValue> {
     json::parse(text.as_bytes()).ok()
 }
 
-/// SQLite's integers are signed; counts stay far below the bound.
+/// Converts a counter to SQLite's signed integer, saturating at `i64::MAX`.
 fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -1,90 +1,95 @@
-//! Operations are done one at a time, in the order they were accepted, on a thread of their own.
+//! The registry's worker thread, which runs operations one at a time in acceptance order.
 //!
-//! Every step can be the last one before the process dies. What is pending is done again from its beginning after the
-//! next start, and all that the broker is asked for may be asked again.
+//! The process can crash after any step. A pending operation restarts from its beginning at the next start, so every
+//! runtime call must be idempotent.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_proto::stream::place::is_s3_uri;
 
 use super::error::RegistryError;
-use super::judge::etag;
-use super::owner::Inner;
-use super::record::{Desired, Kind, Operation, Record, State, Status};
-use super::runtime::{RuntimeError, Serve, StreamRuntime};
+use super::judge::revision_etag;
+use super::owner::RegistryShared;
+use super::record::{
+    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+};
+use super::runtime::{DeclaredStreamSpec, StreamRuntime, TransitionError};
 
-/// How long after a failed write of the registry it is tried again.
-const WRITE_AGAIN: Duration = Duration::from_millis(500);
+/// Delay before a failed write to the registry database is retried.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Brings every stream to what it shall be: first what was pending, then the rest.
-pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
-    let step = Step { inner, runtime: &**runtime, booting: true };
-    let pending: Vec<_> = inner.queue().waiting.drain(..).collect();
-    let mut later = HashSet::new();
+/// Startup recovery: runs the pending operations, then brings all other streams to their desired state.
+pub(super) fn recover(shared: &Arc<RegistryShared>, runtime: &Arc<dyn StreamRuntime>) {
+    let runner = OperationRunner { shared, runtime: &**runtime, booting: true };
+    let pending: Vec<_> = shared.queue().waiting.drain(..).collect();
+    let mut deferred = HashSet::new();
     for (id, begin) in pending {
-        let Some(operation) = step.needing_bucket(&id) else {
-            step.operation(&id);
+        let Some(operation) = runner.needing_bucket(&id) else {
+            runner.run(&id);
             continue;
         };
-        // The bucket may be silent, and nobody is let in before this has ended. The worker does it.
+        // The bucket may be unreachable and no client is admitted until recovery ends, so leave this operation to the
+        // worker.
         runtime.hold(std::slice::from_ref(&operation.name));
-        if operation.status == Status::Failed {
-            step.observe(&operation.name, State::TransitionFailed, None);
+        if operation.status == OperationStatus::Failed {
+            runner.observe(&operation.name, ObservedStreamState::TransitionFailed, None);
         }
-        inner.queue().waiting.push_back((id, begin));
-        later.insert(operation.name);
+        shared.queue().waiting.push_back((id, begin));
+        deferred.insert(operation.name);
     }
-    let records: Vec<Record> = inner.book().records.values().cloned().collect();
+    let records: Vec<RegistryRecord> = shared.state().records.values().cloned().collect();
     for mut record in records {
-        if later.contains(&record.name) || inner.book().state(&record.name) != State::Unknown {
+        if deferred.contains(&record.name)
+            || shared.state().observed_state(&record.name) != ObservedStreamState::Unknown
+        {
             continue;
         }
-        if let Err(error) = step.reconcile(&mut record) {
+        if let Err(error) = runner.reconcile(&mut record) {
             tracing::error!(stream = record.name, %error, "a stream could not be brought back");
-            step.observe(&record.name, State::RecoveryFailed, None);
+            runner.observe(&record.name, ObservedStreamState::RecoveryFailed, None);
         }
-        step.settle(&record);
+        runner.update_hold(&record);
     }
-    inner.queue().open = true;
+    shared.queue().open = true;
 }
 
-/// Starts the thread, which calls `settle` first and holds what that returns.
-pub(super) fn start<Held>(
-    inner: Arc<Inner>,
+/// Starts the worker thread, which calls `init_thread` first and holds the result until it exits.
+pub(super) fn start<Guard>(
+    shared: Arc<RegistryShared>,
     runtime: Arc<dyn StreamRuntime>,
-    settle: impl FnOnce() -> Held + Send + 'static,
+    init_thread: impl FnOnce() -> Guard + Send + 'static,
 ) -> Result<(), RegistryError> {
-    inner.queue().idle = false;
-    let work = inner.clone();
+    shared.queue().idle = false;
+    let work = shared.clone();
     let started = std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
-        let _ended = Ended(&work);
-        let _held = settle();
+        let _exit_guard = WorkerExitGuard(&work);
+        let _guard = init_thread();
         while let Some(id) = next(&work) {
-            Step { inner: &work, runtime: &*runtime, booting: false }.operation(&id);
+            OperationRunner { shared: &work, runtime: &*runtime, booting: false }.run(&id);
         }
     });
     if let Err(error) = started {
-        inner.queue().idle = true;
+        shared.queue().idle = true;
         return Err(RegistryError::Thread(error));
     }
     Ok(())
 }
 
-/// Does what waits, on the caller's thread.
+/// Runs all queued operations on the current thread.
 #[cfg(test)]
-pub(super) fn work_off(inner: &Inner, runtime: &dyn StreamRuntime) {
+pub(super) fn run_queued(shared: &RegistryShared, runtime: &dyn StreamRuntime) {
     loop {
-        let Some((id, _)) = inner.queue().waiting.pop_front() else { return };
-        Step { inner, runtime, booting: false }.operation(&id);
+        let Some((id, _)) = shared.queue().waiting.pop_front() else { return };
+        OperationRunner { shared, runtime, booting: false }.run(&id);
     }
 }
 
-/// Says that the worker has ended, even by a panic.
-struct Ended<'a>(&'a Inner);
+/// Marks the worker as exited on drop, including after a panic.
+struct WorkerExitGuard<'a>(&'a RegistryShared);
 
-impl Drop for Ended<'_> {
+impl Drop for WorkerExitGuard<'_> {
     fn drop(&mut self) {
         let mut queue = self.0.queue();
         queue.idle = true;
@@ -93,234 +98,246 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// The next operation; `None` when the broker ends.
-fn next(inner: &Inner) -> Option<String> {
-    let mut queue = inner.queue();
+/// Blocks until an operation is due and returns its id, retrying deferred writes meanwhile. Returns `None` at shutdown.
+fn next(shared: &RegistryShared) -> Option<String> {
+    let mut queue = shared.queue();
     loop {
-        if std::mem::take(&mut queue.unsure) {
+        if std::mem::take(&mut queue.needs_wal_overwrite) {
             drop(queue);
-            let is_sure = inner.store().is_none_or(|mut store| store.void());
-            queue = inner.queue();
-            queue.unsure |= !is_sure;
+            let is_overwritten = shared.store().is_none_or(|mut store| store.overwrite_failed_commit());
+            queue = shared.queue();
+            queue.needs_wal_overwrite |= !is_overwritten;
         }
-        if !queue.unkept.is_empty() {
-            let mut unkept = std::mem::take(&mut queue.unkept);
+        if !queue.unpersisted.is_empty() {
+            let mut unpersisted = std::mem::take(&mut queue.unpersisted);
             drop(queue);
-            // The disk is asked no further than to its first refusal.
-            while unkept.pop_if(|operation| keep_late(inner, operation)).is_some() {}
-            queue = inner.queue();
-            queue.unkept = unkept;
+            // Stop at the first write that fails.
+            while unpersisted.pop_if(|operation| persist_deferred(shared, operation)).is_some() {}
+            queue = shared.queue();
+            queue.unpersisted = unpersisted;
         }
         if queue.closing {
             return None;
         }
-        let again = (queue.unsure || !queue.unkept.is_empty()).then_some(WRITE_AGAIN);
+        let retry_after = (queue.needs_wal_overwrite || !queue.unpersisted.is_empty()).then_some(WRITE_RETRY_INTERVAL);
         let left = queue.waiting.front().map(|(_, begin)| begin.saturating_duration_since(Instant::now()));
-        queue = match left.into_iter().chain(again).min() {
+        queue = match left.into_iter().chain(retry_after).min() {
             Some(Duration::ZERO) => return queue.waiting.pop_front().map(|(id, _)| id),
-            Some(left) => inner.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0,
-            None => inner.queued.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),
+            Some(left) => shared.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0,
+            None => shared.queued.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),
         };
     }
 }
 
-/// Keeps the end of an operation that the start could not, with its stream as that is by now. False if the disk refuses.
-fn keep_late(inner: &Inner, operation: &Operation) -> bool {
-    let Some(mut store) = inner.store() else { return true };
-    let record = inner.book().records.get(&operation.name).cloned();
+/// Stores the result of an operation that could not be written during startup, with the stream's current record.
+/// Returns false if the write fails.
+fn persist_deferred(shared: &RegistryShared, operation: &ControlOperation) -> bool {
+    let Some(mut store) = shared.store() else { return true };
+    let record = shared.state().records.get(&operation.name).cloned();
     record.is_none_or(|record| store.update(&record, Some(operation)).is_ok())
 }
 
-/// One thing at a time.
-struct Step<'a> {
-    inner: &'a Inner,
+/// Carries out control operations by calling the broker's [`StreamRuntime`].
+struct OperationRunner<'a> {
+    shared: &'a RegistryShared,
     runtime: &'a dyn StreamRuntime,
-    /// Whether the broker is being started: the background work on tables comes later then.
+    /// True during startup recovery, when maintenance may not be running yet.
     booting: bool,
 }
 
-impl Step<'_> {
-    /// A pending operation and its stream.
-    fn pending(&self, id: &str) -> Option<(Operation, Record)> {
-        let book = self.inner.book();
+impl OperationRunner<'_> {
+    /// Returns a pending operation and the record of its stream.
+    fn pending(&self, id: &str) -> Option<(ControlOperation, RegistryRecord)> {
+        let book = self.shared.state();
         let operation = book.pending.get(id)?;
         Some((operation.clone(), book.records.get(&operation.name)?.clone()))
     }
 
-    /// A pending operation, if it may have to wait for a bucket.
-    fn needing_bucket(&self, id: &str) -> Option<Operation> {
+    /// Returns the pending operation `id` if running it could block on a bucket.
+    fn needing_bucket(&self, id: &str) -> Option<ControlOperation> {
         let (operation, record) = self.pending(id)?;
-        let published = self.inner.profile(&record).ok()?.published.as_deref();
-        let is_far = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket);
-        let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
-        (is_far && !is_done_here).then_some(operation)
+        let published = self.shared.profile(&record).ok()?.published.as_deref();
+        let uses_bucket = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_s3_uri);
+        let is_retired_locally = record.desired == DesiredStreamState::Retired && self.runtime.is_retired(&record.name);
+        (uses_bucket && !is_retired_locally).then_some(operation)
     }
 
-    fn operation(&self, id: &str) {
-        // Not while a call is judged, which may be replacing one that has failed.
-        let judging = self.inner.store();
+    fn run(&self, id: &str) {
+        // Take the store lock, because a concurrent mutation may be replacing a failed operation.
+        let store_lock = self.shared.store();
         let Some((mut operation, mut record)) = self.pending(id) else { return };
-        // Nothing on the disk tells an operation that has begun from one that has not: both are done after a crash.
-        operation.status = Status::Running;
-        self.inner.book().update(record.clone(), Some(operation.clone()));
-        drop(judging);
+        // `Running` is not persisted: after a crash, started and queued operations are both run from the beginning.
+        operation.status = OperationStatus::Running;
+        self.shared.state().update(record.clone(), Some(operation.clone()));
+        drop(store_lock);
         self.runtime.hold(std::slice::from_ref(&record.name));
-        // A declaration may have taken the place of a stop that has failed.
-        let was_stopped = self.inner.book().state(&record.name) == State::Stopped;
+        // A redeclaration may have replaced a failed stop, which then has to be completed.
+        let was_stopped = self.shared.state().observed_state(&record.name) == ObservedStreamState::Stopped;
         let outcome = match operation.kind {
-            Kind::Migration => self.migrate(&mut record, &operation),
-            Kind::Desired if record.desired == Desired::Stopped => self.stop(&mut record),
-            Kind::Definition if record.desired == Desired::Stopped && !was_stopped => self.stop(&mut record),
-            Kind::Definition | Kind::Desired => self.reconcile(&mut record),
+            OperationKind::Migration => self.migrate(&mut record, &operation),
+            OperationKind::DesiredStreamState if record.desired == DesiredStreamState::Stopped => {
+                self.stop(&mut record)
+            }
+            OperationKind::Definition if record.desired == DesiredStreamState::Stopped && !was_stopped => {
+                self.stop(&mut record)
+            }
+            OperationKind::Definition | OperationKind::DesiredStreamState => self.reconcile(&mut record),
         };
         match outcome {
             Ok(()) => {
-                operation.status = Status::Succeeded;
+                operation.status = OperationStatus::Succeeded;
                 record.pending = None;
             }
             Err(error) => {
                 tracing::error!(stream = record.name, operation = operation.id, %error, "an operation failed");
-                operation.status = Status::Failed;
+                operation.status = OperationStatus::Failed;
                 if let Err(error) = self.runtime.stop(&record.name) {
                     tracing::warn!(stream = record.name, %error, "a stream did not stop in order");
                 }
-                self.observe(&record.name, State::TransitionFailed, None);
+                self.observe(&record.name, ObservedStreamState::TransitionFailed, None);
             }
         }
-        self.settle(&record);
-        self.keep(&record, Some(&operation));
+        self.update_hold(&record);
+        self.persist(&record, Some(&operation));
     }
 
-    /// A stream that is not served is unknown to clients from here on, which ends them for good. Not so one that only waits for its
-    /// profile to be put back, or to be declared under the new one.
-    fn settle(&self, record: &Record) {
-        if record.desired != Desired::Stopped && self.inner.profile(record).is_err() {
+    /// Releases the name of an unserved stream, so that its clients get 4404 and stop reconnecting. The name stays held
+    /// if the stream only lacks its storage profile.
+    fn update_hold(&self, record: &RegistryRecord) {
+        if record.desired != DesiredStreamState::Stopped && self.shared.profile(record).is_err() {
             self.runtime.hold(std::slice::from_ref(&record.name));
         } else {
             self.runtime.release_unless_served(&record.name);
         }
     }
 
-    fn stop(&self, record: &mut Record) -> Result<(), RuntimeError> {
+    fn stop(&self, record: &mut RegistryRecord) -> Result<(), TransitionError> {
         if record.stream_id.is_some() && self.runtime.admission(&record.name).is_none() {
-            self.observe(&record.name, State::Stopping, None);
-            // It does not fail for this: only a stream that is stopped can be declared anew, whatever has become of its bucket.
-            if let Err(error) = self.serve(record).and_then(|stream| self.runtime.finish_stop(&stream)) {
+            self.observe(&record.name, ObservedStreamState::Stopping, None);
+            // Do not fail the operation: a stream must be stoppable even without its bucket, since only a stopped
+            // stream can be redeclared.
+            if let Err(error) = self.stream_spec(record).and_then(|stream| self.runtime.finish_stop(&stream)) {
                 tracing::warn!(stream = record.name, %error, "the last rows of a stopped stream are published when it is served again");
             }
         }
         self.reconcile(record)
     }
 
-    fn migrate(&self, record: &mut Record, operation: &Operation) -> Result<(), RuntimeError> {
-        self.offline(record)?;
-        self.observe(&record.name, State::Migrating, None);
-        let target = record.migrated(&operation.target, &self.inner.settings.rules).map_err(RuntimeError::new)?;
-        self.runtime.migrate(&self.serve(record)?, &target)?;
+    fn migrate(&self, record: &mut RegistryRecord, operation: &ControlOperation) -> Result<(), TransitionError> {
+        self.ensure_stopped(record)?;
+        self.observe(&record.name, ObservedStreamState::Migrating, None);
+        let target = record.migrated(&operation.target, &self.shared.settings.rules).map_err(TransitionError::new)?;
+        self.runtime.migrate(&self.stream_spec(record)?, &target)?;
         record.definition = target;
-        self.observe(&record.name, State::Stopped, None);
+        self.observe(&record.name, ObservedStreamState::Stopped, None);
         Ok(())
     }
 
-    fn reconcile(&self, record: &mut Record) -> Result<(), RuntimeError> {
-        self.offline(record)?;
+    fn reconcile(&self, record: &mut RegistryRecord) -> Result<(), TransitionError> {
+        self.ensure_stopped(record)?;
         match record.desired {
-            Desired::Stopped => {
-                // A bound stream must be there even while it is stopped: what is lost is never made anew.
-                match self.serve(record) {
+            DesiredStreamState::Stopped => {
+                // A bound stream must exist even while stopped, because a lost stream is never recreated.
+                match self.stream_spec(record) {
                     stream if record.stream_id.is_some() => self.runtime.verify(&stream?)?,
                     Err(error) => tracing::warn!(stream = record.name, %error, "a stream cannot be shown or served"),
                     Ok(_) => {}
                 }
-                self.observe(&record.name, State::Stopped, None);
+                self.observe(&record.name, ObservedStreamState::Stopped, None);
                 return Ok(());
             }
-            Desired::Serving => self.observe(&record.name, State::Starting, None),
-            Desired::Retired => {
-                self.observe(&record.name, State::Retiring, None);
-                // Nobody waits for a bucket when the broker starts. What it lacks is completed later.
+            DesiredStreamState::Serving => self.observe(&record.name, ObservedStreamState::Starting, None),
+            DesiredStreamState::Retired => {
+                self.observe(&record.name, ObservedStreamState::Retiring, None);
+                // Startup must not wait for a bucket. Whatever the bucket lacks is written later.
                 if !(self.booting && self.runtime.is_retired(&record.name)) {
-                    self.runtime.retire(&self.serve(record)?)?;
+                    self.runtime.retire(&self.stream_spec(record)?)?;
                 }
             }
         }
-        let started = self.runtime.start(&self.serve(record)?)?;
+        let started = self.runtime.start(&self.stream_spec(record)?)?;
         if record.stream_id.as_ref() != Some(&started.stream_id) {
             record.stream_id = Some(started.stream_id);
-            if !self.keep(record, None) {
-                return Err(RuntimeError("the broker ends".to_owned()));
+            if !self.persist(record, None) {
+                return Err(TransitionError("the broker ends".to_owned()));
             }
         }
-        self.inner.queue().maintained = true;
-        let state = if record.desired == Desired::Serving { State::Serving } else { State::Retired };
+        self.shared.queue().maintenance_started = true;
+        let state = if record.desired == DesiredStreamState::Serving {
+            ObservedStreamState::Serving
+        } else {
+            ObservedStreamState::Retired
+        };
         self.observe(&record.name, state, Some(started.generation));
         Ok(())
     }
 
-    fn offline(&self, record: &Record) -> Result<(), RuntimeError> {
+    fn ensure_stopped(&self, record: &RegistryRecord) -> Result<(), TransitionError> {
         if self.runtime.admission(&record.name).is_some() {
-            self.observe(&record.name, State::Stopping, None);
+            self.observe(&record.name, ObservedStreamState::Stopping, None);
         }
         self.runtime.stop(&record.name)
     }
 
-    fn serve(&self, record: &Record) -> Result<Serve, RuntimeError> {
-        let profile = self.inner.profile(record).map_err(|_| {
-            RuntimeError(format!(
+    fn stream_spec(&self, record: &RegistryRecord) -> Result<DeclaredStreamSpec, TransitionError> {
+        let profile = self.shared.profile(record).map_err(|_| {
+            TransitionError(format!(
                 "it was declared under the profile {:?} with revision {:?}, which the configuration does not have; put that into \
                  [registry.profiles]. If the revision is meant to be another, PUT its definition again with If-Match: {}, \
                  or repeat a migration that has failed (docs/operations.md)",
-                record.definition.storage_profile, record.profile_revision, etag(record.revision)
+                record.definition.storage_profile, record.profile_revision, revision_etag(record.revision)
             ))
         })?;
-        Ok(Serve {
+        Ok(DeclaredStreamSpec {
             name: record.name.clone(),
             definition: record.definition.clone(),
             profile: profile.clone(),
             stream_id: record.stream_id.clone(),
             create: record.stream_id.is_none()
-                && record.definition.initialization == super::definition::Initialization::CreateIfAbsent,
-            retired: record.desired == Desired::Retired,
-            guard: self.inner.settings.history_guards.get(&record.name).cloned(),
+                && record.definition.initialization == super::definition::InitializationMode::CreateIfAbsent,
+            retired: record.desired == DesiredStreamState::Retired,
+            guard: self.shared.settings.history_guards.get(&record.name).cloned(),
         })
     }
 
-    fn observe(&self, name: &str, state: State, generation: Option<u64>) {
-        let maintained = !self.booting || self.inner.queue().maintained;
-        let children_ready = maintained && self.runtime.maintenance_ready();
+    fn observe(&self, name: &str, state: ObservedStreamState, generation: Option<u64>) {
+        let maintenance_started = !self.booting || self.shared.queue().maintenance_started;
+        let children_ready = maintenance_started && self.runtime.maintenance_ready();
         let admission = generation.and_then(|_| self.runtime.admission(name));
-        self.inner.book().observe(name, state, generation, admission, children_ready);
+        self.shared.state().observe(name, state, generation, admission, children_ready);
     }
 
-    /// Keeps a step, and tries again until it is kept. False when the broker ends before.
-    fn keep(&self, record: &Record, operation: Option<&Operation>) -> bool {
-        let mut is_told = false;
+    /// Writes the record and operation to the database, retrying until that succeeds. Returns false if the broker shuts
+    /// down first.
+    fn persist(&self, record: &RegistryRecord, operation: Option<&ControlOperation>) -> bool {
+        let mut is_logged = false;
         loop {
-            // There is a worker only where there is a store.
-            let Some(mut store) = self.inner.store() else { return false };
+            // The worker runs only if the registry has a store.
+            let Some(mut store) = self.shared.store() else { return false };
             match store.update(record, operation) {
                 Ok(()) => {
-                    self.inner.book().update(record.clone(), operation.cloned());
+                    self.shared.state().update(record.clone(), operation.cloned());
                     return true;
                 }
-                // Whoever is served must not wait for a disk. The worker keeps it, or the next start repeats it.
+                // Do not delay startup for a failing disk. The worker retries the write, or the next start repeats the
+                // operation.
                 Err(error) if self.booting => {
                     tracing::error!(%error, "a step of an operation cannot be kept yet");
                     drop(store);
-                    self.inner.queue().unkept.extend(operation.cloned());
-                    self.inner.book().update(record.clone(), operation.cloned());
+                    self.shared.queue().unpersisted.extend(operation.cloned());
+                    self.shared.state().update(record.clone(), operation.cloned());
                     return true;
                 }
                 Err(error) => {
                     drop(store);
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::error!(%error, "a step of an operation cannot be kept; trying again until it is");
                     }
-                    let queue = self.inner.queue();
+                    let queue = self.shared.queue();
                     if queue.closing {
                         return false;
                     }
-                    let waited = self.inner.queued.wait_timeout(queue, WRITE_AGAIN);
+                    let waited = self.shared.queued.wait_timeout(queue, WRITE_RETRY_INTERVAL);
                     drop(waited);
                 }
             }

@@ -1,4 +1,4 @@
-//! The gate with a policy: everything a caller can show.
+//! Tests of the authenticator with passwords, API keys, tokens and tickets.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use argon2::password_hash::SaltString;
 use argon2::{Algorithm, Argon2, Params, PasswordHasher, Version};
 use data_encoding::BASE64;
 
-use super::super::keys::{Key, KeyFile};
-use super::super::principal::ANONYMOUS;
+use super::super::keys::{ApiKeyFile, ApiKeyRecord};
+use super::super::principal::ANONYMOUS_PRINCIPAL;
 use super::*;
 
-struct Rig {
+struct AuthFixture {
     directory: tempfile::TempDir,
-    gate: Gate,
+    authenticator: Authenticator,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -31,13 +31,14 @@ fn policy(more: &str) -> String {
     )
 }
 
-fn rig(more: &str) -> Rig {
+fn fixture(more: &str) -> AuthFixture {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("policy.toml"), policy(more)).unwrap();
-    KeyFile::default().save(&directory.path().join("keys.json")).unwrap();
-    let gate = Gate::open(&sources(&directory), || (), &streamcast_sys::telemetry::Vitals::default()).unwrap();
+    ApiKeyFile::default().save(&directory.path().join("keys.json")).unwrap();
+    let authenticator =
+        Authenticator::open(&sources(&directory), || (), &streamcast_sys::telemetry::PanicMonitor::default()).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    Rig { directory, gate, runtime }
+    AuthFixture { directory, authenticator, runtime }
 }
 
 fn sources(directory: &tempfile::TempDir) -> PolicySources {
@@ -49,55 +50,58 @@ fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64.encode(format!("{user}:{password}").as_bytes()))
 }
 
-impl Rig {
-    fn ask(&self, fields: &[(&str, &str)], target: &str, peer: &str) -> Outcome {
+impl AuthFixture {
+    fn request(&self, fields: &[(&str, &str)], target: &str, peer: &str) -> AuthOutcome {
         let fields = fields.iter().map(|(name, value)| (*name, value.as_bytes()));
-        let head = RequestHead::new("GET", target.as_bytes(), fields, peer.parse().ok());
-        self.runtime.block_on(self.gate.authenticate(&head))
+        let head = AuthRequestHead::new("GET", target.as_bytes(), fields, peer.parse().ok());
+        self.runtime.block_on(self.authenticator.authenticate(&head))
     }
 
-    fn show(&self, authorization: &str, peer: &str) -> Outcome {
-        self.ask(&[("authorization", authorization)], "/r", peer)
+    fn authenticate(&self, authorization: &str, peer: &str) -> AuthOutcome {
+        self.request(&[("authorization", authorization)], "/r", peer)
     }
 
-    /// Shows a ticket, for a WebSocket or for something else.
-    fn redeem(&self, ticket: &str, for_websocket: bool) -> Outcome {
+    /// Authenticates with a ticket, as a WebSocket upgrade or as a plain HTTP request.
+    fn redeem(&self, ticket: &str, for_websocket: bool) -> AuthOutcome {
         let target = format!("/r?ticket={ticket}");
         let peer = "10.0.0.1".parse().ok();
-        let head = RequestHead { for_websocket, ..RequestHead::new("GET", target.as_bytes(), [].into_iter(), peer) };
-        self.runtime.block_on(self.gate.authenticate(&head))
+        let head =
+            AuthRequestHead { for_websocket, ..AuthRequestHead::new("GET", target.as_bytes(), [].into_iter(), peer) };
+        self.runtime.block_on(self.authenticator.authenticate(&head))
     }
 
-    /// What is said at once to an address that shows a password as ann's.
-    fn guess(&self, password: &str, peer: &str) -> Glance {
-        let shown = basic("ann", password);
-        let fields = [("authorization", shown.as_bytes())];
-        self.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
+    /// Makes a non-blocking authentication attempt as user `ann` from `peer`.
+    fn guess(&self, password: &str, peer: &str) -> FastAuthResult {
+        let header = basic("ann", password);
+        let fields = [("authorization", header.as_bytes())];
+        self.authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
     }
 
-    /// Writes another policy and has it read.
-    fn change(&self, policy: &str) {
+    /// Replaces the policy file and reloads it.
+    fn reload_with(&self, policy: &str) {
         std::fs::write(self.directory.path().join("policy.toml"), policy).unwrap();
-        self.gate.reload().unwrap();
+        self.authenticator.reload().unwrap();
     }
 
-    /// Keeps all threads that check credentials until what this gives is dropped.
-    fn keep_busy(&self) -> Vec<std::sync::mpsc::Sender<()>> {
+    /// Blocks all verification threads until the returned senders are dropped.
+    fn block_workers(&self) -> Vec<std::sync::mpsc::Sender<()>> {
         let (begun, begins) = std::sync::mpsc::channel();
-        let threads = self.gate.0.policy().unwrap().limits.threads;
+        let threads = self.authenticator.0.policy().unwrap().limits.threads;
         let released: Vec<_> = (0..threads)
             .map(|number| {
                 let other = [("authorization", basic("ann", &format!("guess {number}")))];
-                let head = RequestHead::new("GET", b"/r", other.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-                let Glance::Check(check) = self.gate.glance(&head) else { panic!("known already") };
+                let head = AuthRequestHead::new("GET", b"/r", other.iter().map(|(n, v)| (*n, v.as_bytes())), None);
+                let FastAuthResult::NeedsVerification(check) = self.authenticator.try_authenticate(&head) else {
+                    panic!("known already")
+                };
                 let (release, held) = std::sync::mpsc::channel::<()>();
                 let begun = begun.clone();
-                // Whoever is told keeps the thread.
+                // The completion callback runs on the verification thread and blocks it.
                 let keep = move || {
                     begun.send(()).unwrap();
                     let _ = held.recv();
                 };
-                assert!(self.gate.check(check, keep));
+                assert!(self.authenticator.verify(check, keep));
                 release
             })
             .collect();
@@ -105,209 +109,230 @@ impl Rig {
         released
     }
 
-    fn name(&self, outcome: Outcome) -> String {
+    fn name(&self, outcome: AuthOutcome) -> String {
         match outcome {
-            Outcome::Principal(principal) => principal.name().to_owned(),
+            AuthOutcome::Principal(principal) => principal.name().to_owned(),
             other => format!("{other:?}"),
         }
     }
 }
 
-const WRONG: Outcome = Outcome::Refused(Refusal::Credentials);
-const TOO_MANY: Outcome = Outcome::Refused(Refusal::TooManyFailures);
+const BAD_CREDENTIALS: AuthOutcome = AuthOutcome::Refused(AuthRejection::Credentials);
+const TOO_MANY: AuthOutcome = AuthOutcome::Refused(AuthRejection::TooManyFailures);
 
 #[test]
-fn a_hash_without_a_version_is_of_the_first() {
-    // From the tests of the reference implementation.
+fn hash_without_version_is_argon2_version_16() {
+    // Test vector from the Argon2 reference implementation.
     let old = "$argon2i$m=256,t=2,p=1$c29tZXNhbHQ$/U3YPXYsSb3q9XxHvc0MLxur+GP960kN9j7emXX8zwY";
-    let rig = rig(&format!("[[principal]]\nname = \"old\"\npassword = {old:?}"));
-    assert_eq!(rig.name(rig.show(&basic("old", "password"), "10.0.0.1")), "old");
+    let fixture = fixture(&format!("[[principal]]\nname = \"old\"\npassword = {old:?}"));
+    assert_eq!(fixture.name(fixture.authenticate(&basic("old", "password"), "10.0.0.1")), "old");
 }
 
 #[test]
-fn passwords_are_checked_once_and_remembered() {
-    let rig = rig("");
+fn verified_passwords_are_cached() {
+    let fixture = fixture("");
     let head_fields = [("authorization", basic("ann", "pw"))];
-    let head = || RequestHead::new("GET", b"/r", head_fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-    let Glance::Check(check) = rig.gate.glance(&head()) else { panic!("known already") };
-    let (tell, told) = std::sync::mpsc::channel();
-    assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
-    told.recv_timeout(Duration::from_secs(60)).unwrap();
-    let Glance::Known(ann) = rig.gate.glance(&head()) else { panic!("not remembered") };
+    let head = || AuthRequestHead::new("GET", b"/r", head_fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
+    let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head()) else {
+        panic!("known already")
+    };
+    let (sender, receiver) = std::sync::mpsc::channel();
+    assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
+    receiver.recv_timeout(Duration::from_secs(60)).unwrap();
+    let FastAuthResult::Authenticated(ann) = fixture.authenticator.try_authenticate(&head()) else {
+        panic!("not remembered")
+    };
     assert_eq!(ann.name(), "ann");
-    assert!(ann.allows(Action::DataRead, Resource::Stream("r")) && !ann.allows(Action::DataRead, Resource::Collection));
-    assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.1"), Outcome::Principal(ann));
-    assert_eq!(rig.ask(&[], "/r", "10.0.0.1"), Outcome::Anonymous);
+    assert!(
+        ann.allows(AuthAction::DataRead, AuthResource::Stream("r"))
+            && !ann.allows(AuthAction::DataRead, AuthResource::Collection)
+    );
+    assert_eq!(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1"), AuthOutcome::Principal(ann));
+    assert_eq!(fixture.request(&[], "/r", "10.0.0.1"), AuthOutcome::Anonymous);
     for (user, password) in [("ann", "pw "), ("ann", ""), ("Ann", "pw"), ("etl", ""), ("etl", "pw"), ("", "")] {
-        assert_eq!(rig.show(&basic(user, password), "unknown"), WRONG, "{user}");
-        assert_eq!(rig.show(&basic(user, password), "unknown"), WRONG, "{user}, remembered");
+        assert_eq!(fixture.authenticate(&basic(user, password), "unknown"), BAD_CREDENTIALS, "{user}");
+        assert_eq!(fixture.authenticate(&basic(user, password), "unknown"), BAD_CREDENTIALS, "{user}, remembered");
     }
-    assert_eq!(rig.ask(&[("authorization", &basic("ann", "pw")), ("authorization", "Basic x")], "/r", ""), WRONG);
+    assert_eq!(
+        fixture.request(&[("authorization", &basic("ann", "pw")), ("authorization", "Basic x")], "/r", ""),
+        BAD_CREDENTIALS
+    );
 }
 
 #[test]
-fn who_waits_too_long_for_a_check_is_told_and_may_come_back() {
-    let rig = rig("");
-    let released = rig.keep_busy();
+fn verification_timeout_returns_busy_and_retry_succeeds() {
+    let fixture = fixture("");
+    let released = fixture.block_workers();
     let fields = [("authorization", basic("ann", "pw"))];
-    let head = RequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-    let short = rig.gate.authenticate_within(&head, Duration::from_millis(20));
-    assert_eq!(rig.runtime.block_on(short), Outcome::Refused(Refusal::Busy));
+    let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
+    let short = fixture.authenticator.authenticate_within(&head, Duration::from_millis(20));
+    assert_eq!(fixture.runtime.block_on(short), AuthOutcome::Refused(AuthRejection::Busy));
     drop(released);
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
 }
 
 #[test]
-fn a_policy_that_changes_during_a_check_decides() {
-    let rig = rig("");
+fn reload_during_verification_uses_the_new_policy() {
+    let fixture = fixture("");
     let fields = [("authorization", basic("ann", "pw"))];
-    let head = RequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-    let released = rig.keep_busy();
-    let outcome = rig.runtime.block_on(async {
-        let mut asked = std::pin::pin!(rig.gate.authenticate(&head));
+    let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
+    let released = fixture.block_workers();
+    let outcome = fixture.runtime.block_on(async {
+        let mut asked = std::pin::pin!(fixture.authenticator.authenticate(&head));
         let waits = std::future::poll_fn(|cx| std::task::Poll::Ready(asked.as_mut().poll(cx).is_pending()));
         assert!(waits.await);
-        rig.change(&policy("").replace("\"ann\"", "\"bob\""));
+        fixture.reload_with(&policy("").replace("\"ann\"", "\"bob\""));
         drop(released);
         asked.await
     });
-    assert_eq!(outcome, WRONG);
+    assert_eq!(outcome, BAD_CREDENTIALS);
 }
 
 #[test]
-fn who_fails_too_often_has_to_wait_even_with_the_right_password() {
-    let rig = rig("");
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
+fn blocked_address_is_rejected_even_with_the_right_password() {
+    let fixture = fixture("");
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
     for guess in ["no", "nope", "nope", "nope", "never"] {
-        assert_eq!(rig.show(&basic("ann", guess), "10.0.0.1"), WRONG, "one that is repeated is no new guess");
+        assert_eq!(
+            fixture.authenticate(&basic("ann", guess), "10.0.0.1"),
+            BAD_CREDENTIALS,
+            "one that is repeated is no new guess"
+        );
     }
-    assert_eq!(rig.show(&basic("ann", "one more"), "10.0.0.1"), TOO_MANY);
-    assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.1"), TOO_MANY);
-    assert_eq!(rig.show("Bearer a.b.c", "10.0.0.1"), TOO_MANY);
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.2")), "ann");
-    assert_eq!(rig.ask(&[], "/r", "10.0.0.1"), Outcome::Anonymous);
+    assert_eq!(fixture.authenticate(&basic("ann", "one more"), "10.0.0.1"), TOO_MANY);
+    assert_eq!(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1"), TOO_MANY);
+    assert_eq!(fixture.authenticate("Bearer a.b.c", "10.0.0.1"), TOO_MANY);
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.2")), "ann");
+    assert_eq!(fixture.request(&[], "/r", "10.0.0.1"), AuthOutcome::Anonymous);
 }
 
 #[test]
-fn guesses_count_though_nobody_waits_for_an_answer() {
-    let rig = rig("");
+fn failures_count_even_if_the_client_does_not_wait() {
+    let fixture = fixture("");
     for number in 0..3 {
         let fields = [("authorization", basic("ann", &format!("guess {number}")))];
         let peer = "10.0.0.1".parse().ok();
-        let head = RequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), peer);
-        let Glance::Check(check) = rig.gate.glance(&head) else { panic!("known already") };
-        let (tell, told) = std::sync::mpsc::channel();
-        assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
-        told.recv_timeout(Duration::from_secs(60)).unwrap();
+        let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), peer);
+        let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head) else {
+            panic!("known already")
+        };
+        let (sender, receiver) = std::sync::mpsc::channel();
+        assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
+        receiver.recv_timeout(Duration::from_secs(60)).unwrap();
     }
-    assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.1"), TOO_MANY);
+    assert_eq!(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1"), TOO_MANY);
 }
 
 #[test]
-fn a_proxy_is_believed_only_where_the_policy_says_so() {
-    let rig = rig(r#"trusted_proxies = ["127.0.0.1", "10.0.0.0/30"]"#);
+fn forwarded_for_is_honoured_only_from_trusted_proxies() {
+    let fixture = fixture(r#"trusted_proxies = ["127.0.0.1", "10.0.0.0/30"]"#);
     let guesses = std::cell::Cell::new(0);
     let through = |forwarded: &str, peer: &str| {
         let wrong = basic("ann", &format!("guess {}", guesses.replace(guesses.get() + 1)));
-        rig.ask(&[("authorization", &wrong), ("x-forwarded-for", forwarded)], "/r", peer)
+        fixture.request(&[("authorization", &wrong), ("x-forwarded-for", forwarded)], "/r", peer)
     };
     for _ in 0..3 {
-        assert_eq!(through("1.1.1.1, 10.0.0.9", "127.0.0.1"), WRONG);
+        assert_eq!(through("1.1.1.1, 10.0.0.9", "127.0.0.1"), BAD_CREDENTIALS);
     }
     assert_eq!(through("2.2.2.2, 10.0.0.9", "::ffff:127.0.0.1"), TOO_MANY);
     assert_eq!(through("10.0.0.9", "10.0.0.3"), TOO_MANY);
     assert_eq!(through("10.0.0.9:4000", "127.0.0.1"), TOO_MANY);
     assert_eq!(through("[::ffff:10.0.0.9]:4000", "127.0.0.1"), TOO_MANY);
-    assert_eq!(through("10.0.0.9, 10.0.0.8", "127.0.0.1"), WRONG);
-    assert_eq!(through("rubbish", "127.0.0.1"), WRONG);
+    assert_eq!(through("10.0.0.9, 10.0.0.8", "127.0.0.1"), BAD_CREDENTIALS);
+    assert_eq!(through("rubbish", "127.0.0.1"), BAD_CREDENTIALS);
     for number in 0..3 {
-        assert_eq!(through(&format!("9.9.9.{number}"), "10.0.0.7"), WRONG);
+        assert_eq!(through(&format!("9.9.9.{number}"), "10.0.0.7"), BAD_CREDENTIALS);
     }
     assert_eq!(through("9.9.9.9", "10.0.0.7"), TOO_MANY);
 }
 
 #[test]
-fn keys_are_good_in_both_schemes_until_they_are_revoked() {
-    let rig = rig("");
-    let path = rig.directory.path().join("keys.json");
-    let (kept, key) = Key::generate("etl", None, None);
-    let (expired, old) = Key::generate("etl", Some(Duration::ZERO), None);
-    let own = super::super::file::GrantsText::All("*".to_owned());
-    let (rich, rich_key) = Key::generate("ops", None, Some(own));
-    assert_eq!(rig.show(&format!("Bearer {key}"), ""), WRONG);
-    KeyFile { keys: vec![kept, expired, rich] }.save(&path).unwrap();
-    rig.gate.reload().unwrap();
-    for shown in [format!("Bearer {key}"), basic("etl", &key)] {
-        let Outcome::Principal(etl) = rig.show(&shown, "") else { panic!("refused") };
+fn api_keys_work_as_bearer_and_basic_until_revoked() {
+    let fixture = fixture("");
+    let path = fixture.directory.path().join("keys.json");
+    let (kept, key) = ApiKeyRecord::generate("etl", None, None);
+    let (expired, old) = ApiKeyRecord::generate("etl", Some(Duration::ZERO), None);
+    let own = super::super::file::GrantsConfig::All("*".to_owned());
+    let (rich, rich_key) = ApiKeyRecord::generate("ops", None, Some(own));
+    assert_eq!(fixture.authenticate(&format!("Bearer {key}"), ""), BAD_CREDENTIALS);
+    ApiKeyFile { keys: vec![kept, expired, rich] }.save(&path).unwrap();
+    fixture.authenticator.reload().unwrap();
+    for header in [format!("Bearer {key}"), basic("etl", &key)] {
+        let AuthOutcome::Principal(etl) = fixture.authenticate(&header, "") else { panic!("refused") };
         assert_eq!(etl.name(), "etl");
-        assert!(etl.allows(Action::DataPublish, Resource::Stream("r")));
+        assert!(etl.allows(AuthAction::DataPublish, AuthResource::Stream("r")));
     }
-    assert_eq!(rig.show(&format!("Bearer {old}"), ""), WRONG);
-    let Outcome::Principal(ops) = rig.show(&format!("Bearer {rich_key}"), "") else { panic!("refused") };
-    assert_eq!(ops.grants(), &Grants::all());
-    let pass = Pass { principal: ops, action: Action::DataRead, stream: "r".to_owned() };
-    assert!(rig.gate.renewed(&pass).is_some());
-    let mut file = KeyFile::load(&path).unwrap();
-    let in_an_hour = super::super::keys::unix_s(SystemTime::now()) + 3600;
+    assert_eq!(fixture.authenticate(&format!("Bearer {old}"), ""), BAD_CREDENTIALS);
+    let AuthOutcome::Principal(ops) = fixture.authenticate(&format!("Bearer {rich_key}"), "") else {
+        panic!("refused")
+    };
+    assert_eq!(ops.grants(), &GrantSet::all());
+    let grant = SessionGrant { principal: ops, action: AuthAction::DataRead, stream: "r".to_owned() };
+    assert!(fixture.authenticator.revalidate(&grant).is_some());
+    let mut file = ApiKeyFile::load(&path).unwrap();
+    let in_an_hour = super::super::keys::unix_seconds(SystemTime::now()) + 3600;
     for (expires, holds) in [(in_an_hour, true), (1, false), (in_an_hour, true)] {
         file.keys[2].expires = Some(expires);
         file.save(&path).unwrap();
-        rig.gate.reload().unwrap();
-        let until = rig.gate.renewed(&pass).and_then(|ops| ops.expires());
+        fixture.authenticator.reload().unwrap();
+        let until = fixture.authenticator.revalidate(&grant).and_then(|ops| ops.expires());
         assert_eq!(until, file.keys[2].expires_at().filter(|_| holds));
     }
-    KeyFile::default().save(&path).unwrap();
-    rig.gate.reload().unwrap();
-    assert_eq!(rig.show(&format!("Bearer {key}"), ""), WRONG);
-    assert!(rig.gate.renewed(&pass).is_none());
+    ApiKeyFile::default().save(&path).unwrap();
+    fixture.authenticator.reload().unwrap();
+    assert_eq!(fixture.authenticate(&format!("Bearer {key}"), ""), BAD_CREDENTIALS);
+    assert!(fixture.authenticator.revalidate(&grant).is_none());
 }
 
 #[test]
-fn a_policy_that_cannot_be_read_leaves_the_old_one() {
-    let rig = rig("");
-    let generation = rig.gate.generation();
-    let Outcome::Principal(ann) = rig.show(&basic("ann", "pw"), "") else { panic!("refused") };
-    let pass = Pass { principal: ann, action: Action::DataRead, stream: "r".to_owned() };
-    let path = rig.directory.path().join("policy.toml");
+fn failed_reload_keeps_the_old_policy() {
+    let fixture = fixture("");
+    let generation = fixture.authenticator.generation();
+    let AuthOutcome::Principal(ann) = fixture.authenticate(&basic("ann", "pw"), "") else { panic!("refused") };
+    let grant = SessionGrant { principal: ann, action: AuthAction::DataRead, stream: "r".to_owned() };
+    let path = fixture.directory.path().join("policy.toml");
     std::fs::write(&path, "[[principal]]\nname = 7").unwrap();
-    assert!(rig.gate.reload().unwrap_err().to_string().contains("policy.toml: line 2"));
-    assert_eq!((rig.gate.generation(), rig.name(rig.show(&basic("ann", "pw"), ""))), (generation, "ann".to_owned()));
+    assert!(fixture.authenticator.reload().unwrap_err().to_string().contains("policy.toml: line 2"));
+    assert_eq!(
+        (fixture.authenticator.generation(), fixture.name(fixture.authenticate(&basic("ann", "pw"), ""))),
+        (generation, "ann".to_owned())
+    );
     std::fs::write(&path, policy("").replace("\"data.read\" = \"r\"", "\"data.read\" = \"q\"")).unwrap();
-    rig.gate.reload().unwrap();
-    assert!(rig.gate.generation() != generation && rig.gate.renewed(&pass).is_none());
+    fixture.authenticator.reload().unwrap();
+    assert!(fixture.authenticator.generation() != generation && fixture.authenticator.revalidate(&grant).is_none());
     std::fs::write(&path, policy("").replace(&hash("pw"), &hash("new"))).unwrap();
-    rig.gate.reload().unwrap();
-    assert!(rig.gate.renewed(&pass).is_none(), "its password has changed");
-    assert_eq!(rig.show(&basic("ann", "pw"), ""), WRONG);
-    assert_eq!(rig.name(rig.show(&basic("ann", "new"), "")), "ann");
+    fixture.authenticator.reload().unwrap();
+    assert!(fixture.authenticator.revalidate(&grant).is_none(), "its password has changed");
+    assert_eq!(fixture.authenticate(&basic("ann", "pw"), ""), BAD_CREDENTIALS);
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "new"), "")), "ann");
 }
 
 #[test]
-fn tickets_stand_for_whoever_got_them() {
-    let rig = rig("");
-    let Outcome::Principal(ann) = rig.show(&basic("ann", "pw"), "") else { panic!("refused") };
-    let ticket = rig.gate.ticket(&ann).unwrap();
+fn ticket_authenticates_as_its_principal_once() {
+    let fixture = fixture("");
+    let AuthOutcome::Principal(ann) = fixture.authenticate(&basic("ann", "pw"), "") else { panic!("refused") };
+    let ticket = fixture.authenticator.issue_ticket(&ann).unwrap();
     let target = format!("/r?ticket={ticket}");
-    let head = RequestHead::new("GET", target.as_bytes(), [].into_iter(), None);
-    assert!(matches!(rig.gate.glance(&head), Glance::Elsewhere));
-    assert_eq!(rig.redeem(&ticket, false), WRONG, "they are for WebSockets alone");
-    assert_eq!(rig.name(rig.redeem(&ticket, true)), "ann");
-    assert_eq!(rig.redeem(&ticket, true), WRONG);
-    let late = rig.gate.ticket(&ann).unwrap();
-    rig.change(&policy("").replace("\"ann\"", "\"bob\""));
-    assert_eq!(rig.redeem(&late, true), WRONG);
+    let head = AuthRequestHead::new("GET", target.as_bytes(), [].into_iter(), None);
+    assert!(matches!(fixture.authenticator.try_authenticate(&head), FastAuthResult::NeedsSlowPath));
+    assert_eq!(fixture.redeem(&ticket, false), BAD_CREDENTIALS, "they are for WebSockets alone");
+    assert_eq!(fixture.name(fixture.redeem(&ticket, true)), "ann");
+    assert_eq!(fixture.redeem(&ticket, true), BAD_CREDENTIALS);
+    let late = fixture.authenticator.issue_ticket(&ann).unwrap();
+    fixture.reload_with(&policy("").replace("\"ann\"", "\"bob\""));
+    assert_eq!(fixture.redeem(&late, true), BAD_CREDENTIALS);
 }
 
 #[test]
-fn wrong_tickets_lock_nobody_out() {
-    let rig = rig("");
+fn invalid_tickets_do_not_block_the_address() {
+    let fixture = fixture("");
     for number in 0..10 {
-        assert_eq!(rig.redeem(&format!("x{number}"), number % 2 == 0), WRONG);
+        assert_eq!(fixture.redeem(&format!("x{number}"), number % 2 == 0), BAD_CREDENTIALS);
     }
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
 }
 
-/// A policy with an issuer whose keys are in `jwks.json`.
+/// Returns a policy with an issuer whose public keys are in `jwks.json`.
 fn with_issuer(grants: &str) -> String {
     format!(
         "{}[[issuer]]\nissuer = \"https://id.example\"\naudience = \"streamcast\"\njwks_file = \"jwks.json\"\n{grants}",
@@ -315,7 +340,7 @@ fn with_issuer(grants: &str) -> String {
     )
 }
 
-/// A token of that issuer.
+/// Returns a bearer token signed by the test issuer.
 fn token(subject: &str) -> String {
     let mut claims = super::super::token::tests::claims();
     claims["sub"] = subject.into();
@@ -325,196 +350,213 @@ fn token(subject: &str) -> String {
 }
 
 #[test]
-fn tokens_wait_for_the_keys_that_another_has_asked_for_and_passwords_do_not() {
-    let rig = rig("");
-    let keys = rig.directory.path().join("jwks.json");
+fn jwks_fetch_delays_tokens_but_not_passwords() {
+    let fixture = fixture("");
+    let keys = fixture.directory.path().join("jwks.json");
     std::fs::write(&keys, r#"{"keys":[]}"#).unwrap();
-    rig.change(&with_issuer(""));
-    // Too soon after the last look to look again. That says nothing about whoever shows it.
+    fixture.reload_with(&with_issuer(""));
+    // The JWKS was read too recently to be refreshed. These rejections must not count against the address.
     for number in 0..10 {
-        assert_eq!(rig.show(&token(&format!("early {number}")), "10.0.0.1"), WRONG);
+        assert_eq!(fixture.authenticate(&token(&format!("early {number}")), "10.0.0.1"), BAD_CREDENTIALS);
     }
-    // From now on reading the keys takes until somebody writes them.
+    // Replace the JWKS file with a FIFO, so that reading it blocks until the test writes the keys.
     std::fs::remove_file(&keys).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&keys).status().unwrap().success());
-    rig.gate.0.policy().unwrap().issuers[0].keyring.grow_old();
-    let (tell, told) = std::sync::mpsc::channel();
+    fixture.authenticator.0.policy().unwrap().issuers[0].jwks.expire();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let tokens: Vec<String> = (0..12).map(|number| token(&number.to_string())).collect();
     for token in &tokens {
         let fields = [("authorization", token.as_bytes())];
-        let Glance::Check(check) = rig.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), None)) else {
+        let FastAuthResult::NeedsVerification(check) =
+            fixture.authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", fields.into_iter(), None))
+        else {
             panic!("known already")
         };
-        let tell = tell.clone();
-        assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
+        let sender = sender.clone();
+        assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
     }
     let mut issuer = std::fs::OpenOptions::new().write(true).open(&keys).unwrap();
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
-    assert!(told.try_recv().is_err());
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
+    assert!(receiver.try_recv().is_err());
     std::io::Write::write_all(&mut issuer, super::super::token::tests::KEYS.as_bytes()).unwrap();
     drop(issuer);
-    tokens.iter().for_each(|_| told.recv_timeout(Duration::from_secs(60)).unwrap());
+    tokens.iter().for_each(|_| receiver.recv_timeout(Duration::from_secs(60)).unwrap());
     for token in &tokens {
-        assert!(matches!(rig.show(token, ""), Outcome::Principal(_)));
+        assert!(matches!(fixture.authenticate(token, ""), AuthOutcome::Principal(_)));
     }
 }
 
 #[test]
-fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
+fn cached_password_queues_behind_pending_guesses() {
     for (guesses, expected) in [(2, "ann"), (40, "blocked")] {
-        let rig = rig("");
-        assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
-        let busy = rig.keep_busy();
+        let fixture = fixture("");
+        assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
+        let busy = fixture.block_workers();
         for number in 0..guesses {
-            if let Glance::Check(check) = rig.guess(&number.to_string(), "10.0.0.9") {
-                let _ = rig.gate.check(check, || ());
+            if let FastAuthResult::NeedsVerification(check) = fixture.guess(&number.to_string(), "10.0.0.9") {
+                let _ = fixture.authenticator.verify(check, || ());
             }
         }
-        assert!(matches!(rig.guess("pw", "10.0.0.1"), Glance::Known(_)), "others do not wait");
-        assert_eq!(matches!(rig.guess("pw", "10.0.0.9"), Glance::Known(_)), expected == "ann");
+        assert!(matches!(fixture.guess("pw", "10.0.0.1"), FastAuthResult::Authenticated(_)), "others do not wait");
+        assert_eq!(matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::Authenticated(_)), expected == "ann");
         drop(busy);
-        let found = match rig.show(&basic("ann", "pw"), "10.0.0.9") {
-            Outcome::Refused(Refusal::TooManyFailures) => "blocked".to_owned(),
-            other => rig.name(other),
+        let found = match fixture.authenticate(&basic("ann", "pw"), "10.0.0.9") {
+            AuthOutcome::Refused(AuthRejection::TooManyFailures) => "blocked".to_owned(),
+            other => fixture.name(other),
         };
         assert_eq!(found, expected);
     }
 }
 
 #[test]
-fn who_joins_the_checks_of_a_blocked_address_guesses_for_itself() {
-    let rig = rig("");
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
-    let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
+fn shared_verifications_count_against_each_address() {
+    let fixture = fixture("");
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
+    let (busy, (sender, receiver)) = (fixture.block_workers(), std::sync::mpsc::channel());
     for (peer, guesses) in [("10.0.0.8", 0..30), ("10.0.0.9", 10..30)] {
         for number in guesses {
-            let (Glance::Check(check), tell) = (rig.guess(&number.to_string(), peer), tell.clone()) else {
+            let (FastAuthResult::NeedsVerification(check), sender) =
+                (fixture.guess(&number.to_string(), peer), sender.clone())
+            else {
                 panic!("known")
             };
-            assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
+            assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
         }
     }
-    assert!(matches!(rig.guess("pw", "10.0.0.9"), Glance::Check(_)), "the right one overtakes its guesses");
-    drop((busy, tell));
-    assert_eq!(told.iter().count(), 50);
-    assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.9"), TOO_MANY);
+    assert!(
+        matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::NeedsVerification(_)),
+        "the right one overtakes its guesses"
+    );
+    drop((busy, sender));
+    assert_eq!(receiver.iter().count(), 50);
+    assert_eq!(fixture.authenticate(&basic("ann", "pw"), "10.0.0.9"), TOO_MANY);
 }
 
 #[test]
-fn a_right_guess_does_not_overtake_wrong_ones_in_the_check_of_somebody_else() {
-    let rig = rig("");
-    let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
-    let ask = |password: &str, peer: &'static str| {
-        let (Glance::Check(check), tell) = (rig.guess(password, peer), tell.clone()) else { panic!("known") };
-        let done: Done = Box::new(move |checked| tell.send((peer, matches!(checked, Checked::Right(_)))).unwrap());
-        assert!(rig.gate.0.check(check, done));
+fn correct_guess_cannot_join_another_clients_verification() {
+    let fixture = fixture("");
+    let (busy, (sender, receiver)) = (fixture.block_workers(), std::sync::mpsc::channel());
+    let request = |password: &str, peer: &'static str| {
+        let (FastAuthResult::NeedsVerification(check), sender) = (fixture.guess(password, peer), sender.clone()) else {
+            panic!("known")
+        };
+        let done: VerificationCallback =
+            Box::new(move |checked| sender.send((peer, matches!(checked, VerificationOutcome::Valid(_)))).unwrap());
+        assert!(fixture.authenticator.0.verify(check, done));
     };
-    ask("pw", "10.0.0.1");
-    (0..40).for_each(|number| ask(&number.to_string(), "10.0.0.9"));
-    ask("pw", "10.0.0.9");
-    drop((busy, tell));
-    assert_eq!(told.iter().filter(|(_, is_right)| *is_right).collect::<Vec<_>>(), [("10.0.0.1", true)]);
+    request("pw", "10.0.0.1");
+    (0..40).for_each(|number| request(&number.to_string(), "10.0.0.9"));
+    request("pw", "10.0.0.9");
+    drop((busy, sender));
+    assert_eq!(receiver.iter().filter(|(_, is_right)| *is_right).collect::<Vec<_>>(), [("10.0.0.1", true)]);
 }
 
 #[test]
-fn a_crowd_of_one_address_blocks_nobody_and_who_was_checked_does_not_wait_again() {
-    let rig = rig("");
+fn pending_attempts_do_not_block_and_verified_requests_do_not_requeue() {
+    let fixture = fixture("");
     let glance = |password: &str, has_waited| {
-        let shown = basic("ann", password);
-        let fields = [("authorization", shown.as_bytes())];
-        let head = RequestHead::new("GET", b"/r", fields.into_iter(), "10.0.0.9".parse().ok());
-        rig.gate.glance(&RequestHead { has_waited, ..head })
+        let header = basic("ann", password);
+        let fields = [("authorization", header.as_bytes())];
+        let head = AuthRequestHead::new("GET", b"/r", fields.into_iter(), "10.0.0.9".parse().ok());
+        fixture.authenticator.try_authenticate(&AuthRequestHead { is_reattempt: has_waited, ..head })
     };
-    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.9")), "ann");
-    let _busy = rig.keep_busy();
+    assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.9")), "ann");
+    let _busy = fixture.block_workers();
     for number in 0..600 {
-        let Glance::Check(check) = glance(&number.to_string(), false) else { panic!("blocked before any is judged") };
-        let _ = rig.gate.check(check, || ());
+        let FastAuthResult::NeedsVerification(check) = glance(&number.to_string(), false) else {
+            panic!("blocked before any is judged")
+        };
+        let _ = fixture.authenticator.verify(check, || ());
     }
-    assert!(matches!((glance("pw", false), glance("pw", true)), (Glance::Check(_), Glance::Known(_))));
+    assert!(matches!(
+        (glance("pw", false), glance("pw", true)),
+        (FastAuthResult::NeedsVerification(_), FastAuthResult::Authenticated(_))
+    ));
 }
 
 #[test]
-fn keys_that_cannot_be_read_with_another_policy_stay() {
-    let rig = rig("");
-    let keys = rig.directory.path().join("jwks.json");
+fn reload_keeps_issuer_keys_if_jwks_is_unreadable() {
+    let fixture = fixture("");
+    let keys = fixture.directory.path().join("jwks.json");
     std::fs::write(&keys, super::super::token::tests::KEYS).unwrap();
-    rig.change(&with_issuer(""));
+    fixture.reload_with(&with_issuer(""));
     std::fs::remove_file(&keys).unwrap();
-    rig.change(&with_issuer(""));
-    assert!(matches!(rig.show(&token("ann"), ""), Outcome::Principal(_)));
+    fixture.reload_with(&with_issuer(""));
+    assert!(matches!(fixture.authenticate(&token("ann"), ""), AuthOutcome::Principal(_)));
     std::fs::write(&keys, r#"{"keys":[]}"#).unwrap();
-    rig.change(&with_issuer(""));
-    assert_eq!(rig.show(&token("ann"), ""), WRONG);
+    fixture.reload_with(&with_issuer(""));
+    assert_eq!(fixture.authenticate(&token("ann"), ""), BAD_CREDENTIALS);
 }
 
 #[test]
-fn a_token_is_not_called_wrong_while_the_keys_of_its_issuer_cannot_be_read() {
-    let rig = rig("");
-    rig.change(&with_issuer(""));
+fn token_gets_busy_while_jwks_is_unavailable() {
+    let fixture = fixture("");
+    fixture.reload_with(&with_issuer(""));
     let token = token("ann");
-    // As it is checked, and as it is remembered.
+    // The first attempt is verified and the second is served from the cache.
     for _ in 0..2 {
-        assert_eq!(rig.show(&token, ""), Outcome::Refused(Refusal::Busy));
+        assert_eq!(fixture.authenticate(&token, ""), AuthOutcome::Refused(AuthRejection::Busy));
     }
 }
 
 #[test]
-fn what_a_token_may_do_changes_with_the_policy() {
-    let rig = rig("");
-    std::fs::write(rig.directory.path().join("jwks.json"), super::super::token::tests::KEYS).unwrap();
+fn token_grants_follow_policy_reloads() {
+    let fixture = fixture("");
+    std::fs::write(fixture.directory.path().join("jwks.json"), super::super::token::tests::KEYS).unwrap();
     let role = |value: &str, stream: &str| {
         format!("[[issuer.role]]\nclaim = \"groups\"\nvalue = {value:?}\ngrants = {{ \"data.read\" = {stream:?} }}\n")
     };
-    rig.change(&with_issuer(&format!("grants = {{ \"data.read\" = \"r\" }}\n{}", role("desk", "q"))));
-    let Outcome::Principal(ann) = rig.show(&token("ann"), "") else { panic!("refused") };
+    fixture.reload_with(&with_issuer(&format!("grants = {{ \"data.read\" = \"r\" }}\n{}", role("desk", "q"))));
+    let AuthOutcome::Principal(ann) = fixture.authenticate(&token("ann"), "") else { panic!("refused") };
     let holds = |stream: &str| {
-        let pass = Pass { principal: ann.clone(), action: Action::DataRead, stream: stream.to_owned() };
-        rig.gate.renewed(&pass).is_some()
+        let grant = SessionGrant { principal: ann.clone(), action: AuthAction::DataRead, stream: stream.to_owned() };
+        fixture.authenticator.revalidate(&grant).is_some()
     };
     assert_eq!(["r", "q", "p"].map(holds), [true, true, false]);
-    rig.change(&with_issuer(&format!("grants = {{ \"data.read\" = \"p\" }}\n{}", role("desk", "q"))));
+    fixture.reload_with(&with_issuer(&format!("grants = {{ \"data.read\" = \"p\" }}\n{}", role("desk", "q"))));
     assert_eq!(["r", "q", "p"].map(holds), [false, true, true]);
-    rig.change(&with_issuer(&role("other", "*")));
+    fixture.reload_with(&with_issuer(&role("other", "*")));
     assert_eq!(["r", "q", "p"].map(holds), [false, false, false]);
     for (audience, expected) in [(r#"["new", "streamcast"]"#, true), (r#""new""#, false)] {
-        rig.change(&with_issuer("grants = \"*\"").replace(r#""streamcast""#, audience));
+        fixture.reload_with(&with_issuer("grants = \"*\"").replace(r#""streamcast""#, audience));
         assert_eq!(holds("r"), expected, "{audience}");
     }
 }
 
 #[test]
-fn pages_of_other_sites_are_turned_away_whatever_they_show() {
-    let rig = rig("");
-    let shown = basic("ann", "pw");
+fn unlisted_origin_is_rejected_despite_valid_credentials() {
+    let fixture = fixture("");
+    let header = basic("ann", "pw");
     let from = |origin: &str| {
-        rig.ask(&[("authorization", &shown), ("origin", origin), ("host", "broker:8765")], "/r", "10.0.0.1")
+        fixture.request(&[("authorization", &header), ("origin", origin), ("host", "broker:8765")], "/r", "10.0.0.1")
     };
-    assert_eq!(from("https://evil.example"), Outcome::Refused(Refusal::Origin));
-    assert_eq!(rig.name(from("https://app.example")), "ann");
-    assert_eq!(rig.name(from("http://broker:8765")), "ann");
+    assert_eq!(from("https://evil.example"), AuthOutcome::Refused(AuthRejection::Origin));
+    assert_eq!(fixture.name(from("https://app.example")), "ann");
+    assert_eq!(fixture.name(from("http://broker:8765")), "ann");
 }
 
 #[test]
-fn a_policy_can_let_everybody_do_something() {
-    let rig = rig("[anonymous.grants]\n\"data.read\" = \"public.*\"\n");
-    let Outcome::Principal(everybody) = rig.ask(&[], "/r", "") else { panic!("refused") };
-    assert_eq!((everybody.name(), everybody.is_anonymous()), (ANONYMOUS, true));
-    assert!(everybody.allows(Action::DataRead, Resource::Stream("public.x")));
-    assert!(!everybody.allows(Action::DataRead, Resource::Stream("r")));
-    assert_eq!(rig.show("Bearer x", ""), WRONG, "wrong credentials are not taken for none");
+fn anonymous_grants_apply_without_credentials() {
+    let fixture = fixture("[anonymous.grants]\n\"data.read\" = \"public.*\"\n");
+    let AuthOutcome::Principal(anonymous) = fixture.request(&[], "/r", "") else { panic!("refused") };
+    assert_eq!((anonymous.name(), anonymous.is_anonymous()), (ANONYMOUS_PRINCIPAL, true));
+    assert!(anonymous.allows(AuthAction::DataRead, AuthResource::Stream("public.x")));
+    assert!(!anonymous.allows(AuthAction::DataRead, AuthResource::Stream("r")));
+    assert_eq!(fixture.authenticate("Bearer x", ""), BAD_CREDENTIALS, "wrong credentials are not taken for none");
 }
 
 #[test]
-fn without_a_policy_control_is_for_this_host_alone_and_only_if_asked_for() {
+fn control_without_a_policy_is_loopback_only_and_opt_in() {
     let host = [("host", &b"localhost:8765"[..])];
-    let head = |peer: &str| RequestHead::new("PUT", b"/control/v1", host.into_iter(), peer.parse().ok());
-    let allowed = |gate: &Gate, peer: &str| match gate.glance(&head(peer)) {
-        Glance::Known(principal) => principal.allows(Action::ControlMutate, Resource::Collection),
+    let head = |peer: &str| AuthRequestHead::new("PUT", b"/control/v1", host.into_iter(), peer.parse().ok());
+    let allowed = |authenticator: &Authenticator, peer: &str| match authenticator.try_authenticate(&head(peer)) {
+        FastAuthResult::Authenticated(principal) => {
+            principal.allows(AuthAction::ControlMutate, AuthResource::Collection)
+        }
         _ => panic!("somebody is asked for a password"),
     };
-    assert!(!allowed(&Gate::public(), "127.0.0.1"));
-    let local = Gate::public_with_local_control();
+    assert!(!allowed(&Authenticator::public(), "127.0.0.1"));
+    let local = Authenticator::public_with_local_control();
     assert!(allowed(&local, "127.0.0.1") && !allowed(&local, "10.0.0.1"));
     assert!(!local.has_policy() && local.reload().is_ok());
 }

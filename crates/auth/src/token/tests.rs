@@ -1,4 +1,4 @@
-//! Tokens that are right, and every way in which they can be wrong. The private keys in `testdata` are for this alone.
+//! Tests of JWT verification. The private keys in `tests/fixtures/jwt` are used only for tests.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use data_encoding::BASE64URL_NOPAD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::{Value, json};
 
-use super::super::action::{Action, Resource};
+use super::super::action::{AuthAction, AuthResource};
 use super::super::file::PolicyFile;
 use super::*;
 
@@ -15,7 +15,7 @@ const EC: &[u8] = include_bytes!("../../../../tests/fixtures/jwt/ec.pem");
 const ED: &[u8] = include_bytes!("../../../../tests/fixtures/jwt/ed.pem");
 pub const KEYS: &str = include_str!("../../../../tests/fixtures/jwt/jwks.json");
 
-fn issuers(keys: &str) -> (tempfile::TempDir, Vec<Issuer>) {
+fn issuers(keys: &str) -> (tempfile::TempDir, Vec<JwtIssuer>) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("jwks.json");
     std::fs::write(&path, keys).unwrap();
@@ -38,8 +38,8 @@ fn issuers(keys: &str) -> (tempfile::TempDir, Vec<Issuer>) {
         "#
     );
     let file = PolicyFile::parse(&text).unwrap();
-    let issuers: Vec<_> = file.issuers.iter().map(|text| Issuer::new(text).unwrap()).collect();
-    issuers[0].keyring.look(Instant::now());
+    let issuers: Vec<_> = file.issuers.iter().map(|text| JwtIssuer::new(text).unwrap()).collect();
+    issuers[0].jwks.refresh(Instant::now());
     (directory, issuers)
 }
 
@@ -63,7 +63,7 @@ pub fn signed(algorithm: Algorithm, kid: Option<&str>, claims: &Value) -> String
 }
 
 #[test]
-fn each_algorithm_makes_a_principal_until_its_token_expires() {
+fn each_algorithm_yields_a_principal_with_the_token_expiry() {
     let (_directory, issuers) = issuers(KEYS);
     for (algorithm, kid) in [(Algorithm::RS256, "rsa"), (Algorithm::ES256, "ec"), (Algorithm::EdDSA, "ed")] {
         for kid in [Some(kid), None] {
@@ -72,28 +72,31 @@ fn each_algorithm_makes_a_principal_until_its_token_expires() {
             assert_eq!(found.name(), "https://id.example:ann");
             let expires = UNIX_EPOCH + Duration::from_secs(claims["exp"].as_u64().unwrap() + 30);
             assert_eq!(found.expires(), Some(expires));
-            assert!(found.allows(Action::DataRead, Resource::Stream("public.x")));
-            assert!(!found.allows(Action::DataPublish, Resource::Stream("orders")));
+            assert!(found.allows(AuthAction::DataRead, AuthResource::Stream("public.x")));
+            assert!(!found.allows(AuthAction::DataPublish, AuthResource::Stream("orders")));
         }
     }
 }
 
 #[test]
-fn a_token_that_has_expired_is_no_guess_unless_it_is_forged() {
+fn expired_token_is_distinguished_from_forged_token() {
     let (_directory, issuers) = issuers(KEYS);
     let mut over = claims();
     over["exp"] = json!(in_seconds(-31));
     let [expired, good] = [over, claims()].map(|claims| signed(Algorithm::ES256, None, &claims));
-    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(Unfit::Stale));
+    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(CredentialError::Expired));
     let mut former = claims();
     former["aud"] = json!("what it was called before");
-    assert_eq!(verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()), Err(Unfit::Stale));
+    assert_eq!(
+        verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()),
+        Err(CredentialError::Expired)
+    );
     let forged = format!("{}.{}", expired.rsplit_once('.').unwrap().0, good.rsplit_once('.').unwrap().1);
-    assert_eq!(verify(&issuers, &forged, Instant::now()), Err(Unfit::Wrong));
+    assert_eq!(verify(&issuers, &forged, Instant::now()), Err(CredentialError::Invalid));
 }
 
 #[test]
-fn claims_give_roles() {
+fn claims_select_roles() {
     let (_directory, issuers) = issuers(KEYS);
     for (claim, value, orders, everything) in [
         ("groups", json!(["a", "desk"]), true, false),
@@ -106,13 +109,13 @@ fn claims_give_roles() {
         let mut claims = claims();
         claims[claim] = value.clone();
         let found = verify(&issuers, &signed(Algorithm::EdDSA, Some("ed"), &claims), Instant::now()).unwrap();
-        assert_eq!(found.allows(Action::DataPublish, Resource::Stream("orders")), orders, "{claim} {value}");
-        assert_eq!(found.allows(Action::ControlMutate, Resource::Collection), everything, "{claim} {value}");
+        assert_eq!(found.allows(AuthAction::DataPublish, AuthResource::Stream("orders")), orders, "{claim} {value}");
+        assert_eq!(found.allows(AuthAction::ControlMutate, AuthResource::Collection), everything, "{claim} {value}");
     }
 }
 
 #[test]
-fn every_wrong_token_is_refused() {
+fn invalid_tokens_are_rejected() {
     let (_directory, issuers) = issuers(KEYS);
     let with = |change: &dyn Fn(&mut Value)| {
         let mut claims = claims();
@@ -156,7 +159,7 @@ fn every_wrong_token_is_refused() {
     for (what, token) in wrong {
         assert!(verify(&issuers, &token, Instant::now()).is_err(), "{what}");
     }
-    // A public RSA key used as a secret: the confusion that algorithms without a family invite.
+    // Algorithm confusion attack: an HS256 token that uses the public keys as its HMAC secret.
     let confused = encode(
         &Header { kid: Some("rsa".to_owned()), ..Header::new(Algorithm::HS256) },
         &claims(),
@@ -166,17 +169,17 @@ fn every_wrong_token_is_refused() {
 }
 
 #[test]
-fn an_unknown_key_makes_it_look_again_but_not_for_ever() {
+fn unknown_key_triggers_rate_limited_refresh() {
     let (directory, issuers) = issuers(r#"{"keys":[]}"#);
     let token = signed(Algorithm::EdDSA, Some("ed"), &claims());
     let now = Instant::now();
     std::fs::write(directory.path().join("jwks.json"), KEYS).unwrap();
-    assert_eq!(verify(&issuers, &token, now), Err(Unfit::KeyUnknown), "it has just looked");
+    assert_eq!(verify(&issuers, &token, now), Err(CredentialError::UnknownKey), "it has just looked");
     let later = now + Duration::from_secs(16);
     assert!(verify(&issuers, &token, later).is_ok());
-    // A set that cannot be read leaves what there was.
+    // An invalid JWKS must not replace the cached keys.
     std::fs::write(directory.path().join("jwks.json"), "{").unwrap();
-    issuers[0].keyring.look(later);
+    issuers[0].jwks.refresh(later);
     assert!(verify(&issuers, &token, later).is_ok());
-    assert!(!issuers[0].keyring.is_due(later) && issuers[0].keyring.is_due(later + Duration::from_secs(600)));
+    assert!(!issuers[0].jwks.is_due(later) && issuers[0].jwks.is_due(later + Duration::from_secs(600)));
 }

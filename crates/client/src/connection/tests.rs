@@ -1,4 +1,4 @@
-//! The connection against made-up brokers on loopback.
+//! Tests of the WebSocket connection against fake brokers on loopback.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use super::*;
 
 const GREETING: &str = r#"{"streamcast":4,"stream":"r","end_offset":null}"#;
 
-type Peer = WebSocketStream<TcpStream>;
+type ServerSocket = WebSocketStream<TcpStream>;
 
-/// A broker that does `behave` with its first connection.
-async fn broker<F>(behave: impl FnOnce(TcpStream) -> F + Send + 'static) -> Address
+/// Starts a fake broker that runs `behave` on its first TCP connection.
+async fn broker<F>(behave: impl FnOnce(TcpStream) -> F + Send + 'static) -> StreamAddress
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -28,11 +28,11 @@ where
         let (socket, _) = listener.accept().await.expect("a connection");
         behave(socket).await;
     });
-    Address::parse(&format!("ws://127.0.0.1:{port}/r")).expect("an address")
+    StreamAddress::parse(&format!("ws://127.0.0.1:{port}/r")).expect("an address")
 }
 
-/// A broker that greets first.
-async fn greeting<F>(behave: impl FnOnce(Peer) -> F + Send + 'static) -> Address
+/// Starts a fake broker that accepts the upgrade, sends a greeting and then runs `behave`.
+async fn greeting_broker<F>(behave: impl FnOnce(ServerSocket) -> F + Send + 'static) -> StreamAddress
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -44,21 +44,21 @@ where
     .await
 }
 
-/// Pings at once, and waits for longer than a busy machine stands still.
-fn quick() -> Options {
-    Options {
+/// Options with a short ping interval, and timeouts long enough for a loaded machine.
+fn fast_ping_options() -> ConnectionOptions {
+    ConnectionOptions {
         connect_timeout: Duration::from_secs(60),
-        ping: Duration::from_millis(50),
+        ping_interval: Duration::from_millis(50),
         pong_timeout: Duration::from_secs(60),
         close_timeout: Duration::from_millis(500),
         max_message_bytes: 8 << 20,
-        trust: Trust::default(),
+        trust: TrustStore::default(),
         run: None,
     }
 }
 
-async fn open(address: &Address, options: &Options) -> Result<Connection, ClientError> {
-    Connection::open(address, "/r", options).await.map(|(connection, _)| connection)
+async fn open(address: &StreamAddress, options: &ConnectionOptions) -> Result<BrokerConnection, ClientError> {
+    BrokerConnection::open(address, "/r", options).await.map(|(connection, _)| connection)
 }
 
 fn closed(error: &ClientError) -> Option<&CloseKind> {
@@ -70,7 +70,7 @@ fn closed(error: &ClientError) -> Option<&CloseKind> {
 
 #[tokio::test]
 async fn frames_come_in_order_in_text_or_binary_and_of_any_size() {
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         for size in [1, 100_000, 3 << 20] {
             peer.send(Message::text("x".repeat(size))).await.expect("sent");
             peer.send(Message::Ping(Bytes::new())).await.expect("sent");
@@ -80,7 +80,7 @@ async fn frames_come_in_order_in_text_or_binary_and_of_any_size() {
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    let mut connection = open(&address, &Options::default()).await.expect("open");
+    let mut connection = open(&address, &ConnectionOptions::default()).await.expect("open");
     for size in [1, 100_000, 3 << 20] {
         assert_eq!(connection.next().await.expect("a frame").len(), size);
     }
@@ -90,11 +90,11 @@ async fn frames_come_in_order_in_text_or_binary_and_of_any_size() {
 
 #[tokio::test]
 async fn a_frame_over_the_limit_is_an_error() {
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         let _ = peer.send(Message::text("x".repeat(9 << 20))).await;
     })
     .await;
-    let mut connection = open(&address, &quick()).await.expect("open");
+    let mut connection = open(&address, &fast_ping_options()).await.expect("open");
     let error = connection.next().await.expect_err("too large").to_string();
     assert!(error.contains("at most 8388608"), "{error}");
 }
@@ -102,13 +102,13 @@ async fn a_frame_over_the_limit_is_an_error() {
 #[tokio::test]
 async fn pings_are_answered_and_sent() {
     let (sender, pongs) = tokio::sync::oneshot::channel();
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         peer.send(Message::Ping(Bytes::from_static(b"hello"))).await.expect("sent");
         let (mut answered, mut pinged) = (false, 0);
         while !answered || pinged < 14 {
             match peer.next().await {
                 Some(Ok(Message::Pong(payload))) => answered = payload.as_ref() == b"hello",
-                // Reading a ping answers it.
+                // tungstenite answers a ping when it reads one.
                 Some(Ok(Message::Ping(_))) => pinged += 1,
                 other => panic!("{other:?}"),
             }
@@ -118,32 +118,36 @@ async fn pings_are_answered_and_sent() {
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    // For longer than without the pongs.
-    let options = Options { ping: Duration::from_millis(250), pong_timeout: Duration::from_secs(3), ..quick() };
+    // Fourteen pings take longer than the pong timeout, so the test passes only if pongs are noticed.
+    let options = ConnectionOptions {
+        ping_interval: Duration::from_millis(250),
+        pong_timeout: Duration::from_secs(3),
+        ..fast_ping_options()
+    };
     let mut connection = open(&address, &options).await.expect("open");
     assert_eq!(connection.next().await.expect("kept alive").as_str(), "done");
     pongs.await.expect("pings both ways");
 }
 
 #[tokio::test]
-async fn a_silent_peer_is_given_up() {
-    let address = greeting(|peer| async move {
-        // Never reads, so it never answers a ping.
+async fn unanswered_ping_ends_the_connection() {
+    let address = greeting_broker(|peer| async move {
+        // The peer never reads, so it never answers a ping.
         tokio::time::sleep(Duration::from_secs(60)).await;
         drop(peer);
     })
     .await;
-    let options = Options { pong_timeout: Duration::from_millis(100), ..quick() };
+    let options = ConnectionOptions { pong_timeout: Duration::from_millis(100), ..fast_ping_options() };
     let mut connection = open(&address, &options).await.expect("open");
     let error = timeout(Duration::from_secs(60), connection.next()).await.expect("in time").expect_err("silence");
-    assert!(matches!(&error, ClientError::Lost(why) if why.contains("ping")), "{error}");
+    assert!(matches!(&error, ClientError::ConnectionLost(reason) if reason.contains("ping")), "{error}");
     assert!(error.is_retryable());
 }
 
 #[tokio::test]
-async fn a_frame_may_take_longer_than_a_pong() {
-    let address = greeting(|mut peer| async move {
-        // The pong would have to wait behind it.
+async fn slow_incoming_frame_does_not_time_out() {
+    let address = greeting_broker(|mut peer| async move {
+        // A pong cannot be sent in the middle of this slowly written frame.
         for byte in [0x81, 100].into_iter().chain([b'x'; 100]) {
             peer.get_mut().write_all(&[byte]).await.expect("sent");
             tokio::time::sleep(Duration::from_millis(40)).await;
@@ -151,15 +155,15 @@ async fn a_frame_may_take_longer_than_a_pong() {
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    let options = Options { pong_timeout: Duration::from_secs(3), ..quick() };
+    let options = ConnectionOptions { pong_timeout: Duration::from_secs(3), ..fast_ping_options() };
     let mut connection = open(&address, &options).await.expect("open");
     assert_eq!(connection.next().await.expect("a frame").len(), 100);
 }
 
 #[tokio::test]
-async fn so_may_one_of_our_own() {
+async fn slow_outgoing_frame_does_not_time_out() {
     const BYTES: usize = 4 << 20;
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         socket2::SockRef::from(peer.get_ref()).set_recv_buffer_size(64 << 10).expect("set");
         let mut piece = vec![0; BYTES / 100];
         for _ in 0..100 {
@@ -170,32 +174,35 @@ async fn so_may_one_of_our_own() {
         let _ = peer.get_mut().read_to_end(&mut piece).await;
     })
     .await;
-    let options = Options { pong_timeout: Duration::from_secs(2), ..quick() };
+    let options = ConnectionOptions { pong_timeout: Duration::from_secs(2), ..fast_ping_options() };
     let mut connection = open(&address, &options).await.expect("open");
     connection.queue("x".repeat(BYTES));
     assert_eq!(connection.next().await.expect("an answer").as_str(), "taken");
 }
 
 #[tokio::test]
-async fn a_trickle_that_only_its_host_takes_is_no_sign_of_life() {
-    let address = greeting(|peer| async move {
+async fn tcp_acks_of_small_writes_do_not_count_as_liveness() {
+    let address = greeting_broker(|peer| async move {
         tokio::time::sleep(Duration::from_secs(120)).await;
         drop(peer);
     })
     .await;
-    let options = Options { pong_timeout: Duration::from_millis(500), ..quick() };
+    let options = ConnectionOptions { pong_timeout: Duration::from_millis(500), ..fast_ping_options() };
     let mut connection = open(&address, &options).await.expect("open");
     for _ in 0..300 {
         connection.queue("x".repeat(100));
         if let Ok(end) = timeout(Duration::from_millis(110), connection.next()).await {
-            return assert!(matches!(&end, Err(ClientError::Lost(why)) if why.contains("ping")), "{end:?}");
+            return assert!(
+                matches!(&end, Err(ClientError::ConnectionLost(reason)) if reason.contains("ping")),
+                "{end:?}"
+            );
         }
     }
     panic!("it waits on");
 }
 
 #[tokio::test]
-async fn refusals_come_in_place_of_the_greeting() {
+async fn close_instead_of_greeting_is_reported() {
     for (code, reason, retryable) in
         [(4404, r#"{"error":"no_such_stream"}"#, false), (1001, "stream stopping", true), (1011, "x", true)]
     {
@@ -206,14 +213,14 @@ async fn refusals_come_in_place_of_the_greeting() {
             while peer.next().await.is_some_and(|message| message.is_ok()) {}
         })
         .await;
-        let error = open(&address, &quick()).await.err().expect("a refusal");
+        let error = open(&address, &fast_ping_options()).await.err().expect("a refusal");
         assert!(closed(&error).is_some(), "{error}");
         assert_eq!(error.is_retryable(), retryable, "{code}");
     }
 }
 
 #[tokio::test]
-async fn what_is_no_websocket_is_told_apart() {
+async fn failed_upgrades_are_classified() {
     for (answer, status) in [
         ("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n", Some(401)),
         ("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", Some(503)),
@@ -225,10 +232,10 @@ async fn what_is_no_websocket_is_told_apart() {
             let _ = socket.write_all(answer.as_bytes()).await;
         })
         .await;
-        let error = open(&address, &quick()).await.err().expect("no connection");
+        let error = open(&address, &fast_ping_options()).await.err().expect("no connection");
         match (&error, status) {
             (ClientError::Http { status, .. }, Some(expected)) => assert_eq!(*status, expected),
-            (ClientError::Lost(_), None) => {}
+            (ClientError::ConnectionLost(_), None) => {}
             _ => panic!("{error}"),
         }
         assert_eq!(error.is_retryable(), status != Some(401), "{error}");
@@ -242,28 +249,28 @@ async fn an_upgrade_that_is_never_answered_times_out() {
         drop(socket);
     })
     .await;
-    let options = Options { connect_timeout: Duration::from_millis(500), ..quick() };
+    let options = ConnectionOptions { connect_timeout: Duration::from_millis(500), ..fast_ping_options() };
     let error = open(&address, &options).await.err().expect("no connection");
     assert!(matches!(error, ClientError::TimedOut { .. }) && error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
-async fn a_first_frame_that_is_no_greeting_is_refused() {
+async fn first_frame_must_be_a_greeting() {
     let address = broker(|socket| async move {
         let mut peer = accept_async(socket).await.expect("an upgrade");
         peer.send(Message::text("[1,2,{}]")).await.expect("sent");
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    assert!(matches!(open(&address, &quick()).await, Err(ClientError::Protocol(_))));
+    assert!(matches!(open(&address, &fast_ping_options()).await, Err(ClientError::Protocol(_))));
 }
 
-/// A broker that stops reading until its replies are taken: writing and reading have to go on side by side.
+/// The fake broker stops reading until its replies are consumed, so the client must read and write concurrently.
 #[tokio::test]
-async fn queued_frames_and_replies_do_not_wait_for_each_other() {
+async fn reads_and_writes_do_not_deadlock() {
     const FRAMES: usize = 32;
     const BYTES: usize = 1 << 20;
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         for _ in 0..FRAMES {
             let frame = peer.next().await.expect("a frame").expect("whole");
             assert_eq!(frame.len(), BYTES);
@@ -272,7 +279,7 @@ async fn queued_frames_and_replies_do_not_wait_for_each_other() {
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    let mut connection = open(&address, &Options::default()).await.expect("open");
+    let mut connection = open(&address, &ConnectionOptions::default()).await.expect("open");
     for _ in 0..FRAMES {
         connection.queue("f".repeat(BYTES));
     }
@@ -286,9 +293,9 @@ async fn queued_frames_and_replies_do_not_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn replies_that_have_come_are_read_although_nothing_can_be_written() {
+async fn received_replies_are_read_after_a_reset() {
     let ((opened, is_open), (gone, is_gone)) = (tokio::sync::oneshot::channel(), tokio::sync::oneshot::channel());
-    let address = greeting(|mut peer| async move {
+    let address = greeting_broker(|mut peer| async move {
         is_open.await.expect("opened");
         peer.get_ref().set_nodelay(true).expect("set");
         peer.send(Message::Ping(Bytes::new())).await.expect("sent");
@@ -298,21 +305,21 @@ async fn replies_that_have_come_are_read_although_nothing_can_be_written() {
         gone.send(()).expect("awaited");
     })
     .await;
-    let mut connection = open(&address, &quick()).await.expect("opens");
+    let mut connection = open(&address, &fast_ping_options()).await.expect("opens");
     opened.send(()).expect("awaited");
     is_gone.await.expect("reset");
     connection.queue("{}".to_owned());
     assert_eq!(connection.next().await.expect("it had come").as_str(), "reply");
-    assert!(matches!(connection.next().await, Err(ClientError::Lost(_))));
+    assert!(matches!(connection.next().await, Err(ClientError::ConnectionLost(_))));
 }
 
 #[tokio::test]
-async fn closing_is_bounded() {
-    let address = greeting(|peer| async move {
+async fn close_handshake_times_out() {
+    let address = greeting_broker(|peer| async move {
         tokio::time::sleep(Duration::from_secs(60)).await;
         drop(peer);
     })
     .await;
-    let connection = open(&address, &quick()).await.expect("open");
+    let connection = open(&address, &fast_ping_options()).await.expect("open");
     timeout(Duration::from_secs(60), connection.close()).await.expect("it does not wait for ever");
 }

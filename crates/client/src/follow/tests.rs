@@ -1,4 +1,4 @@
-//! A follower against a broker whose answers are written down, because no real one can be stopped between two of them.
+//! Tests of the resuming subscriber against a scripted broker, for races that a real broker cannot reproduce on demand.
 
 use futures_util::{SinkExt, StreamExt};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -9,25 +9,25 @@ use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
 use super::*;
 
-/// What a connection is answered with.
+/// The scripted broker's response to one connection.
 #[derive(Clone, Copy)]
-enum Answer {
-    /// The greeting of the stream with this id.
+enum ScriptedResponse {
+    /// Sends a greeting with this stream id.
     Greeting(&'static str),
     Close(u16, &'static str),
-    /// An answer of HTTP with this status and body.
-    NoPage(u16, &'static str),
-    /// The connection is closed.
-    Nothing,
+    /// Sends an HTTP response with this status and body.
+    HttpError(u16, &'static str),
+    /// Closes the connection without a response.
+    Disconnect,
 }
 
-impl Answer {
-    async fn give(self, socket: TcpStream) {
+impl ScriptedResponse {
+    async fn send(self, socket: TcpStream) {
         let message = match self {
             Self::Greeting(id) => Message::text(format!(r#"{{"streamcast":4,"end_offset":9,"stream_id":"{id}"}}"#)),
             Self::Close(code, reason) => Message::Close(Some(CloseFrame { code: code.into(), reason: reason.into() })),
-            Self::Nothing => return,
-            Self::NoPage(status, body) => {
+            Self::Disconnect => return,
+            Self::HttpError(status, body) => {
                 let mut lines = BufReader::new(socket).lines();
                 while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
                 let answer = format!("HTTP/1.1 {status} No\r\ncontent-length: {}\r\n\r\n{body}", body.len());
@@ -40,48 +40,61 @@ impl Answer {
     }
 }
 
-/// How following ends that begins too far back and gets no page, if the stream is asked for after that.
-async fn without_pages(then: Answer) -> ClientError {
-    too_far_back([Answer::NoPage(404, ""), then]).await
+/// Returns the subscriber's error when the replay is too old, the page request gets a 404, and the next connection gets
+/// `then`.
+async fn error_after_page_404(then: ScriptedResponse) -> ClientError {
+    catch_up_error([ScriptedResponse::HttpError(404, ""), then]).await
 }
 
-/// The same with these answers from the request for a page on.
-async fn too_far_back([page, then]: [Answer; 2]) -> ClientError {
+/// Returns the subscriber's error when the replay is too old, the page request gets `page`, and the next connection
+/// gets `then`.
+async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = Address::parse(&format!("ws://{}/r", listener.local_addr().expect("bound"))).expect("an address");
-    let too_old = Answer::Close(4416, r#"{"error":"not_replayable","why":"too_old"}"#);
+    let address =
+        StreamAddress::parse(&format!("ws://{}/r", listener.local_addr().expect("bound"))).expect("an address");
+    let too_old = ScriptedResponse::Close(4416, r#"{"error":"not_replayable","why":"too_old"}"#);
     tokio::spawn(async move {
-        for answer in [too_old, Answer::Greeting("one"), page, then] {
-            tokio::spawn(answer.give(listener.accept().await.expect("a connection").0));
+        for answer in [too_old, ScriptedResponse::Greeting("one"), page, then] {
+            tokio::spawn(answer.send(listener.accept().await.expect("a connection").0));
         }
     });
-    let (wait, options) = (Duration::ZERO, Options::default());
-    let follow = Follow { address, offset: Some(1), filter: None, stream_id: None, wait, retry: None, options };
-    Follower::new(follow).next().await.expect_err("it cannot go on")
+    let (wait, options) = (Duration::ZERO, ConnectionOptions::default());
+    let follow = SubscribeOptions {
+        address,
+        offset: Some(1),
+        filter: None,
+        stream_id: None,
+        connect_retry_timeout: wait,
+        reconnect_timeout: None,
+        connection: options,
+    };
+    ResumingSubscriber::new(follow).next().await.expect_err("it cannot go on")
 }
 
 #[tokio::test]
-async fn rows_are_called_too_old_only_while_their_stream_is_there() {
-    let error = without_pages(Answer::Greeting("one")).await;
-    assert!(matches!(error, ClientError::Closed(Closed { kind: CloseKind::NotReplayable(_), .. })), "{error}");
-    let error = without_pages(Answer::Close(4404, "{}")).await;
-    assert!(matches!(error, ClientError::Closed(Closed { kind: CloseKind::NoSuchStream(_), .. })), "{error}");
-    let error = without_pages(Answer::Greeting("another")).await;
-    assert!(matches!(error, ClientError::AnotherStream { .. }), "{error}");
+async fn too_old_is_reported_only_if_the_stream_is_unchanged() {
+    let error = error_after_page_404(ScriptedResponse::Greeting("one")).await;
+    assert!(matches!(error, ClientError::Closed(ReceivedClose { kind: CloseKind::NotReplayable(_), .. })), "{error}");
+    let error = error_after_page_404(ScriptedResponse::Close(4404, "{}")).await;
+    assert!(matches!(error, ClientError::Closed(ReceivedClose { kind: CloseKind::NoSuchStream(_), .. })), "{error}");
+    let error = error_after_page_404(ScriptedResponse::Greeting("another")).await;
+    assert!(matches!(error, ClientError::StreamIdMismatch { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn rows_that_are_gone_are_not_called_too_old() {
+async fn evicted_rows_are_not_reported_as_too_old() {
     let expired = r#"{"error":{"code":"cursor_expired","details":{"earliest":"cur_x","earliestOffset":7}}}"#;
-    let error = too_far_back([Answer::NoPage(410, expired), Answer::Greeting("one")]).await.to_string();
+    let error = catch_up_error([ScriptedResponse::HttpError(410, expired), ScriptedResponse::Greeting("one")])
+        .await
+        .to_string();
     assert!(error.starts_with("offset 1 is no longer in the broker's log, which goes on at 7."), "{error}");
-    let error = without_pages(Answer::Greeting("one")).await.to_string();
+    let error = error_after_page_404(ScriptedResponse::Greeting("one")).await.to_string();
     assert!(error.contains("raise its max_replay"), "{error}");
 }
 
 #[tokio::test]
-async fn a_page_is_asked_for_once_when_there_is_no_time_for_attempts() {
-    let error = too_far_back([Answer::Nothing, Answer::Greeting("one")]).await;
-    // A second request would be answered with nothing either, and a third find nobody listening.
-    assert!(matches!(error, ClientError::Lost(_)), "{error}");
+async fn page_request_is_not_retried_with_zero_timeout() {
+    let error = catch_up_error([ScriptedResponse::Disconnect, ScriptedResponse::Greeting("one")]).await;
+    // With retries, the third request would find no listener and the error would be `Connect`.
+    assert!(matches!(error, ClientError::ConnectionLost(_)), "{error}");
 }

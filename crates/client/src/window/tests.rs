@@ -1,25 +1,25 @@
-//! The window against a small model of a broker.
+//! Tests of the publish window, including a simulation against a model broker.
 
 use proptest::prelude::*;
 use serde_json::Value;
 
 use super::*;
 
-fn lines(numbers: impl IntoIterator<Item = u64>) -> Vec<Line> {
-    numbers.into_iter().map(|number| Line { number, text: format!("{{\"n\":{number}}}") }).collect()
+fn lines(numbers: impl IntoIterator<Item = u64>) -> Vec<InputLine> {
+    numbers.into_iter().map(|number| InputLine { number, text: format!("{{\"n\":{number}}}") }).collect()
 }
 
-fn ok(rows: u64) -> Reply {
-    Reply::Ok { offsets: vec![None; rows as usize], dup: 0 }
+fn ok(rows: u64) -> PublishReply {
+    PublishReply::Ok { offsets: vec![None; rows as usize], dup: 0 }
 }
 
-fn gap() -> Reply {
-    Reply::Gap { expected: 1, got: 2 }
+fn gap() -> PublishReply {
+    PublishReply::Gap { expected: 1, got: 2 }
 }
 
 #[test]
-fn a_numbered_row_that_just_fits_is_sent_whatever_is_queued_behind_it() {
-    let mut window = Window::new(true, 4);
+fn frame_limit_accounts_for_each_sequence_number() {
+    let mut window = PublishWindow::new(true, 4);
     window.begin(8);
     assert!(window.push(lines(1..=2)).is_empty());
     let refused = window.shrink(Some(r#"[9,{"n":1}]"#.len() as u64));
@@ -28,145 +28,145 @@ fn a_numbered_row_that_just_fits_is_sent_whatever_is_queued_behind_it() {
         [2],
         "its number has a digit more"
     );
-    assert_eq!(window.take().as_deref(), Some(r#"[9,{"n":1}]"#));
+    assert_eq!(window.next_frame().as_deref(), Some(r#"[9,{"n":1}]"#));
 }
 
 #[test]
-fn a_refused_batch_is_narrowed_to_the_row() {
-    let mut window = Window::new(true, 4);
+fn rejected_batch_is_split_to_isolate_the_row() {
+    let mut window = PublishWindow::new(true, 4);
     window.begin(5);
     for batch in [lines(1..=2), lines(3..=3)] {
         assert!(window.push(batch).is_empty());
     }
-    assert_eq!(window.take().as_deref(), Some("[6,[{\"n\":1},{\"n\":2}]]"));
-    assert_eq!(window.take().as_deref(), Some("[8,{\"n\":3}]"));
-    assert_eq!(window.reply(Reply::Rejected("bad".into())).ok(), Some(Outcome::Again));
-    assert_eq!(window.take(), None, "a gap is owed");
-    assert_eq!(window.reply(gap()).ok(), Some(Outcome::Again));
-    assert_eq!(window.take().as_deref(), Some("[6,{\"n\":1}]"));
-    assert_eq!(window.take().as_deref(), Some("[7,{\"n\":2}]"));
-    assert_eq!(window.take().as_deref(), Some("[8,{\"n\":3}]"));
-    assert_eq!(window.reply(ok(1)).ok(), Some(Outcome::Stored { rows: 1, dup: 0 }));
-    let refused = Refused { line: lines(2..=2).remove(0), detail: "worse".into() };
-    assert_eq!(window.reply(Reply::Rejected("worse".into())).ok(), Some(Outcome::Refused(refused)));
-    assert_eq!(window.reply(gap()).ok(), Some(Outcome::Again));
-    assert_eq!(window.take().as_deref(), Some("[7,{\"n\":3}]"));
-    assert_eq!(window.reply(ok(1)).ok(), Some(Outcome::Stored { rows: 1, dup: 0 }));
-    assert!(window.is_settled());
+    assert_eq!(window.next_frame().as_deref(), Some("[6,[{\"n\":1},{\"n\":2}]]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
+    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.next_frame(), None, "a gap is owed");
+    assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.next_frame().as_deref(), Some("[6,{\"n\":1}]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":2}]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    let refused = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
+    assert_eq!(window.handle_reply(PublishReply::Rejected("worse".into())).ok(), Some(ReplyOutcome::Rejected(refused)));
+    assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":3}]"));
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert!(window.is_drained());
 }
 
 #[test]
-fn no_more_frames_are_unanswered_than_the_window_allows() {
-    let mut window = Window::new(false, 2);
+fn window_limits_unacknowledged_frames() {
+    let mut window = PublishWindow::new(false, 2);
     for number in 1..=3 {
-        assert_eq!(window.has_room(), number < 3);
+        assert_eq!(window.has_capacity(), number < 3);
         window.push(lines([number]));
     }
-    assert_eq!(std::iter::from_fn(|| window.take()).count(), 2);
-    assert_eq!(window.reply(ok(1)).ok(), Some(Outcome::Stored { rows: 1, dup: 0 }));
-    assert_eq!(window.take().as_deref(), Some("{\"n\":3}"));
+    assert_eq!(std::iter::from_fn(|| window.next_frame()).count(), 2);
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert_eq!(window.next_frame().as_deref(), Some("{\"n\":3}"));
 }
 
 #[test]
-fn plain_frames_go_on_behind_a_refusal() {
-    let mut window = Window::new(false, 2);
+fn plain_frames_continue_after_a_rejection() {
+    let mut window = PublishWindow::new(false, 2);
     window.push(lines(1..=2));
     window.push(lines(3..=4));
-    assert_eq!(window.take().as_deref(), Some("[{\"n\":1},{\"n\":2}]"));
-    assert_eq!(window.take().as_deref(), Some("[{\"n\":3},{\"n\":4}]"));
-    assert_eq!(window.take(), None);
-    assert_eq!(window.reply(Reply::Rejected("bad".into())).ok(), Some(Outcome::Again));
-    assert_eq!(window.take().as_deref(), Some("{\"n\":1}"));
-    assert_eq!(window.reply(ok(2)).ok(), Some(Outcome::Stored { rows: 2, dup: 0 }));
-    assert_eq!(window.take().as_deref(), Some("{\"n\":2}"));
+    assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":1},{\"n\":2}]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":3},{\"n\":4}]"));
+    assert_eq!(window.next_frame(), None);
+    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.next_frame().as_deref(), Some("{\"n\":1}"));
+    assert_eq!(window.handle_reply(ok(2)).ok(), Some(ReplyOutcome::Stored { rows: 2, dup: 0 }));
+    assert_eq!(window.next_frame().as_deref(), Some("{\"n\":2}"));
 }
 
 #[test]
-fn frames_that_fail_together_are_one_failure() {
-    let failed = || Reply::CommitFailed("full".into());
-    let wait = || Some(Outcome::Wait("full".into()));
-    let mut window = Window::new(false, 3);
+fn commit_failures_in_flight_count_once() {
+    let failed = || PublishReply::CommitFailed("full".into());
+    let wait = || Some(ReplyOutcome::RetryLater("full".into()));
+    let mut window = PublishWindow::new(false, 3);
     for batch in 1..=3 {
         window.push(lines(batch..=batch));
     }
-    while window.take().is_some() {}
-    assert_eq!(window.reply(failed()).ok(), wait());
-    assert_eq!(window.reply(failed()).ok(), Some(Outcome::Again));
-    // What is sent before the last of them is answered is another attempt.
-    assert!(window.take().is_some());
-    assert_eq!(window.reply(failed()).ok(), Some(Outcome::Again));
-    assert_eq!(window.reply(failed()).ok(), wait());
-    // On a new connection nothing is owed any more.
-    while window.take().is_some() {}
-    assert_eq!(window.reply(failed()).ok(), wait());
+    while window.next_frame().is_some() {}
+    assert_eq!(window.handle_reply(failed()).ok(), wait());
+    assert_eq!(window.handle_reply(failed()).ok(), Some(ReplyOutcome::Requeued));
+    // A frame sent after the first failure belongs to a new attempt.
+    assert!(window.next_frame().is_some());
+    assert_eq!(window.handle_reply(failed()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(failed()).ok(), wait());
+    // A new connection has no outstanding replies.
+    while window.next_frame().is_some() {}
+    assert_eq!(window.handle_reply(failed()).ok(), wait());
     window.disconnected();
-    while window.take().is_some() {}
-    assert_eq!(window.reply(failed()).ok(), wait());
+    while window.next_frame().is_some() {}
+    assert_eq!(window.handle_reply(failed()).ok(), wait());
 }
 
 #[test]
-fn what_does_not_fit_is_an_error() {
-    let mut window = Window::new(false, 2);
-    assert!(window.reply(ok(1)).is_err());
+fn unexpected_replies_are_errors() {
+    let mut window = PublishWindow::new(false, 2);
+    assert!(window.handle_reply(ok(1)).is_err());
     window.push(lines(1..=2));
-    window.take();
-    assert!(window.reply(ok(3)).is_err());
+    window.next_frame();
+    assert!(window.handle_reply(ok(3)).is_err());
 }
 
 #[test]
-fn a_mark_must_come_from_what_was_sent() {
-    let mut window = Window::new(true, 4);
+fn resume_rejects_inconsistent_marks() {
+    let mut window = PublishWindow::new(true, 4);
     window.begin(10);
     window.push(lines(1..=3));
     window.push(lines(4..=5));
-    window.take();
+    window.next_frame();
     assert_eq!(window.disconnected(), 3);
     assert_eq!(window.disconnected(), 0, "an attempt to connect failed");
-    assert!(matches!(window.resume(9), Err(ClientError::Mark(_))));
-    assert!(matches!(window.resume(14), Err(ClientError::Mark(_))));
+    assert!(matches!(window.resume(9), Err(ClientError::MarkMismatch(_))));
+    assert!(matches!(window.resume(14), Err(ClientError::MarkMismatch(_))));
     assert_eq!(window.resume(12).ok(), Some(2));
-    assert_eq!(window.take().as_deref(), Some("[13,{\"n\":3}]"));
-    assert_eq!(window.take().as_deref(), Some("[14,[{\"n\":4},{\"n\":5}]]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[13,{\"n\":3}]"));
+    assert_eq!(window.next_frame().as_deref(), Some("[14,[{\"n\":4},{\"n\":5}]]"));
 }
 
 #[test]
-fn frames_shrink_to_what_the_broker_takes() {
-    let mut window = Window::new(false, 8);
+fn frames_shrink_to_the_broker_limit() {
+    let mut window = PublishWindow::new(false, 8);
     let mut batch = lines(1..=20);
     batch[7].text = format!("{{\"n\":\"{}\"}}", "x".repeat(300));
     window.push(batch);
-    window.take();
+    window.next_frame();
     window.disconnected();
     let refused = window.shrink(Some(120));
     assert_eq!(refused.iter().map(|refused| refused.line.number).collect::<Vec<_>>(), [8]);
     assert!(window.push(lines(21..=60)).is_empty());
     let mut seen = 0;
-    while let Some(frame) = window.take() {
+    while let Some(frame) = window.next_frame() {
         assert!(frame.len() <= 120);
         let rows = frame.matches("\"n\"").count() as u64;
         seen += rows;
-        window.reply(ok(rows)).expect("fits");
+        window.handle_reply(ok(rows)).expect("fits");
     }
     assert_eq!(seen, 59);
-    // A limit nobody told, or that explains nothing, still makes progress.
+    // Shrinking must make progress even if the limit is missing or implausible.
     window.push(lines(1..=2));
     assert!(window.shrink(None).is_empty());
     assert_eq!(window.shrink(Some(1 << 40)).len(), 2);
 }
 
-/// A broker for one publisher: judges frames as wire.md sections 4 and 5.3 say. Rows whose `n` is in `bad` are refused.
-struct Model {
+/// Model of a broker with one publisher. Rejects rows whose `n` is in `bad`.
+struct BrokerModel {
     bad: Vec<u64>,
-    numbered: bool,
+    exactly_once: bool,
     last_seq: u64,
     stored: Vec<u64>,
 }
 
-impl Model {
-    fn judge(&mut self, frame: &str, fail: bool) -> Reply {
+impl BrokerModel {
+    fn handle_frame(&mut self, frame: &str, fail: bool) -> PublishReply {
         let value: Value = serde_json::from_str(frame).expect("a frame");
         let (seq, rows) = match value {
-            Value::Array(mut pair) if self.numbered => {
+            Value::Array(mut pair) if self.exactly_once => {
                 let rows = pair.pop().expect("rows");
                 (pair[0].as_u64().expect("a number"), rows)
             }
@@ -178,86 +178,86 @@ impl Model {
         };
         let rows: Vec<u64> = rows.iter().map(|row| row["n"].as_u64().expect("n")).collect();
         if rows.iter().any(|n| self.bad.contains(n)) {
-            return Reply::Rejected("bad".into());
+            return PublishReply::Rejected("bad".into());
         }
         if fail {
-            return Reply::CommitFailed("full".into());
+            return PublishReply::CommitFailed("full".into());
         }
         let mut dup = 0;
-        if self.numbered {
+        if self.exactly_once {
             if seq > self.last_seq + 1 {
-                return Reply::Gap { expected: self.last_seq + 1, got: seq };
+                return PublishReply::Gap { expected: self.last_seq + 1, got: seq };
             }
             dup = (self.last_seq + 1 - seq).min(rows.len() as u64);
             self.last_seq = self.last_seq.max(seq + rows.len() as u64 - 1);
         }
         self.stored.extend(&rows[dup as usize..]);
-        Reply::Ok { offsets: vec![None; rows.len()], dup }
+        PublishReply::Ok { offsets: vec![None; rows.len()], dup }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum SimulationStep {
     Push(u64),
     Take,
-    Judge { fail: bool },
+    Process { fail: bool },
     Reply,
-    Cut,
+    Disconnect,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<SimulationStep>> {
     let step = prop_oneof![
-        3 => (1..6u64).prop_map(Step::Push),
-        6 => Just(Step::Take),
-        6 => proptest::bool::weighted(0.1).prop_map(|fail| Step::Judge { fail }),
-        6 => Just(Step::Reply),
-        1 => Just(Step::Cut),
+        3 => (1..6u64).prop_map(SimulationStep::Push),
+        6 => Just(SimulationStep::Take),
+        6 => proptest::bool::weighted(0.1).prop_map(|fail| SimulationStep::Process { fail }),
+        6 => Just(SimulationStep::Reply),
+        1 => Just(SimulationStep::Disconnect),
     ];
     proptest::collection::vec(step, 0..200)
 }
 
-struct Run {
-    window: Window,
-    model: Model,
-    /// Frames on their way there, replies on their way back.
-    there: VecDeque<String>,
-    back: VecDeque<Reply>,
+struct Simulation {
+    window: PublishWindow,
+    model: BrokerModel,
+    /// Frames sent but not yet processed by the broker.
+    frames_in_flight: VecDeque<String>,
+    replies_in_flight: VecDeque<PublishReply>,
     pushed: u64,
     refused: Vec<u64>,
-    /// Whether a row can have been stored twice or out of order.
-    unsure: bool,
+    /// Whether a row may have been stored twice or out of order.
+    may_duplicate: bool,
 }
 
-impl Run {
-    fn step(&mut self, step: Step) {
+impl Simulation {
+    fn step(&mut self, step: SimulationStep) {
         match step {
-            Step::Push(rows) => {
-                if self.window.has_room() {
+            SimulationStep::Push(rows) => {
+                if self.window.has_capacity() {
                     self.window.push(lines(self.pushed + 1..=self.pushed + rows));
                     self.pushed += rows;
                 }
             }
-            Step::Take => self.there.extend(self.window.take()),
-            Step::Judge { fail } => {
-                if let Some(frame) = self.there.pop_front() {
-                    self.unsure |= fail;
-                    let reply = self.model.judge(&frame, fail);
-                    self.back.push_back(reply);
+            SimulationStep::Take => self.frames_in_flight.extend(self.window.next_frame()),
+            SimulationStep::Process { fail } => {
+                if let Some(frame) = self.frames_in_flight.pop_front() {
+                    self.may_duplicate |= fail;
+                    let reply = self.model.handle_frame(&frame, fail);
+                    self.replies_in_flight.push_back(reply);
                 }
             }
-            Step::Reply => {
-                let Some(reply) = self.back.pop_front() else { return };
-                match self.window.reply(reply).expect("a reply that fits") {
-                    Outcome::Refused(refused) => self.refused.push(refused.line.number),
-                    Outcome::Reconnect(why) => panic!("{why}"),
-                    Outcome::Stored { .. } | Outcome::Again | Outcome::Wait(_) => {}
+            SimulationStep::Reply => {
+                let Some(reply) = self.replies_in_flight.pop_front() else { return };
+                match self.window.handle_reply(reply).expect("a reply that fits") {
+                    ReplyOutcome::Rejected(refused) => self.refused.push(refused.line.number),
+                    ReplyOutcome::Reconnect(reason) => panic!("{reason}"),
+                    ReplyOutcome::Stored { .. } | ReplyOutcome::Requeued | ReplyOutcome::RetryLater(_) => {}
                 }
             }
-            Step::Cut => {
-                self.unsure |= self.window.disconnected() > 0;
-                self.there.clear();
-                self.back.clear();
-                if self.model.numbered {
+            SimulationStep::Disconnect => {
+                self.may_duplicate |= self.window.disconnected() > 0;
+                self.frames_in_flight.clear();
+                self.replies_in_flight.clear();
+                if self.model.exactly_once {
                     self.window.resume(self.model.last_seq).expect("an own mark");
                 }
             }
@@ -265,30 +265,30 @@ impl Run {
     }
 }
 
-fn run(numbered: bool, bad: Vec<u64>, steps: &[Step]) -> Run {
-    let model = Model { bad, numbered, last_seq: 0, stored: Vec::new() };
-    let window = Window::new(numbered, 4);
-    let mut run = Run {
+fn run(exactly_once: bool, bad: Vec<u64>, steps: &[SimulationStep]) -> Simulation {
+    let model = BrokerModel { bad, exactly_once, last_seq: 0, stored: Vec::new() };
+    let window = PublishWindow::new(exactly_once, 4);
+    let mut run = Simulation {
         window,
         model,
-        there: VecDeque::new(),
-        back: VecDeque::new(),
+        frames_in_flight: VecDeque::new(),
+        replies_in_flight: VecDeque::new(),
         pushed: 0,
         refused: Vec::new(),
-        unsure: false,
+        may_duplicate: false,
     };
     for step in steps {
         run.step(*step);
     }
     for _ in 0..10_000 {
-        if run.window.is_settled() {
+        if run.window.is_drained() {
             break;
         }
-        for step in [Step::Take, Step::Judge { fail: false }, Step::Reply] {
+        for step in [SimulationStep::Take, SimulationStep::Process { fail: false }, SimulationStep::Reply] {
             run.step(step);
         }
     }
-    assert!(run.window.is_settled(), "the window never settles");
+    assert!(run.window.is_drained(), "the window never settles");
     run
 }
 
@@ -308,7 +308,7 @@ proptest! {
         let expected: Vec<u64> = (1..=run.pushed).filter(|n| !bad.contains(n)).collect();
         let mut stored = run.model.stored.clone();
         stored.sort_unstable();
-        if !run.unsure {
+        if !run.may_duplicate {
             prop_assert_eq!(&stored, &expected);
         }
         stored.dedup();

@@ -1,28 +1,28 @@
-//! Streams that bring more than the writer keeps up with, beside others.
+//! Tests of fairness between a backfilling stream and other streams.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use proptest::prelude::*;
 
-use super::support::{Event, Rig, rows, settings, spec};
-use crate::group::{Bulk, Group};
-use crate::{Append, Errand, Job, JournalSettings, Outcome, StreamSpec};
+use super::support::{SinkEvent, TestJournal, rows, settings, spec};
+use crate::group::{BackfillQueue, CommitGroup};
+use crate::{AdminCommand, AppendOutcome, AppendRequest, JournalSettings, StreamSpec, WriterJob};
 
-/// The tokens of the frames of each transaction, until there are `count` frames.
-fn transactions(rig: &Rig, count: usize) -> Vec<Vec<u64>> {
+/// Collects the connection tokens of each transaction until `count` frames were answered.
+fn transactions(rig: &TestJournal, count: usize) -> Vec<Vec<u64>> {
     let mut all: Vec<Vec<u64>> = Vec::new();
     while all.iter().map(Vec::len).sum::<usize>() < count {
-        if let Event::Commit(commit) = rig.event() {
+        if let SinkEvent::Commit(commit) = rig.event() {
             all.push(commit.outcomes.iter().map(|(token, ..)| *token).collect());
         }
     }
     all
 }
 
-/// A journal whose transactions take four frames of [`large`] rows.
-fn four_at_a_time(root: &std::path::Path) -> Rig {
-    let few = JournalSettings { max_group_rows: 4, ..settings() };
-    Rig::start_with(root, &[spec("a"), spec("b"), spec("c")], few)
+/// Starts a journal whose transactions hold at most four rows.
+fn four_at_a_time(root: &std::path::Path) -> TestJournal {
+    let small_groups = JournalSettings { max_group_rows: 4, ..settings() };
+    TestJournal::start_with(root, &[spec("a"), spec("b"), spec("c")], small_groups)
 }
 
 fn large(kib: usize) -> [String; 1] {
@@ -30,7 +30,7 @@ fn large(kib: usize) -> [String; 1] {
 }
 
 #[test]
-fn a_backfill_is_overtaken_by_other_streams_and_not_by_its_own() {
+fn backfill_is_overtaken_only_by_other_streams() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = four_at_a_time(dir.path());
     let held = rig.hold();
@@ -44,10 +44,10 @@ fn a_backfill_is_overtaken_by_other_streams_and_not_by_its_own() {
 }
 
 #[test]
-fn so_is_one_of_small_frames() {
+fn backfill_of_small_frames_is_overtaken() {
     let dir = tempfile::tempdir().expect("a directory");
-    let few = JournalSettings { max_group_rows: 100, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a"), spec("b")], few);
+    let small_groups = JournalSettings { max_group_rows: 100, ..settings() };
+    let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b")], small_groups);
     let held = rig.hold();
     (0..1_000).for_each(|token| rig.append(1, token, 0, &large(1)));
     rig.append(2, 1_000, 0, &["{}"]);
@@ -69,10 +69,14 @@ fn a_backfill_keeps_half_of_each_transaction() {
 }
 
 #[test]
-fn few_frames_with_a_sync_of_their_own_come_between_those_of_a_backfill() {
+fn ungrouped_frames_are_limited_during_a_backfill() {
     let dir = tempfile::tempdir().expect("a directory");
-    let few = JournalSettings { max_group_rows: 4, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }], few);
+    let small_groups = JournalSettings { max_group_rows: 4, ..settings() };
+    let rig = TestJournal::start_with(
+        dir.path(),
+        &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }],
+        small_groups,
+    );
     let held = rig.hold();
     (0..12).for_each(|token| rig.append(1, token, 0, &large(32)));
     (20..30).for_each(|token| rig.append(2, token, 0, &["{}"]));
@@ -82,14 +86,16 @@ fn few_frames_with_a_sync_of_their_own_come_between_those_of_a_backfill() {
 }
 
 #[test]
-fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
+fn claim_waits_for_a_backfill_and_admin_command_only_when_draining() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = four_at_a_time(dir.path());
     let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(32)));
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let count = || {
-        let (tell, counters) = (tell.clone(), rig.counters[0].clone());
-        rig.send(Job::Errand(Errand::new(move |_| tell.send(counters.rows_total.load(Relaxed)).expect("awaited"))));
+        let (sender, counters) = (sender.clone(), rig.counters[0].clone());
+        rig.send(WriterJob::Admin(AdminCommand::new(move |_| {
+            sender.send(counters.rows_total.load(Relaxed)).expect("awaited")
+        })));
     };
     rig.claim("p", 1);
     rig.claimed();
@@ -99,68 +105,69 @@ fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
     rig.claim("p", 2);
     backfill(21..41, 2);
     (0..40).for_each(|token| rig.append(2, 100 + token, 0, &large(32)));
-    rig.send(Job::Hurry(Some(1)));
+    rig.send(WriterJob::Drain(Some(1)));
     backfill(41..61, 2);
     count();
     drop(held);
     assert!(rig.claimed().0 >= 20, "the mark covers what the older holder had queued");
     let other = rig.counters[1].clone();
     rig.stop();
-    assert_eq!((Vec::from_iter(told.try_iter()), other.rows_total.load(Relaxed)), (vec![8, 60], 40));
+    assert_eq!((Vec::from_iter(receiver.try_iter()), other.rows_total.load(Relaxed)), (vec![8, 60], 40));
 }
 
 #[test]
-fn transactions_of_a_backfill_are_short_only_while_there_is_another_stream() {
-    let mut bulk = Bulk::new();
-    let frames_of_next = |bulk: &mut Bulk| {
-        let mut group = Group::new(&settings());
-        bulk.complete(&mut group, |group, job| {
+fn backfill_transactions_are_capped_only_under_contention() {
+    let mut backfill = BackfillQueue::new();
+    let frames_of_next = |backfill: &mut BackfillQueue| {
+        let mut group = CommitGroup::new(&settings());
+        backfill.fill(&mut group, |group, job| {
             group.bytes += 1 << 20;
             group.jobs.push(job);
         });
         group.jobs.len()
     };
-    let mut full = Group::new(&settings());
+    let mut full = CommitGroup::new(&settings());
     full.bytes = 8 << 20;
-    bulk.complete(&mut full, |_, _| {});
+    backfill.fill(&mut full, |_, _| {});
     let rows = rows(&large(32));
     for _ in 0..1_000 {
         let (claim, first_seq, insert, rows) = (None, None, None, rows.clone());
-        let append = Append { stream: 1, service: 1, token: 1, claim, first_seq, rows, frames: 1, ts_us: 0, insert };
-        assert!(bulk.keep(1, Job::Append(append)).is_none());
+        let append =
+            AppendRequest { stream: 1, generation: 1, token: 1, claim, first_seq, rows, frames: 1, ts_us: 0, insert };
+        assert!(backfill.defer(1, WriterJob::Append(append)).is_none());
     }
-    bulk.saw(2);
-    let sizes: Vec<usize> = (0..257).map(|_| frames_of_next(&mut bulk)).collect();
+    backfill.observe(2);
+    let sizes: Vec<usize> = (0..257).map(|_| frames_of_next(&mut backfill)).collect();
     assert_eq!((sizes[0], sizes[255], sizes[256]), (2, 2, 8));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Each job is a stream, the KiB of a frame, and one of twenty kinds, most of which are frames.
+    /// Each generated job is a stream id, a frame size in KiB, and a selector that mostly picks an append.
     #[test]
-    fn the_frames_of_a_stream_get_their_offsets_in_order_whatever_comes_between(
+    fn offsets_follow_submission_order_within_a_stream(
         jobs in prop::collection::vec((1_u32..4, prop::sample::select(&[0, 0, 20, 100][..]), 0..20), 1..120),
     ) {
         let dir = tempfile::tempdir().expect("a directory");
-        let few = JournalSettings { max_group_rows: 6, ..settings() };
-        let rig = Rig::start_with(dir.path(), &[spec("a"), spec("b"), StreamSpec { group_commit: false, ..spec("c") }], few);
-        let (held, mut ends, mut wanted) = (rig.hold(), [1; 4], Vec::new());
+        let small_groups = JournalSettings { max_group_rows: 6, ..settings() };
+        let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b"), StreamSpec { group_commit: false, ..spec("c") }], small_groups);
+        let (held, mut ends, mut expected) = (rig.hold(), [1; 4], Vec::new());
         for (stream, kib, kind) in jobs {
             match kind {
-                0 => rig.send(Job::Hurry(Some(stream))),
-                1 | 2 => rig.send(Job::Errand(Errand::new(|_| ()))),
+                0 => rig.send(WriterJob::Drain(Some(stream))),
+                1 | 2 => rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))),
                 _ => {
-                    rig.append(stream, wanted.len() as u64, 0, &large(kib));
-                    wanted.push((wanted.len() as u64, Outcome::Ok { prior: Vec::new(), first: ends[stream as usize], count: 1 }));
+                    rig.append(stream, expected.len() as u64, 0, &large(kib));
+                    expected.push((expected.len() as u64, AppendOutcome::Ok { prior: Vec::new(), first: ends[stream as usize], count: 1 }));
                     ends[stream as usize] += 1;
                 }
             }
         }
         drop(held);
-        let mut answered = rig.outcomes(wanted.len());
+        let mut answered = rig.outcomes(expected.len());
         answered.sort_by_key(|(token, _)| *token);
-        prop_assert_eq!((answered, rig.telemetry.writer.queued_bytes.load(Relaxed)), (wanted, 0));
+        prop_assert_eq!((answered, rig.telemetry.writer.queued_bytes.load(Relaxed)), (expected, 0));
         rig.stop();
     }
 }

@@ -1,28 +1,32 @@
-//! Group commit: what shares a transaction, in which order things come out, and what survives.
+//! Tests of group commit: transaction grouping, delivery order and publisher fencing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
-use streamcast_faults::{Call, arm_after};
-use streamcast_proto::wire::publish::Seq;
-use streamcast_sys::SharedCore;
+use streamcast_faults::{FaultyCall, inject_fault_after};
+use streamcast_proto::wire::publish::SequenceNumber;
+use streamcast_sys::SharedCoreSignals;
 
-use super::support::{Event, PATIENCE, Rig, UNHEARD, block_texts, errand, ok, rows, settings, spec};
-use crate::{Append, Errand, JOURNAL_FILE, Job, JournalSettings, Outcome, StreamSpec, open};
+use super::support::{
+    SinkEvent, TEST_TIMEOUT, TestJournal, UNSUBSCRIBED_STREAM, block_texts, ok, rows, run_admin, settings, spec,
+};
+use crate::{
+    AdminCommand, AppendOutcome, AppendRequest, JOURNAL_FILE, JournalSettings, StreamSpec, WriterJob, open_journal,
+};
 
-/// Keeps the writer busy until the jobs behind it are queued: a big frame to commit first.
-fn plug(rig: &Rig) {
+/// Submits a large frame, which keeps the writer busy while the following jobs are queued.
+fn occupy_writer(rig: &TestJournal) {
     rig.append(1, 999, 0, &vec!["{}"; 20_000]);
 }
 
 #[test]
 fn rows_get_adjacent_offsets_and_frames_carry_them() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     rig.append(1, 7, 100, &[r#"{"x":1}"#]);
-    let Event::Commit(commit) = rig.event() else { panic!("a commit comes first") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit comes first") };
     assert_eq!(commit.outcomes, [(7, 1, ok(1, 1))]);
     let (stream, block, rows, last_ts_us) = &commit.blocks[0];
     assert_eq!((*stream, *rows, *last_ts_us, block.end_offset), (1, 1, 100, Some(2)));
@@ -41,12 +45,12 @@ fn rows_get_adjacent_offsets_and_frames_carry_them() {
 }
 
 #[test]
-fn frames_that_came_as_one_job_count_each() {
+fn merged_frames_are_counted_individually() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    rig.send(Job::Append(Append {
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    rig.send(WriterJob::Append(AppendRequest {
         stream: 1,
-        service: rig.counters[0].service,
+        generation: rig.counters[0].generation,
         token: 7,
         claim: None,
         first_seq: None,
@@ -61,33 +65,33 @@ fn frames_that_came_as_one_job_count_each() {
 }
 
 #[test]
-fn a_shard_on_the_writers_core_can_tell_when_there_is_work_and_an_answer() {
+fn shared_core_reports_writer_activity() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let core = rig.writer.core();
-    let works = |core: Arc<SharedCore>| errand(&rig, move |_| core.is_working());
-    assert!(works(Arc::clone(&core)) && !core.take_answer());
+    let is_working = |core: Arc<SharedCoreSignals>| run_admin(&rig, move |_| core.is_writer_busy());
+    assert!(is_working(Arc::clone(&core)) && !core.take_commit());
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);
-    // An answer is told of once it is on its way.
-    assert!(works(Arc::clone(&core)) && core.take_answer());
+    // The shared core signals an answer only after the answer was delivered.
+    assert!(is_working(Arc::clone(&core)) && core.take_commit());
     let begun = Instant::now();
-    while core.is_working() {
-        assert!(begun.elapsed() < PATIENCE, "it has nothing to do and does not say so");
+    while core.is_writer_busy() {
+        assert!(begun.elapsed() < TEST_TIMEOUT, "it has nothing to do and does not say so");
         std::thread::sleep(Duration::from_millis(1));
     }
     rig.stop();
 }
 
 #[test]
-fn frames_that_nobody_wants_are_counted_and_not_made() {
+fn frames_without_subscribers_are_counted_but_not_encoded() {
     let dir = tempfile::tempdir().expect("a directory");
-    let specs: Vec<_> = (1..=UNHEARD).map(|number| spec(&format!("s{number}"))).collect();
-    let rig = Rig::start(dir.path(), &specs);
+    let specs: Vec<_> = (1..=UNSUBSCRIBED_STREAM).map(|number| spec(&format!("s{number}"))).collect();
+    let rig = TestJournal::start(dir.path(), &specs);
     let mut blocks = Vec::new();
-    for stream in [1, UNHEARD] {
+    for stream in [1, UNSUBSCRIBED_STREAM] {
         rig.append(stream, 1, 100, &["{}", r#"{"x":1}"#]);
-        let Event::Commit(commit) = rig.event() else { panic!("a commit comes") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit comes") };
         assert_eq!(commit.outcomes, [(1, stream, ok(1, 2))]);
         let (_, block, rows, last_ts_us) = &commit.blocks[0];
         assert_eq!((*rows, *last_ts_us, block.end_offset), (2, 100, Some(3)));
@@ -95,25 +99,25 @@ fn frames_that_nobody_wants_are_counted_and_not_made() {
     }
     let counted = |stream: u32| rig.counters[stream as usize - 1].frame_bytes_total.load(Relaxed);
     assert_eq!(blocks, [(2, counted(1) as usize), (0, 0)]);
-    assert_eq!(counted(1), counted(UNHEARD));
+    assert_eq!(counted(1), counted(UNSUBSCRIBED_STREAM));
     rig.stop();
 }
 
 #[test]
 fn frames_that_queued_together_share_a_transaction_over_all_streams() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
-    plug(&rig);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
+    occupy_writer(&rig);
     assert_eq!(rig.outcomes(1), [(999, ok(1, 20_000))]);
     let held = rig.hold();
     for index in 0..30 {
         rig.append(1 + index % 2, u64::from(index), 10 + i64::from(index), &["{}"]);
     }
     drop(held);
-    let Event::Commit(commit) = rig.event() else { panic!("only commits") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
     assert_eq!(Vec::from_iter(commit.outcomes.iter().map(|(token, _, _)| *token)), Vec::from_iter(0..30));
     rig.stop();
-    let mut journal = open(dir.path(), settings()).expect("opens again");
+    let mut journal = open_journal(dir.path(), settings()).expect("opens again");
     let record = journal.declare(&spec("a")).expect("recorded");
     assert_eq!(record.end_offset, 20_016);
 }
@@ -121,37 +125,37 @@ fn frames_that_queued_together_share_a_transaction_over_all_streams() {
 #[test]
 fn a_transaction_takes_one_sync_for_all_its_streams_and_marks() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
-    // From the next commit on the log cannot start over, which takes a sync of its own.
+    let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
+    // An open reader prevents a WAL reset, which would add a sync of its own.
     let reader = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
     reader.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
     rig.append(2, 1, 0, &["{}"]);
     rig.claim("p", 5);
     rig.claimed();
     let held = rig.hold();
-    let second = arm_after(1, Call::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
+    let second = inject_fault_after(1, FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
     rig.append_as("p", 5, 1, &["{}"]);
     rig.append(2, 1, 0, &["{}"]);
     drop(held);
     assert_eq!(rig.outcomes(2), [(5, ok(1, 1)), (1, ok(2, 1))]);
-    assert!(!second.has_struck());
+    assert!(!second.is_exhausted());
     drop((second, reader));
     rig.stop();
 }
 
 #[test]
-fn a_transaction_takes_no_frame_once_it_has_its_rows() {
+fn transaction_stops_at_the_row_limit() {
     let dir = tempfile::tempdir().expect("a directory");
-    let few = JournalSettings { max_group_rows: 10, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a")], few);
-    plug(&rig);
+    let small_groups = JournalSettings { max_group_rows: 10, ..settings() };
+    let rig = TestJournal::start_with(dir.path(), &[spec("a")], small_groups);
+    occupy_writer(&rig);
     for token in 0..9 {
         rig.append(1, token, 0, &["{}", "{}", "{}"]);
     }
     rig.outcomes(1);
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 9 {
-        let Event::Commit(commit) = rig.event() else { panic!("only commits") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
         sizes.push(commit.outcomes.len());
     }
     assert!(sizes.iter().all(|frames| *frames <= 4), "four frames of three rows pass ten: {sizes:?}");
@@ -159,16 +163,16 @@ fn a_transaction_takes_no_frame_once_it_has_its_rows() {
 }
 
 #[test]
-fn a_stream_without_group_commit_has_a_transaction_a_frame() {
+fn stream_without_group_commit_commits_each_frame() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
-    plug(&rig);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
+    occupy_writer(&rig);
     for token in 0..40 {
         rig.append(2, token, 0, &["{}", "{}"]);
     }
     rig.outcomes(1);
     for token in 0..40 {
-        let Event::Commit(commit) = rig.event() else { panic!("only commits") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
         assert_eq!(commit.outcomes, [(token, 2, ok(1 + 2 * token as i64, 2))]);
         assert_eq!(commit.blocks.len(), 1);
     }
@@ -176,18 +180,18 @@ fn a_stream_without_group_commit_has_a_transaction_a_frame() {
 }
 
 #[test]
-fn stamps_never_go_back_within_a_stream() {
+fn timestamps_never_decrease_within_a_stream() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    plug(&rig);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    occupy_writer(&rig);
     for (token, ts_us) in [(1, 500), (2, 400), (3, 600)] {
         rig.append(1, token, ts_us, &["{}"]);
     }
     rig.outcomes(4);
     rig.stop();
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 4, 100, &["{}"]);
-    let Event::Commit(commit) = rig.event() else { panic!("a commit") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit") };
     assert_eq!(block_texts(&commit.blocks[0].1), ["[20004,600,{}]"]);
     let (frames, _) = rig.replay(1, 20_001, 20_005, 1 << 20);
     assert_eq!(
@@ -198,33 +202,33 @@ fn stamps_never_go_back_within_a_stream() {
 }
 
 #[test]
-fn a_note_comes_after_what_is_committed_and_ends_no_transaction() {
+fn interest_change_follows_delivery_and_splits_no_transaction() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 100, 0, &["{}"]);
     let held = rig.hold();
     for index in 0..20 {
         rig.append(1, index, 0, &["{}"]);
-        rig.send(Job::Note(index, 0, 0));
+        rig.send(WriterJob::SetInterest(index, 0, 0));
     }
     drop(held);
-    assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 1));
-    (0..20).for_each(|index| assert!(matches!(rig.event(), Event::Note(note, 0, 0) if note == index)));
-    assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 20));
+    assert!(matches!(rig.event(), SinkEvent::Commit(commit) if commit.outcomes.len() == 1));
+    (0..20).for_each(|index| assert!(matches!(rig.event(), SinkEvent::SetInterest(note, 0, 0) if note == index)));
+    assert!(matches!(rig.event(), SinkEvent::Commit(commit) if commit.outcomes.len() == 20));
     rig.stop();
 }
 
 #[test]
-fn errands_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
+fn each_admin_command_admits_one_ungrouped_frame() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
     let held = rig.hold();
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
-    (0..5).for_each(|_| rig.send(Job::Errand(Errand::new(|_| ()))));
+    (0..5).for_each(|_| rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))));
     rig.append(1, 100, 0, &["{}"]);
     drop(held);
     let tokens = rig.events.iter().filter_map(|event| match event {
-        Event::Commit(commit) => Some(commit.outcomes[0].0),
+        SinkEvent::Commit(commit) => Some(commit.outcomes[0].0),
         _ => None,
     });
     assert_eq!(tokens.take_while(|token| *token != 100).count(), 5);
@@ -232,31 +236,33 @@ fn errands_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
 }
 
 #[test]
-fn stopping_commits_and_answers_what_is_queued() {
+fn stop_commits_and_answers_queued_jobs() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    plug(&rig);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    occupy_writer(&rig);
     for token in 0..500 {
         rig.append(1, token, 0, &["{}"]);
     }
     let events = rig.events.clone();
     rig.stop();
-    let answered: usize =
-        events.try_iter().map(|event| if let Event::Commit(commit) = event { commit.outcomes.len() } else { 0 }).sum();
+    let answered: usize = events
+        .try_iter()
+        .map(|event| if let SinkEvent::Commit(commit) = event { commit.outcomes.len() } else { 0 })
+        .sum();
     assert_eq!(answered, 501);
     let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
     assert_eq!(log.len(), 0, "a clean stop leaves an empty write-ahead log");
-    let journal = open(dir.path(), settings()).expect("opens again");
+    let journal = open_journal(dir.path(), settings()).expect("opens again");
     assert_eq!(journal.streams()[0].end_offset, 20_501);
 }
 
 #[test]
-fn an_exactly_once_publisher_is_judged_in_queue_order() {
+fn sequence_numbers_are_checked_in_queue_order() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 5);
     assert_eq!(rig.claimed(), (0, None));
-    plug(&rig);
+    occupy_writer(&rig);
     rig.append_as("p", 5, 1, &["{}"]);
     rig.append_as("p", 5, 2, &["{}", "{}"]);
     rig.append_as("p", 5, 1, &["{}"]);
@@ -267,9 +273,9 @@ fn an_exactly_once_publisher_is_judged_in_queue_order() {
         (999, ok(1, 20_000)),
         (5, ok(base + 1, 1)),
         (5, ok(base + 2, 2)),
-        (5, Outcome::Ok { prior: vec![Some(base + 1)], first: 0, count: 0 }),
-        (5, Outcome::Ok { prior: vec![Some(base + 2), Some(base + 3)], first: base + 4, count: 1 }),
-        (5, Outcome::Gap { expected: 5, got: Seq::Small(6) }),
+        (5, AppendOutcome::Ok { prior: vec![Some(base + 1)], first: 0, count: 0 }),
+        (5, AppendOutcome::Ok { prior: vec![Some(base + 2), Some(base + 3)], first: base + 4, count: 1 }),
+        (5, AppendOutcome::Gap { expected: 5, got: SequenceNumber::Small(6) }),
     ];
     assert_eq!(rig.outcomes(6), expected);
     assert_eq!(
@@ -278,35 +284,35 @@ fn an_exactly_once_publisher_is_judged_in_queue_order() {
         "two have stored nothing"
     );
     rig.stop();
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 6);
     assert_eq!(rig.claimed(), (4, Some(base + 4)));
     rig.append_as("p", 6, 3, &["{}", "{}", "{}"]);
-    let resumed = Outcome::Ok { prior: vec![None, Some(base + 4)], first: base + 5, count: 1 };
+    let resumed = AppendOutcome::Ok { prior: vec![None, Some(base + 4)], first: base + 5, count: 1 };
     assert_eq!(rig.outcomes(1), [(6, resumed)]);
     rig.stop();
 }
 
 #[test]
-fn the_newest_claim_wins_and_sees_what_the_older_one_queued() {
+fn newest_claim_wins_and_its_mark_covers_queued_frames() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 1);
     rig.claimed();
-    plug(&rig);
+    occupy_writer(&rig);
     rig.append_as("p", 1, 1, &["{}", "{}"]);
     rig.claim("p", 2);
     rig.append_as("p", 1, 3, &["{}"]);
-    rig.send(Job::Release { stream: 1, publisher: "p".into(), token: 1 });
+    rig.send(WriterJob::Release { stream: 1, publisher: "p".into(), token: 1 });
     rig.append_as("p", 2, 3, &["{}"]);
     let mut seen = Vec::new();
     for _ in 0..16 {
-        match rig.events.recv_timeout(PATIENCE).expect("an answer") {
-            Event::Commit(commit) => {
+        match rig.events.recv_timeout(TEST_TIMEOUT).expect("an answer") {
+            SinkEvent::Commit(commit) => {
                 seen.extend(commit.outcomes.into_iter().map(|(token, _, outcome)| format!("{token} {outcome:?}")))
             }
-            Event::Superseded { token } => seen.push(format!("superseded {token}")),
-            Event::Claimed { token, last_seq, .. } => {
+            SinkEvent::Superseded { token } => seen.push(format!("superseded {token}")),
+            SinkEvent::Claimed { token, last_seq, .. } => {
                 seen.push(format!("claimed {token} at least {}", last_seq.min(2)))
             }
             other => panic!("{other:?}"),
@@ -315,8 +321,8 @@ fn the_newest_claim_wins_and_sees_what_the_older_one_queued() {
             break;
         }
     }
-    let at = |wanted: &str| {
-        seen.iter().position(|line| line.starts_with(wanted)).unwrap_or_else(|| panic!("{wanted} in {seen:?}"))
+    let at = |prefix: &str| {
+        seen.iter().position(|line| line.starts_with(prefix)).unwrap_or_else(|| panic!("{prefix} in {seen:?}"))
     };
     assert!(at("1 Ok") < at("superseded 1") && at("superseded 1") < at("claimed 2 at least 2"), "{seen:?}");
     assert!(seen.contains(&"1 Lost".to_owned()), "{seen:?}");

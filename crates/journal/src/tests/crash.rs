@@ -1,4 +1,4 @@
-//! Kill -9 in the middle of everything, again and again: what was shown or acknowledged is in the log, once.
+//! Crash tests: rows that were delivered or acknowledged survive `SIGKILL` and power loss, exactly once.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -8,14 +8,14 @@ use std::process::{Child, Command, Stdio};
 
 use streamcast_faults::power;
 
-use super::support::{Event, Rig, block_texts, settings, spec, texts};
-use crate::{JournalSettings, Outcome, StreamSpec, open};
+use super::support::{SinkEvent, TestJournal, block_texts, settings, spec, texts};
+use crate::{AppendOutcome, JournalSettings, StreamSpec, open_journal};
 
 const ROOT: &str = "JOURNAL_CRASH_ROOT";
 const ROUNDS: u64 = 12;
 
-/// Small steps, so that checkpoints and restarts of the log are among the things that are killed.
-fn eager() -> JournalSettings {
+/// Settings with small WAL thresholds, so that crashes also hit checkpoints and WAL resets.
+fn frequent_checkpoints() -> JournalSettings {
     JournalSettings { wal_step_bytes: 1 << 16, wal_checkpoint_bytes: 1 << 18, max_batch_bytes: 4096, ..settings() }
 }
 
@@ -23,10 +23,10 @@ fn specs() -> [StreamSpec; 2] {
     [spec("once"), StreamSpec { group_commit: false, ..spec("plain") }]
 }
 
-/// A small generator of numbers that need not be good, only different from run to run.
-struct Numbers(u64);
+/// Xorshift generator; the tests only need sequences that differ between runs.
+struct XorShiftRng(u64);
 
-impl Numbers {
+impl XorShiftRng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -35,13 +35,13 @@ impl Numbers {
     }
 }
 
-/// The process that is killed: publishes for ever and prints what became visible (`V stream frame`) and what
-/// was acknowledged (`A stream first count`). Does nothing unless the test below started it.
+/// Body of the child process that the crash test kills. Publishes forever and prints each delivered frame (`V stream
+/// frame`) and each acknowledgement (`A stream first count`). Returns at once in a normal test run.
 #[test]
 fn child() {
     let Some(root) = std::env::var_os(ROOT) else { return };
-    let mut numbers = Numbers(u64::from(std::process::id()) << 20 | 1);
-    let rig = Rig::start_with(Path::new(&root), &specs(), eager());
+    let mut rng = XorShiftRng(u64::from(std::process::id()) << 20 | 1);
+    let rig = TestJournal::start_with(Path::new(&root), &specs(), frequent_checkpoints());
     rig.claim("p", 1);
     let (last_seq, _) = rig.claimed();
     let mut next_seq = last_seq + 1;
@@ -49,9 +49,9 @@ fn child() {
     let mut out = std::io::stdout();
     loop {
         while in_flight < 20 {
-            let count = 1 + numbers.below(30);
-            let fill = "x".repeat(numbers.below(400) as usize);
-            if numbers.below(3) > 0 {
+            let count = 1 + rng.below(30);
+            let fill = "x".repeat(rng.below(400) as usize);
+            if rng.below(3) > 0 {
                 let frame: Vec<_> =
                     (next_seq..next_seq + count).map(|seq| format!(r#"{{"seq":{seq},"t":"{fill}"}}"#)).collect();
                 rig.append_as("p", 1, next_seq, &frame);
@@ -62,14 +62,14 @@ fn child() {
             }
             in_flight += 1;
         }
-        let Event::Commit(commit) = rig.event() else { continue };
+        let SinkEvent::Commit(commit) = rig.event() else { continue };
         let mut lines = String::new();
         for (stream, block, _, _) in &commit.blocks {
             lines.extend(block_texts(block).iter().map(|text| format!("V {stream} {text}\n")));
         }
         for (_, stream, outcome) in &commit.outcomes {
             in_flight -= 1;
-            let Outcome::Ok { first, count, .. } = outcome else { panic!("{outcome:?}") };
+            let AppendOutcome::Ok { first, count, .. } = outcome else { panic!("{outcome:?}") };
             lines.push_str(&format!("A {stream} {first} {count}\n"));
         }
         out.write_all(lines.as_bytes()).and_then(|()| out.flush()).expect("the parent listens");
@@ -85,18 +85,18 @@ fn start(root: &Path) -> Child {
         .expect("the test starts itself")
 }
 
-/// What was seen of a stream so far: frames by offset, and the end of what was acknowledged.
+/// A stream's delivered frames by offset, and its acknowledged end offset, as printed by the child.
 #[derive(Default)]
-struct Seen {
+struct ObservedStream {
     frames: BTreeMap<i64, String>,
     acknowledged_end: i64,
 }
 
-/// Follows the child for a while, kills it, and takes in what it had still said.
-fn follow(child: &mut Child, seen: &mut [Seen; 2], mut lines_left: u64) {
+/// Reads `lines_left` lines from the child, kills it, and then reads its remaining output.
+fn observe_and_kill(child: &mut Child, observed: &mut [ObservedStream; 2], mut lines_left: u64) {
     let mut output = BufReader::new(child.stdout.take().expect("piped"));
     let mut line = String::new();
-    // The last line may be cut off.
+    // The kill can truncate the last line.
     while output.read_line(&mut line).expect("UTF-8") > 0 && line.ends_with('\n') {
         let mut words = line.trim_end().splitn(3, ' ');
         let (kind, stream, rest) = (words.next(), words.next(), words.next().unwrap_or_default());
@@ -104,15 +104,15 @@ fn follow(child: &mut Child, seen: &mut [Seen; 2], mut lines_left: u64) {
         match kind {
             Some("V") => {
                 let offset = rest[1..].split(',').next().expect("an offset").parse().expect("a number");
-                let before = seen[stream - 1].frames.insert(offset, rest.to_owned());
+                let before = observed[stream - 1].frames.insert(offset, rest.to_owned());
                 assert!(before.is_none(), "offset {offset} was given twice");
             }
             Some("A") => {
                 let (first, count) = rest.split_once(' ').expect("two numbers");
                 let end = first.parse::<i64>().expect("a number") + count.parse::<i64>().expect("a number");
-                seen[stream - 1].acknowledged_end = seen[stream - 1].acknowledged_end.max(end);
+                observed[stream - 1].acknowledged_end = observed[stream - 1].acknowledged_end.max(end);
             }
-            _ => {} // what the test harness says
+            _ => {} // output of the test harness
         }
         line.clear();
         lines_left = lines_left.saturating_sub(1);
@@ -125,33 +125,33 @@ fn follow(child: &mut Child, seen: &mut [Seen; 2], mut lines_left: u64) {
 }
 
 #[test]
-fn what_was_shown_or_acknowledged_survives_kill_9_once() {
+fn delivered_and_acknowledged_rows_survive_sigkill_exactly_once() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut numbers = Numbers(u64::from(std::process::id()) << 16 | 1);
-    let mut seen = [Seen::default(), Seen::default()];
+    let mut rng = XorShiftRng(u64::from(std::process::id()) << 16 | 1);
+    let mut observed = [ObservedStream::default(), ObservedStream::default()];
     for round in 0..ROUNDS {
         let mut child = start(dir.path());
-        follow(&mut child, &mut seen, 1 + numbers.below(3000));
-        let rig = Rig::start_with(dir.path(), &specs(), eager());
-        for (index, seen) in seen.iter_mut().enumerate() {
+        observe_and_kill(&mut child, &mut observed, 1 + rng.below(3000));
+        let rig = TestJournal::start_with(dir.path(), &specs(), frequent_checkpoints());
+        for (index, observed) in observed.iter_mut().enumerate() {
             let end = rig.counters[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
             let stored = texts(&rig.replay(index as u32 + 1, 1, end, 1 << 16).0);
             assert_eq!(stored.len() as i64, end - 1, "round {round}: offsets are dense");
-            assert!(seen.acknowledged_end <= end, "round {round}: acknowledged rows are missing");
-            for (offset, text) in &seen.frames {
+            assert!(observed.acknowledged_end <= end, "round {round}: acknowledged rows are missing");
+            for (offset, text) in &observed.frames {
                 assert_eq!(stored.get(*offset as usize - 1), Some(text), "round {round}");
             }
-            // What nobody had seen yet was delivered to nobody and counts as seen from now on.
-            seen.frames = stored.into_iter().enumerate().map(|(index, text)| (index as i64 + 1, text)).collect();
+            // Rows that were committed but never delivered must also survive the following rounds.
+            observed.frames = stored.into_iter().enumerate().map(|(index, text)| (index as i64 + 1, text)).collect();
         }
-        for (offset, text) in &seen[0].frames {
+        for (offset, text) in &observed[0].frames {
             assert!(
                 text.contains(&format!(r#"{{"seq":{offset},"#)),
                 "round {round}: every row of the publisher once: {text}"
             );
         }
         rig.claim("p", 9);
-        let last = seen[0].frames.len() as i64;
+        let last = observed[0].frames.len() as i64;
         assert_eq!(
             rig.claimed(),
             (last as u64, (last > 0).then_some(last)),
@@ -159,42 +159,42 @@ fn what_was_shown_or_acknowledged_survives_kill_9_once() {
         );
         rig.stop();
     }
-    assert!(seen.iter().all(|seen| seen.frames.len() > 500), "the rounds got somewhere");
+    assert!(observed.iter().all(|observed| observed.frames.len() > 500), "the rounds got somewhere");
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut() {
-    cut_the_power(1 << 17);
+fn acknowledged_rows_survive_power_loss() {
+    check_power_loss(1 << 17);
 }
 
 #[test]
-fn what_was_acknowledged_while_the_log_was_extended_survives_a_power_cut() {
-    cut_the_power(5 << 20);
+fn acknowledged_rows_survive_power_loss_during_wal_preallocation() {
+    check_power_loss(5 << 20);
 }
 
-fn cut_the_power(wal_reserve_bytes: u64) {
+fn check_power_loss(wal_reserve_bytes: u64) {
     let dir = tempfile::tempdir().expect("a directory");
-    let disk = power::follow(dir.path());
-    let small = JournalSettings { wal_reserve_bytes, ..eager() };
-    let rig = Rig::start_with(dir.path(), &specs(), small.clone());
-    let mut numbers = Numbers(u64::from(std::process::id()) << 18 | 1);
+    let disk = power::track_directory(dir.path());
+    let small = JournalSettings { wal_reserve_bytes, ..frequent_checkpoints() };
+    let rig = TestJournal::start_with(dir.path(), &specs(), small.clone());
+    let mut rng = XorShiftRng(u64::from(std::process::id()) << 18 | 1);
     let mut row = 0;
     let mut ends = [1, 1];
     for cut in 0..60 {
-        for _ in 0..1 + numbers.below(6) {
-            let stream = 1 + numbers.below(2) as u32;
-            let fill = "x".repeat(numbers.below(3000) as usize);
+        for _ in 0..1 + rng.below(6) {
+            let stream = 1 + rng.below(2) as u32;
+            let fill = "x".repeat(rng.below(3000) as usize);
             let frame: Vec<_> =
-                (0..1 + numbers.below(5)).map(|index| format!(r#"{{"n":{},"t":"{fill}"}}"#, row + index)).collect();
+                (0..1 + rng.below(5)).map(|index| format!(r#"{{"n":{},"t":"{fill}"}}"#, row + index)).collect();
             row += frame.len() as u64;
             rig.append(stream, 1, 1, &frame);
             ends[stream as usize - 1] += frame.len() as i64;
             rig.outcomes(1);
         }
         let copy = tempfile::tempdir().expect("a directory");
-        let keep = numbers.below(3);
-        disk.cut(copy.path(), || numbers.below(2) < keep);
-        let after = Rig::start_with(copy.path(), &specs(), small.clone());
+        let keep = rng.below(3);
+        disk.write_crash_image(copy.path(), || rng.below(2) < keep);
+        let after = TestJournal::start_with(copy.path(), &specs(), small.clone());
         for (index, end) in ends.into_iter().enumerate() {
             let found = after.counters[index].end_offset.load(std::sync::atomic::Ordering::Relaxed);
             assert_eq!(found, end, "cut {cut}: rows of stream {}", index + 1);
@@ -206,22 +206,22 @@ fn cut_the_power(wal_reserve_bytes: u64) {
     assert!(rig.telemetry.writer.checkpoints_total.load(std::sync::atomic::Ordering::Relaxed) > 3);
     rig.stop();
 
-    // The stop has emptied the log without a sync: it may come back, but not over a later commit.
-    let log_after_cut = |keeps: bool, ends: [i64; 2]| {
+    // A clean stop truncates the WAL without a sync. The old WAL may reappear, but must not undo a later commit.
+    let wal_after_power_loss = |keeps: bool, ends: [i64; 2]| {
         let copy = tempfile::tempdir().expect("a directory");
-        disk.cut(copy.path(), || keeps);
+        disk.write_crash_image(copy.path(), || keeps);
         let log_bytes = copy.path().join("journal.db-wal").metadata().expect("it is there").len();
-        let journal = open(copy.path(), small.clone()).expect("opens");
+        let journal = open_journal(copy.path(), small.clone()).expect("opens");
         let found: Vec<i64> = journal.streams().iter().map(|stream| stream.end_offset).collect();
         assert_eq!(found, ends, "what was not synced is kept: {keeps}");
         log_bytes
     };
     let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
-    assert_eq!(log_after_cut(true, ends), log.len(), "the emptying is followed");
-    log_after_cut(false, ends);
-    let rig = Rig::start_with(dir.path(), &specs(), small.clone());
+    assert_eq!(wal_after_power_loss(true, ends), log.len(), "the emptying is followed");
+    wal_after_power_loss(false, ends);
+    let rig = TestJournal::start_with(dir.path(), &specs(), small.clone());
     rig.append(1, 1, 1, &["{}"]);
     rig.outcomes(1);
-    log_after_cut(false, [ends[0] + 1, ends[1]]);
+    wal_after_power_loss(false, [ends[0] + 1, ends[1]]);
     rig.stop();
 }

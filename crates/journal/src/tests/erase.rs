@@ -1,29 +1,35 @@
-//! Erasures: nobody gets the rows, everybody else's offsets stay, and their bytes go.
+//! Tests of erasure and purge: erased rows are unreadable, other offsets are unchanged, and the bytes are removed.
 
 use std::path::Path;
 
 use proptest::prelude::*;
 use rusqlite::Connection;
-use streamcast_proto::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
+use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
-use super::support::{Event, Rig, errand, settings, spec, texts};
-use crate::{Deleted, Erased, JOURNAL_FILE, Job, Keyed, Marker, Operation, PurgeAt, Renewal, RowReader, open};
+use super::support::{SinkEvent, TestJournal, run_admin, settings, spec, texts};
+use crate::{
+    DeletedStream, ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation, JOURNAL_FILE, JournalRowReader,
+    PurgeCursor, WalResetOutcome, WriterJob, open_journal,
+};
 
-fn erase(rig: &Rig, offsets: &[i64], key: Option<(&str, u8)>) -> Marker {
-    let keyed =
-        key.map(|(key, body)| Keyed { operation: Operation::Erase, key: key.to_owned(), body_hash: [body; 32] });
+fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> ErasureMarker {
+    let idempotency_key = key.map(|(key, body)| IdempotencyKey {
+        operation: IdempotentOperation::Erase,
+        key: key.to_owned(),
+        body_hash: [body; 32],
+    });
     let offsets = offsets.to_vec();
-    match errand(rig, move |office| office.erase(1, &offsets, keyed.as_ref(), 5)).expect("recorded") {
-        Erased::Marked(marker) => marker,
+    match run_admin(rig, move |context| context.erase(1, &offsets, idempotency_key.as_ref(), 5)).expect("recorded") {
+        ErasureOutcome::Recorded(marker) => marker,
         other => panic!("{other:?}"),
     }
 }
 
-/// Purges the batches of what one erasure and those after it took.
-fn purge(rig: &Rig, since: Marker) {
-    let mut from = Some(PurgeAt::since(since.offset));
+/// Purges the rows of the erasure `since` and of all later erasures.
+fn purge(rig: &TestJournal, since: ErasureMarker) {
+    let mut from = Some(PurgeCursor::since(since.offset));
     while let Some(at) = from {
-        from = errand(rig, move |office| office.purge_step(1, at)).expect("purged");
+        from = run_admin(rig, move |context| context.purge_step(1, at)).expect("purged");
     }
 }
 
@@ -31,8 +37,8 @@ fn row(offset: i64) -> String {
     format!("[{offset},7,{{\"x\":{offset}}}]")
 }
 
-/// Publishes frames of these sizes whose rows say their offsets.
-fn publish(rig: &Rig, next: &mut i64, sizes: &[usize]) {
+/// Publishes frames with the given row counts. Each row contains its own offset.
+fn publish(rig: &TestJournal, next: &mut i64, sizes: &[usize]) {
     for size in sizes {
         let frame: Vec<String> = (*next..*next + *size as i64).map(|offset| format!("{{\"x\":{offset}}}")).collect();
         *next += *size as i64;
@@ -42,65 +48,66 @@ fn publish(rig: &Rig, next: &mut i64, sizes: &[usize]) {
 }
 
 #[test]
-fn an_erasure_takes_an_offset_and_tells_where_the_stream_ends() {
+fn erasure_consumes_an_offset_and_announces_the_new_end() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[3, 3]);
     let marker = erase(&rig, &[2, 3, 5], Some(("k", 1)));
     assert_eq!((marker.offset, marker.records, marker.ts_us, marker.duplicate), (7, 3, 7, false));
-    let Event::Commit(commit) = rig.event() else { panic!("the end is told") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("the end is told") };
     assert_eq!((commit.blocks[0].1.count(), commit.blocks[0].1.end_offset), (0, Some(8)));
     publish(&rig, &mut 8, &[1]);
     assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row(8)]);
-    assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), Marker { duplicate: true, ..marker });
-    let reused = errand(&rig, |office| {
-        let keyed = Keyed { operation: Operation::Erase, key: "k".to_owned(), body_hash: [2; 32] };
-        office.erase(1, &[1], Some(&keyed), 60)
+    assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), ErasureMarker { duplicate: true, ..marker });
+    let reused = run_admin(&rig, |context| {
+        let idempotency_key =
+            IdempotencyKey { operation: IdempotentOperation::Erase, key: "k".to_owned(), body_hash: [2; 32] };
+        context.erase(1, &[1], Some(&idempotency_key), 60)
     });
-    assert_eq!(reused.expect("asked"), Erased::KeyReused);
+    assert_eq!(reused.expect("asked"), ErasureOutcome::KeyReused);
     assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "only what is there, once");
     rig.stop();
 }
 
 #[test]
-fn a_batch_leaves_with_its_last_row_that_was_not_erased() {
+fn batch_is_evicted_with_its_last_live_row() {
     for (erased, left) in [(&[4, 5][..], None), (&[5], Some(1)), (&[4], Some(1))] {
         let dir = tempfile::tempdir().expect("a directory");
-        let rig = Rig::start(dir.path(), &[spec("a")]);
+        let rig = TestJournal::start(dir.path(), &[spec("a")]);
         publish(&rig, &mut 1, &[5]);
         erase(&rig, erased, None);
         rig.stop();
-        open(dir.path(), settings()).expect("opens").evict(1, 4).expect("deleted");
-        assert_eq!(open(dir.path(), settings()).expect("opens").streams()[0].end_offset, 7);
-        let reader = RowReader::open(&dir.path().join(JOURNAL_FILE)).expect("opens");
+        open_journal(dir.path(), settings()).expect("opens").evict(1, 4).expect("deleted");
+        assert_eq!(open_journal(dir.path(), settings()).expect("opens").streams()[0].end_offset, 7);
+        let reader = JournalRowReader::open(&dir.path().join(JOURNAL_FILE)).expect("opens");
         assert_eq!(reader.first_offset(1).expect("read"), left, "{erased:?}");
     }
 }
 
 #[test]
-fn the_rows_end_before_whatever_was_erased_behind_them() {
+fn rows_end_excludes_trailing_erased_rows() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    let rows_end = |rig: &Rig, end| rig.counters[0].rows_end(end);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let rows_end = |rig: &TestJournal, end| rig.counters[0].rows_end(end);
     publish(&rig, &mut 1, &[5]);
     assert_eq!(rows_end(&rig, 6), 6);
-    // What is erased, the end of the stream then, and that of its rows.
+    // Each case is the erased offset, the resulting end offset, and the offset after the last row.
     for (erased, end, rows) in [(2, 7, 6), (5, 8, 5), (4, 9, 4), (1, 10, 4), (3, 11, 1)] {
         erase(&rig, &[erased], None);
         assert_eq!(rows_end(&rig, end), rows, "{erased} is erased");
     }
     rig.stop();
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     assert_eq!(rows_end(&rig, 11), 1, "after a start");
     rig.stop();
 }
 
 #[test]
-fn the_rows_end_before_any_number_of_holes() {
+fn rows_end_skips_long_runs_of_holes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let rows_end_without = |offsets: &[i64]| rig.counters[0].rows_end(erase(&rig, offsets, None).offset + 1);
-    // Twice, of 12,000 rows the first stays and each of the others becomes a hole of its own.
+    // Twice: publish 12,000 rows, keep the first, and turn each other row into a separate hole.
     for first in [1, 12_003] {
         publish(&rig, &mut { first }, &[12_000]);
         let every_other = |from: i64| (first + from..first + 12_000).step_by(2).collect::<Vec<_>>();
@@ -109,40 +116,61 @@ fn the_rows_end_before_any_number_of_holes() {
     }
     assert_eq!(rows_end_without(&[12_003]), 2);
     rig.stop();
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a start");
     rig.stop();
 }
 
 #[test]
-fn nothing_waits_to_be_purged_of_a_deleted_stream() {
+fn deleted_stream_has_no_unpurged_erasures() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[5]);
     erase(&rig, &[2], None);
-    let waits = || errand(&rig, |office| office.unpurged(1, None)).expect("read").is_some();
-    assert!(waits());
-    let gone = Deleted { stream_id: "x".to_owned(), stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
-    errand(&rig, move |office| office.delete(&gone)).expect("deleted");
-    assert!(!waits());
+    let has_unpurged = || run_admin(&rig, |context| context.unpurged(1, None)).expect("read").is_some();
+    assert!(has_unpurged());
+    let tombstone =
+        DeletedStream { stream_id: "x".to_owned(), stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
+    run_admin(&rig, move |context| context.delete(&tombstone)).expect("deleted");
+    assert!(!has_unpurged());
     rig.stop();
 }
 
 #[test]
-fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
+fn replay_from_an_erased_offset_resumes_at_the_next_row() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[5]);
     let marker = erase(&rig, &[1, 3], None);
     for step in 0..2 {
-        let ask = |offset, max_replay| rig.resolve(1, ResolveRequest { offset, frontier: 7, floor: None, max_replay });
+        let resolve =
+            |offset, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier: 7, floor: None, max_replay });
         for offset in [3, 6, 7] {
-            assert_eq!(ask(Requested::At(offset), None), Resolution::Serve { start: offset }, "{offset} at {step}");
-            assert_eq!(ask(Requested::After(offset), None), Resolution::Serve { start: offset }, "{offset} at {step}");
+            assert_eq!(
+                resolve(RequestedOffset::At(offset), None),
+                ReplayDecision::Serve { start: offset },
+                "{offset} at {step}"
+            );
+            assert_eq!(
+                resolve(RequestedOffset::After(offset), None),
+                ReplayDecision::Serve { start: offset },
+                "{offset} at {step}"
+            );
         }
-        assert_eq!(ask(Requested::At(3), Some(2)), Resolution::Serve { start: 3 }, "two rows are left behind it");
-        assert_eq!(ask(Requested::At(3), Some(1)), Resolution::Serve { start: 3 }, "no table has a row to go on at");
-        assert!(matches!(ask(Requested::At(2), Some(2)), Resolution::Refuse(NotReplayable::TooOld { .. })));
+        assert_eq!(
+            resolve(RequestedOffset::At(3), Some(2)),
+            ReplayDecision::Serve { start: 3 },
+            "two rows are left behind it"
+        );
+        assert_eq!(
+            resolve(RequestedOffset::At(3), Some(1)),
+            ReplayDecision::Serve { start: 3 },
+            "no table has a row to go on at"
+        );
+        assert!(matches!(
+            resolve(RequestedOffset::At(2), Some(2)),
+            ReplayDecision::Refuse(ReplayRefusal::TooOld { .. })
+        ));
         assert_eq!(texts(&rig.replay(1, 3, 7, 1 << 20).0), [row(4), row(5)]);
         if step == 0 {
             purge(&rig, marker);
@@ -151,15 +179,15 @@ fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
     rig.stop();
 }
 
-/// Frames of long rows that all say `word`, and their batches leave the journal again.
-fn pass_through(rig: &Rig, root: &Path, next: &mut i64, word: &str) {
+/// Publishes long rows that repeat `word`, and waits until they are evicted.
+fn publish_and_evict(rig: &TestJournal, root: &Path, next: &mut i64, word: &str) {
     for _ in 0..40 {
         let frame: Vec<String> = (0..20).map(|_| format!("{{\"x\":\"{}\"}}", word.repeat(100))).collect();
         rig.append(1, 1, 7, &frame);
         rig.outcomes(1);
         *next += 20;
     }
-    rig.send(Job::Evict { stream: 1, below: *next });
+    rig.send(WriterJob::Evict { stream: 1, below: *next });
     let file = Connection::open(root.join(JOURNAL_FILE)).expect("opens");
     let held = || file.query_row("SELECT count(*) FROM batches_1", [], |row| row.get::<_, i64>(0)).expect("counted");
     while held() > 0 {
@@ -168,26 +196,26 @@ fn pass_through(rig: &Rig, root: &Path, next: &mut i64, word: &str) {
 }
 
 #[test]
-fn what_is_free_is_overwritten_also_after_a_time_that_was_cut_off() {
+fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let mut next = 1;
-    pass_through(&rig, dir.path(), &mut next, "earlier");
-    // It ends in the middle of giving back what it has overwritten.
-    let step = |first| errand(&rig, move |office| office.scrub_step(first)).expect("a step");
+    publish_and_evict(&rig, dir.path(), &mut next, "earlier");
+    // Interrupt the scrub during its release phase.
+    let step = |first| run_admin(&rig, move |context| context.scrub_step(first)).expect("a step");
     let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
-    let gives_back = || file.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).is_ok();
+    let is_releasing = || file.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).is_ok();
     assert!(step(true));
-    while !gives_back() {
+    while !is_releasing() {
         assert!(step(false), "it has several steps");
     }
     drop(file);
-    pass_through(&rig, dir.path(), &mut next, "later");
+    publish_and_evict(&rig, dir.path(), &mut next, "later");
     let mut first = true;
     while step(first) {
         first = false;
     }
-    while errand(&rig, |office| office.renew_log()).expect("asked") != Renewal::Done {
+    while run_admin(&rig, |context| context.reset_wal()).expect("asked") != WalResetOutcome::Done {
         std::thread::yield_now();
     }
     rig.stop();
@@ -198,15 +226,15 @@ fn what_is_free_is_overwritten_also_after_a_time_that_was_cut_off() {
 }
 
 #[test]
-fn batches_keep_their_size_and_their_damage_when_they_are_purged() {
+fn purge_preserves_batch_size_and_corruption() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (rig, mut next) = (Rig::start(dir.path(), &[spec("a")]), 1);
+    let (rig, mut next) = (TestJournal::start(dir.path(), &[spec("a")]), 1);
     publish(&rig, &mut next, &[2; 10]);
     rig.stop();
     let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
     file.execute_batch("ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run; PRAGMA user_version = 5")
         .expect("as an earlier version left it");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut next, &[2; 10]);
     file.execute("UPDATE batches_1 SET body = replace(body, '32', '33') WHERE first_offset = 31", []).expect("damaged");
     let bytes =
@@ -215,32 +243,33 @@ fn batches_keep_their_size_and_their_damage_when_they_are_purged() {
     purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
     assert_eq!(bytes(), Ok(before));
     assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
-    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::reader::Page::Failed(_)));
+    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::reader::ReplayPage::Failed(_)));
     rig.stop();
 }
 
-/// Completes a purge and stops. Gives the number of each text `row <number>.` in the file, in order.
-fn rows_in_the_file(rig: Rig, root: &Path) -> Vec<i64> {
+/// Completes the purge and stops the journal. Returns the sorted numbers of all `row <number>.` strings in the database
+/// file.
+fn rows_in_the_file(rig: TestJournal, root: &Path) -> Vec<i64> {
     let mut first = true;
-    while errand(&rig, move |office| office.scrub_step(first)).expect("a step") {
+    while run_admin(&rig, move |context| context.scrub_step(first)).expect("a step") {
         first = false;
     }
-    while errand(&rig, |office| office.renew_log()).expect("asked") != Renewal::Done {
+    while run_admin(&rig, |context| context.reset_wal()).expect("asked") != WalResetOutcome::Done {
         std::thread::yield_now();
     }
     rig.stop();
     let bytes = std::fs::read(root.join(JOURNAL_FILE)).expect("read");
     let text = String::from_utf8_lossy(&bytes);
-    let mut there: Vec<i64> =
+    let mut found: Vec<i64> =
         text.split("row ").skip(1).filter_map(|rest| rest.split('.').next()?.parse().ok()).collect();
-    there.sort_unstable();
-    there
+    found.sort_unstable();
+    found
 }
 
 #[test]
-fn neighbours_of_what_was_erased_leave_no_copies_behind() {
+fn purge_leaves_no_copies_of_erased_rows() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let mut next = 1;
     for _ in 0..400 {
         let frame: Vec<String> =
@@ -249,24 +278,24 @@ fn neighbours_of_what_was_erased_leave_no_copies_behind() {
         rig.append(1, 1, 7, &frame);
         rig.outcomes(1);
     }
-    // Some of each batch, again and again, so that what is left changes its size.
+    // Erase part of every batch in each round, so that the remaining data keeps changing.
     let mut erased = Vec::new();
     for round in 0..4 {
         let offsets: Vec<i64> = (1..2401).filter(|offset| offset * 7 % 10 == round).collect();
         purge(&rig, erase(&rig, &offsets, None));
         erased.extend(offsets);
     }
-    let there = rows_in_the_file(rig, dir.path());
-    let left: Vec<&i64> = erased.iter().filter(|offset| there.contains(offset)).collect();
+    let found = rows_in_the_file(rig, dir.path());
+    let left: Vec<&i64> = erased.iter().filter(|offset| found.contains(offset)).collect();
     assert!(left.is_empty(), "{left:?}");
-    assert!(there.contains(&5), "the others are there");
+    assert!(found.contains(&5), "the others are there");
 }
 
 #[test]
-fn batches_that_move_up_when_others_are_deleted_leave_no_copies_behind() {
+fn page_rebalancing_leaves_no_duplicate_rows() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    // With sizes that differ, SQLite now and then packs a page anew.
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    // Varying row sizes make SQLite repack pages occasionally.
     for offset in 1..=800_usize {
         rig.append(1, 1, 7, &[format!("{{\"x\":\"row {offset}.{}\"}}", "y".repeat(offset * offset % 401))]);
         rig.outcomes(1);
@@ -275,7 +304,7 @@ fn batches_that_move_up_when_others_are_deleted_leave_no_copies_behind() {
         let offsets: Vec<i64> = (1..=800).filter(|offset| offset * 7 % 10 == round).collect();
         purge(&rig, erase(&rig, &offsets, None));
     }
-    // Each once: a second copy would outlast the erasure of its row.
+    // Each row must appear once: a second copy would survive that row's erasure.
     let left: Vec<i64> = (1..=800).filter(|offset| offset * 7 % 10 >= 7).collect();
     assert_eq!(rows_in_the_file(rig, dir.path()), left);
 }
@@ -284,12 +313,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn whatever_is_erased_the_rest_is_as_it_was(
+    fn erasure_leaves_other_rows_unchanged(
         sizes in prop::collection::vec(1_usize..40, 1..8),
         erasures in prop::collection::vec((prop::collection::vec(1_i64..200, 1..30), any::<bool>()), 1..5),
     ) {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut rig = Rig::start(dir.path(), &[spec("a")]);
+        let mut rig = TestJournal::start(dir.path(), &[spec("a")]);
         let mut next = 1;
         publish(&rig, &mut next, &sizes);
         let mut left: Vec<i64> = (1..next).collect();
@@ -301,14 +330,14 @@ proptest! {
             prop_assert_eq!((marker.offset, marker.records as usize), (next, before - left.len()));
             next += 1;
             if restart {
-                // What was not purged before the end is purged after it.
+                // A purge must also work after a restart.
                 rig.stop();
-                rig = Rig::start(dir.path(), &[spec("a")]);
+                rig = TestJournal::start(dir.path(), &[spec("a")]);
             }
-            let want: Vec<String> = left.iter().map(|offset| row(*offset)).collect();
-            prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), want.clone());
+            let expected: Vec<String> = left.iter().map(|offset| row(*offset)).collect();
+            prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), expected.clone());
             purge(&rig, marker);
-            prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), want);
+            prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), expected);
             publish(&rig, &mut next, &[2]);
             left.extend([next - 2, next - 1]);
         }

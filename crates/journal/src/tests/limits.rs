@@ -1,4 +1,4 @@
-//! Every bound, reached.
+//! Tests that reach each of the journal's size, queue and time limits.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -6,21 +6,24 @@ use std::time::Duration;
 
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
-use streamcast_proto::stream::replay::{Requested, Resolution, ResolveRequest};
-use streamcast_sys::telemetry::Telemetry;
+use streamcast_proto::stream::replay::{ReplayDecision, ReplayStartRequest, RequestedOffset};
+use streamcast_sys::telemetry::BrokerTelemetry;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, ok, request, settings, spec, texts, wait_for_pass};
-use crate::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
+use super::support::{
+    RecordingSink, SinkEvent, TEST_TIMEOUT, TestJournal, ok, request, settings, spec, texts, wait_for_checkpoint,
+};
+use crate::reader::{MAX_QUEUED_READS, ReplayPage, ReplayPageRequest};
 use crate::{
-    Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
+    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
+    StreamSpec, WriterJob, open_journal,
 };
 
-fn wal_bytes(rig: &Rig) -> u64 {
+fn wal_bytes(rig: &TestJournal) -> u64 {
     rig.telemetry.writer.wal_bytes.load(Relaxed)
 }
 
-/// Commits `count` rows of 4 KB, one at a time.
-fn commit_rows(rig: &Rig, count: u64) {
+/// Commits `count` rows of 4 KB, one per transaction.
+fn commit_rows(rig: &TestJournal, count: u64) {
     let row = format!(r#"{{"t":"{}"}}"#, "x".repeat(4000));
     for token in 0..count {
         rig.append(1, token, 0, &[&row]);
@@ -29,17 +32,17 @@ fn commit_rows(rig: &Rig, count: u64) {
 }
 
 #[test]
-fn the_write_ahead_log_starts_over_and_keeps_its_length() {
+fn wal_is_reset_and_keeps_its_file_size() {
     let dir = tempfile::tempdir().expect("a directory");
-    let eager = JournalSettings { wal_step_bytes: 1 << 17, wal_checkpoint_bytes: 1 << 19, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a")], eager);
+    let frequent_checkpoints = JournalSettings { wal_step_bytes: 1 << 17, wal_checkpoint_bytes: 1 << 19, ..settings() };
+    let rig = TestJournal::start_with(dir.path(), &[spec("a")], frequent_checkpoints);
     let mut longest = 0;
     for _ in 0..40 {
         commit_rows(&rig, 20);
-        // A replay that is not through holds no transaction between its pages.
-        assert!(matches!(rig.page(1, 1, 21, 1, None), Page::Rows { done: false, .. }));
+        // An unfinished replay holds no read transaction between pages.
+        assert!(matches!(rig.page(1, 1, 21, 1, None), ReplayPage::Rows { done: false, .. }));
         longest = longest.max(wal_bytes(&rig));
-        wait_for_pass(&rig);
+        wait_for_checkpoint(&rig);
     }
     assert!(rig.telemetry.writer.checkpoints_total.load(Relaxed) >= 3);
     let file = dir.path().join("journal.db-wal").metadata().expect("it is there").len();
@@ -49,9 +52,10 @@ fn the_write_ahead_log_starts_over_and_keeps_its_length() {
 }
 
 #[test]
-fn the_write_ahead_log_gets_its_length_between_commits() {
+fn wal_is_preallocated_between_commits() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start_with(dir.path(), &[spec("a")], JournalSettings { wal_reserve_bytes: 8 << 20, ..settings() });
+    let rig =
+        TestJournal::start_with(dir.path(), &[spec("a")], JournalSettings { wal_reserve_bytes: 8 << 20, ..settings() });
     commit_rows(&rig, 20);
     let is_long = |_| {
         std::thread::sleep(Duration::from_millis(10));
@@ -63,7 +67,7 @@ fn the_write_ahead_log_gets_its_length_between_commits() {
 }
 
 #[test]
-fn a_reader_in_the_way_makes_the_log_longer_and_stops_no_commit() {
+fn long_reader_grows_the_wal_without_blocking_commits() {
     let dir = tempfile::tempdir().expect("a directory");
     let tight = JournalSettings {
         wal_step_bytes: 1 << 16,
@@ -71,7 +75,7 @@ fn a_reader_in_the_way_makes_the_log_longer_and_stops_no_commit() {
         wal_limit_bytes: 1 << 18,
         ..settings()
     };
-    let rig = Rig::start_with(dir.path(), &[spec("a")], tight);
+    let rig = TestJournal::start_with(dir.path(), &[spec("a")], tight);
     let other = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
     other.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
     commit_rows(&rig, 200);
@@ -87,7 +91,7 @@ fn a_reader_in_the_way_makes_the_log_longer_and_stops_no_commit() {
 fn a_large_batch_is_spread_over_rows_of_bounded_size() {
     let dir = tempfile::tempdir().expect("a directory");
     let small = JournalSettings { max_batch_bytes: 1000, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a")], small);
+    let rig = TestJournal::start_with(dir.path(), &[spec("a")], small);
     let long = format!(r#"{{"t":"{}"}}"#, "x".repeat(2000));
     let mut frame = vec![r#"{"t":1}"#; 500];
     frame[250] = &long;
@@ -106,24 +110,24 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
 #[test]
 fn a_step_of_a_deletion_is_bounded_by_bytes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);
     rig.outcomes(1);
-    let steps = super::support::errand(&rig, |office| {
-        office.detach(1);
-        std::iter::repeat_with(|| office.purge_deleted(1).expect("a step")).take_while(|more| *more).count()
+    let steps = super::support::run_admin(&rig, |context| {
+        context.detach(1);
+        std::iter::repeat_with(|| context.purge_deleted(1).expect("a step")).take_while(|more| *more).count()
     });
     assert_eq!(steps, 5);
     rig.stop();
 }
 
 #[test]
-fn frames_with_a_transaction_of_their_own_let_others_through() {
+fn ungrouped_frames_do_not_block_other_streams() {
     let dir = tempfile::tempdir().expect("a directory");
-    let alone = |name| StreamSpec { group_commit: false, ..spec(name) };
-    let rig = Rig::start(dir.path(), &[spec("a"), alone("b"), alone("c")]);
+    let ungrouped = |name| StreamSpec { group_commit: false, ..spec(name) };
+    let rig = TestJournal::start(dir.path(), &[spec("a"), ungrouped("b"), ungrouped("c")]);
     let (release, held) = bounded::<()>(0);
-    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
     for token in 0..100 {
         rig.append(2, token, 0, &["{}"]);
     }
@@ -136,24 +140,24 @@ fn frames_with_a_transaction_of_their_own_let_others_through() {
 }
 
 #[test]
-fn a_claim_waits_only_for_such_frames_of_its_own_id() {
+fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
+    let rig = TestJournal::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
     let others = |count| (0..count).for_each(|_| rig.append(1, 0, 0, &["{}"]));
     let held = rig.hold();
     rig.claim("p", 1);
     others(40);
     rig.append_as("p", 1, 1, &["{}"]);
     others(59);
-    rig.send(Job::Release { stream: 1, publisher: "p".into(), token: 1 });
+    rig.send(WriterJob::Release { stream: 1, publisher: "p".into(), token: 1 });
     rig.claim("p", 2);
     rig.claim("q", 3);
     drop(held);
     let (mut frames, mut claims) = (0, Vec::new());
     while frames < 100 {
         match rig.event() {
-            Event::Commit(_) => frames += 1,
-            Event::Claimed { token, last_seq, .. } => claims.push((token, last_seq, frames)),
+            SinkEvent::Commit(_) => frames += 1,
+            SinkEvent::Claimed { token, last_seq, .. } => claims.push((token, last_seq, frames)),
             _ => panic!("nobody is superseded"),
         }
     }
@@ -162,9 +166,9 @@ fn a_claim_waits_only_for_such_frames_of_its_own_id() {
 }
 
 #[test]
-fn claims_that_pass_such_frames_take_no_turn_from_them() {
+fn overtaking_claims_do_not_reorder_ungrouped_frames() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
     let held = rig.hold();
     (0..20).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
     (0..20).for_each(|token| rig.claim(&token.to_string(), token));
@@ -174,19 +178,19 @@ fn claims_that_pass_such_frames_take_no_turn_from_them() {
 }
 
 #[test]
-fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_all() {
+fn admin_command_waits_for_draining_streams_and_stop_for_all() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
     let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
     let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
     let (release, held) = bounded::<()>(0);
-    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
     (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
-    rig.send(Job::Hurry(Some(1)));
-    let ((tell, told), rows_then) = (bounded(1), rows.clone());
-    rig.send(Job::Errand(Errand::new(move |_| tell.send(rows_then()).unwrap_or_default())));
+    rig.send(WriterJob::Drain(Some(1)));
+    let ((sender, receiver), rows_then) = (bounded(1), rows.clone());
+    rig.send(WriterJob::Admin(AdminCommand::new(move |_| sender.send(rows_then()).unwrap_or_default())));
     drop(release);
-    assert_eq!(told.recv(), Ok([100, 1]));
+    assert_eq!(receiver.recv(), Ok([100, 1]));
     let order: Vec<u64> = rig.outcomes(116).into_iter().map(|(token, _)| token).collect();
     assert_eq!(order, (0..200).step_by(2).chain((1..32).step_by(2)).collect::<Vec<_>>());
     rig.stop();
@@ -194,40 +198,40 @@ fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_
 }
 
 #[test]
-fn a_page_is_not_read_for_somebody_who_has_gone() {
+fn cancelled_page_request_is_skipped() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let present = Arc::new(());
-    for (asker, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
+    for (requester, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
         let (sender, answer) = bounded(1);
         let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
-        rig.reader.page(PageRequest { asker: Some(asker), ..request(1, 1..1, reply) });
-        answer.recv_timeout(PATIENCE).expect("answered either way");
+        rig.reader.page(ReplayPageRequest { requester: Some(requester), ..request(1, 1..1, reply) });
+        answer.recv_timeout(TEST_TIMEOUT).expect("answered either way");
         assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
     }
     rig.stop();
 }
 
 #[test]
-fn nor_is_it_found_out_where_a_replay_of_such_a_one_would_start() {
+fn cancelled_resolve_request_is_skipped() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let (turn, turns) = bounded::<()>(0);
     rig.reader.page(request(1, 1..1, Box::new(move |_| turns.iter().for_each(drop))));
     turn.send(()).expect("the reader is busy");
     let (sender, answer) = bounded(1);
     let reply = Box::new(move |resolution| sender.send(resolution).unwrap_or_default());
-    let request = ResolveRequest { offset: Requested::At(1), frontier: 1, floor: None, max_replay: None };
+    let request = ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 1, floor: None, max_replay: None };
     drop(rig.reader.resolve(1, request, reply));
     drop(turn);
-    assert!(matches!(answer.recv_timeout(PATIENCE), Ok(Resolution::Failed(_))));
+    assert!(matches!(answer.recv_timeout(TEST_TIMEOUT), Ok(ReplayDecision::Failed(_))));
     rig.stop();
 }
 
 #[test]
-fn more_requests_than_may_wait_are_refused_at_once() {
+fn full_read_queue_rejects_requests() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let (started, starts) = bounded(1);
     let (release, held) = bounded::<()>(1);
     let ask = |reply| rig.reader.page(request(1, 1..1, reply));
@@ -235,48 +239,48 @@ fn more_requests_than_may_wait_are_refused_at_once() {
         started.send(()).expect("the test waits");
         held.recv().unwrap_or_default();
     }));
-    starts.recv_timeout(PATIENCE).expect("the reader is busy");
+    starts.recv_timeout(TEST_TIMEOUT).expect("the reader is busy");
     let (sender, pages) = unbounded();
-    for _ in 0..=MAX_WAITING_REQUESTS {
+    for _ in 0..=MAX_QUEUED_READS {
         let sender = sender.clone();
         ask(Box::new(move |page| sender.send(page).unwrap_or_default()));
     }
-    let refused: Vec<Page> = pages.try_iter().collect();
-    assert_eq!(refused, [Page::Failed("too many replays wait for the journal".to_owned())]);
-    assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_WAITING_REQUESTS);
+    let rejected: Vec<ReplayPage> = pages.try_iter().collect();
+    assert_eq!(rejected, [ReplayPage::Failed("too many replays wait for the journal".to_owned())]);
+    assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_QUEUED_READS);
     drop(release);
-    for _ in 0..MAX_WAITING_REQUESTS {
-        assert!(matches!(pages.recv_timeout(PATIENCE), Ok(Page::Rows { done: true, .. })));
+    for _ in 0..MAX_QUEUED_READS {
+        assert!(matches!(pages.recv_timeout(TEST_TIMEOUT), Ok(ReplayPage::Rows { done: true, .. })));
     }
     let reader = rig.reader.clone();
     rig.stop();
     let (sender, closed) = bounded(1);
     let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
     reader.page(request(1, 1..1, reply));
-    assert_eq!(closed.recv_timeout(PATIENCE), Ok(Page::Failed("the journal is closed".to_owned())));
+    assert_eq!(closed.recv_timeout(TEST_TIMEOUT), Ok(ReplayPage::Failed("the journal is closed".to_owned())));
 }
 
-/// A sink that does what the test wants with the first commit.
-struct Odd<F: FnMut() + Send>(F);
+/// Commit sink that calls a closure on every delivery.
+struct CallbackSink<F: FnMut() + Send>(F);
 
-impl<F: FnMut() + Send> CommitSink for Odd<F> {
+impl<F: FnMut() + Send> CommitSink for CallbackSink<F> {
     fn wants_frames(&self, _: u32) -> bool {
         true
     }
-    fn deliver(&mut self, _: GroupCommit) {
+    fn deliver(&mut self, _: GroupCommitResult) {
         (self.0)();
     }
     fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
     fn superseded(&mut self, _: u32, _: u64) {}
-    fn note(&mut self, _: u64, _: u64, _: u64) {}
+    fn set_interest(&mut self, _: u64, _: u64, _: u64) {}
 }
 
-fn append(stream: u32) -> Job {
+fn append(stream: u32) -> WriterJob {
     let rows = super::support::rows(&["{}"]);
-    Job::Append(Append {
+    WriterJob::Append(AppendRequest {
         stream,
-        service: 1,
+        generation: 1,
         token: 1,
         claim: None,
         first_seq: None,
@@ -288,13 +292,13 @@ fn append(stream: u32) -> Job {
 }
 
 #[test]
-fn stopping_waits_only_as_long_as_it_may() {
+fn stop_times_out() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut journal = open(dir.path(), settings()).expect("opens");
+    let mut journal = open_journal(dir.path(), settings()).expect("opens");
     journal.declare(&spec("a")).expect("created");
     let (release, held) = bounded::<()>(1);
-    let sink = Odd(move || held.recv().unwrap_or_default());
-    let writer = journal.start(Box::new(sink), Telemetry::new(1).into(), None).expect("starts");
+    let sink = CallbackSink(move || held.recv().unwrap_or_default());
+    let writer = journal.start(Box::new(sink), BrokerTelemetry::new(1).into(), None).expect("starts");
     let jobs = writer.sender();
     jobs.send(append(1)).expect("it runs");
     let late = writer.stop(Duration::from_millis(20));
@@ -303,26 +307,28 @@ fn stopping_waits_only_as_long_as_it_may() {
 }
 
 #[test]
-fn a_writer_that_panicked_takes_no_jobs_and_says_so() {
+fn panicked_writer_is_reported_and_rejects_jobs() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut journal = open(dir.path(), settings()).expect("opens");
+    let mut journal = open_journal(dir.path(), settings()).expect("opens");
     journal.declare(&spec("a")).expect("created");
-    let writer = journal.start(Box::new(Odd(|| panic!("on purpose"))), Telemetry::new(1).into(), None).expect("starts");
+    let writer = journal
+        .start(Box::new(CallbackSink(|| panic!("on purpose"))), BrokerTelemetry::new(1).into(), None)
+        .expect("starts");
     let jobs = writer.sender();
     jobs.send(append(1)).expect("it runs");
-    assert!(matches!(writer.stop(PATIENCE), Err(JournalError::WriterPanicked)));
-    assert!(matches!(jobs.send(Job::Note(1, 2, 3)), Err(Job::Note(1, 2, 3))));
+    assert!(matches!(writer.stop(TEST_TIMEOUT), Err(JournalError::WriterPanicked)));
+    assert!(matches!(jobs.send(WriterJob::SetInterest(1, 2, 3)), Err(WriterJob::SetInterest(1, 2, 3))));
 }
 
 #[test]
-fn rows_for_a_stream_that_is_not_recorded_are_refused() {
+fn rows_for_an_unknown_stream_are_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    let journal = open(dir.path(), settings()).expect("opens");
+    let journal = open_journal(dir.path(), settings()).expect("opens");
     let (sender, events) = unbounded();
-    let writer = journal.start(Box::new(Recorder(sender)), Telemetry::new(1).into(), None).expect("starts");
+    let writer = journal.start(Box::new(RecordingSink(sender)), BrokerTelemetry::new(1).into(), None).expect("starts");
     writer.sender().send(append(7)).expect("it runs");
-    let Ok(Event::Commit(commit)) = events.recv_timeout(PATIENCE) else { panic!("no answer") };
+    let Ok(SinkEvent::Commit(commit)) = events.recv_timeout(TEST_TIMEOUT) else { panic!("no answer") };
     assert_eq!(commit.outcomes.len(), 1);
     assert!(commit.blocks.is_empty());
-    writer.stop(PATIENCE).expect("stops");
+    writer.stop(TEST_TIMEOUT).expect("stops");
 }

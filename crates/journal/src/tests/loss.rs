@@ -1,105 +1,112 @@
-//! A write-ahead log that is gone or damaged after a crash: nobody goes on as if nothing had happened.
+//! Tests that a WAL lost or corrupted after a crash is detected.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use streamcast_proto::stream::holes::Hole;
+use streamcast_proto::stream::holes::OffsetHole;
 
-use super::support::{Rig, errand, ok, settings, spec, texts};
-use crate::{ENDS_FILE, JOURNAL_FILE, JournalError, Lost, Mended, open, open_as_it_is};
+use super::support::{TestJournal, ok, run_admin, settings, spec, texts};
+use crate::{
+    HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LossRepair, LostOffsets, open_journal, open_journal_for_repair,
+};
 
-const LOG: &str = "journal.db-wal";
+const WAL_FILE: &str = "journal.db-wal";
 
-/// What a crash leaves of the streams `a` and `b` with a row each in the file, and with what `then` commits in the log alone.
-fn crashed(then: impl FnOnce(&Rig)) -> tempfile::TempDir {
+/// Returns a crash image in which streams `a` and `b` have one row each in the main file, and the commits of `then` are
+/// only in the WAL.
+fn crashed(then: impl FnOnce(&TestJournal)) -> tempfile::TempDir {
     let (live, left) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     let copy = |name: &str| {
-        // By another process: closing the files in this one would drop SQLite's locks.
+        // Copy in a child process, because closing the files here would release SQLite's POSIX locks.
         assert!(Command::new("cp").arg(live.path().join(name)).arg(left.path()).status().expect("cp runs").success());
     };
     let specs = [spec("a"), spec("b")];
-    let rig = Rig::start(live.path(), &specs);
+    let rig = TestJournal::start(live.path(), &specs);
     (1..=2).for_each(|stream| rig.append(stream, 1, 7, &["{}"]));
     rig.outcomes(2);
     rig.stop();
     copy(JOURNAL_FILE);
-    let rig = Rig::start(live.path(), &specs);
-    // A reader of the file alone keeps the log from being moved into it.
+    let rig = TestJournal::start(live.path(), &specs);
+    // A reader on the old snapshot prevents checkpoints.
     let reader = rusqlite::Connection::open(live.path().join(JOURNAL_FILE)).expect("opens");
     reader.execute_batch("BEGIN; SELECT * FROM streams").expect("reads");
     then(&rig);
-    [LOG, ENDS_FILE].into_iter().for_each(copy);
+    [WAL_FILE, HIGH_WATERMARK_FILE].into_iter().for_each(copy);
     drop(reader);
     rig.stop();
     left
 }
 
-fn three_commits(rig: &Rig) {
+fn three_commits(rig: &TestJournal) {
     for text in ["second", "third", "fourth"] {
         rig.append(1, 1, 7, &[format!(r#"{{"t":"{text}"}}"#)]);
         rig.outcomes(1);
     }
 }
 
-fn refused(root: &Path) -> Vec<(String, i64, i64)> {
-    match open(root, settings()) {
-        Err(JournalError::Lost { lost, .. }) => {
-            lost.into_iter().map(|Lost { name, first, end, .. }| (name, first, end)).collect()
+fn lost_ranges(root: &Path) -> Vec<(String, i64, i64)> {
+    match open_journal(root, settings()) {
+        Err(JournalError::RowsLost { lost, .. }) => {
+            lost.into_iter().map(|LostOffsets { name, first, end, .. }| (name, first, end)).collect()
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_log_that_is_gone_is_missed_until_it_is_back() {
+fn missing_wal_is_detected_until_restored() {
     let root = crashed(three_commits);
-    let (log, aside) = (root.path().join(LOG), root.path().join("aside"));
-    fs::rename(&log, &aside).expect("moved");
-    assert_eq!(refused(root.path()), [("a".to_owned(), 2, 5)]);
-    let told = open(root.path(), settings()).expect_err("again").to_string();
-    assert!(told.contains("offsets 2 to 4 of stream \"a\"") && told.contains("accept-loss"), "{told}");
-    fs::rename(&aside, &log).expect("moved back");
-    assert_eq!(open(root.path(), settings()).expect("whole").streams()[0].end_offset, 5);
+    let (wal, moved_wal) = (root.path().join(WAL_FILE), root.path().join("aside"));
+    fs::rename(&wal, &moved_wal).expect("moved");
+    assert_eq!(lost_ranges(root.path()), [("a".to_owned(), 2, 5)]);
+    let message = open_journal(root.path(), settings()).expect_err("again").to_string();
+    assert!(message.contains("offsets 2 to 4 of stream \"a\"") && message.contains("accept-loss"), "{message}");
+    fs::rename(&moved_wal, &wal).expect("moved back");
+    assert_eq!(open_journal(root.path(), settings()).expect("whole").streams()[0].end_offset, 5);
 }
 
 #[test]
-fn a_damaged_log_is_left_as_it_was_found() {
+fn corrupt_wal_is_detected_and_left_unchanged() {
     let root = crashed(three_commits);
-    let mut log = fs::read(root.path().join(LOG)).expect("read");
-    let at = memchr::memmem::find(&log, b"third").expect("it is there");
-    log[at] ^= 1;
-    fs::write(root.path().join(LOG), &log).expect("written");
+    let mut wal = fs::read(root.path().join(WAL_FILE)).expect("read");
+    let at = memchr::memmem::find(&wal, b"third").expect("it is there");
+    wal[at] ^= 1;
+    fs::write(root.path().join(WAL_FILE), &wal).expect("written");
     let file = fs::read(root.path().join(JOURNAL_FILE)).expect("read");
-    assert_eq!(refused(root.path()), [("a".to_owned(), 3, 5)]);
-    assert!(fs::read(root.path().join(LOG)).expect("kept") == log);
+    assert_eq!(lost_ranges(root.path()), [("a".to_owned(), 3, 5)]);
+    assert!(fs::read(root.path().join(WAL_FILE)).expect("kept") == wal);
     assert!(fs::read(root.path().join(JOURNAL_FILE)).expect("read") == file);
 }
 
 #[test]
-fn an_erasure_that_is_lost_is_missed() {
+fn lost_erasure_is_detected() {
     let root = crashed(|rig| {
-        errand(rig, |office| office.erase(2, &[1], None, 5)).expect("erased");
+        run_admin(rig, |context| context.erase(2, &[1], None, 5)).expect("erased");
     });
-    fs::remove_file(root.path().join(LOG)).expect("removed");
-    assert_eq!(refused(root.path()), [("b".to_owned(), 2, 3)]);
+    fs::remove_file(root.path().join(WAL_FILE)).expect("removed");
+    assert_eq!(lost_ranges(root.path()), [("b".to_owned(), 2, 3)]);
 }
 
 #[test]
-fn offsets_that_were_given_up_are_passed_over() {
+fn repair_skips_the_lost_offsets() {
     let root = crashed(three_commits);
-    fs::remove_file(root.path().join(LOG)).expect("removed");
-    let mut journal = open_as_it_is(root.path(), settings()).expect("opens");
-    journal.check_whole().expect("the file is whole");
+    fs::remove_file(root.path().join(WAL_FILE)).expect("removed");
+    let mut journal = open_journal_for_repair(root.path(), settings()).expect("opens");
+    journal.check_integrity().expect("the file is whole");
     journal
-        .mend(
+        .repair_loss(
             1,
-            &Mended { holes: vec![Hole { first: 2, end: 100, marker: None }], end_offset: 100, ..Mended::default() },
+            &LossRepair {
+                holes: vec![OffsetHole { first: 2, end: 100, marker: None }],
+                end_offset: 100,
+                ..LossRepair::default()
+            },
         )
         .expect("recorded");
-    assert_eq!(journal.lost().expect("read"), []);
+    assert_eq!(journal.lost_offsets().expect("read"), []);
     drop(journal);
-    let rig = Rig::start(root.path(), &[spec("a"), spec("b")]);
+    let rig = TestJournal::start(root.path(), &[spec("a"), spec("b")]);
     rig.append(1, 1, 8, &["{}"]);
     assert_eq!(rig.outcomes(1), [(1, ok(100, 1))]);
     assert_eq!(texts(&rig.replay(1, 1, 101, 1 << 20).0), ["[1,7,{}]", "[100,8,{}]"]);
@@ -107,13 +114,13 @@ fn offsets_that_were_given_up_are_passed_over() {
 }
 
 #[test]
-fn a_file_that_is_damaged_besides_is_not_gone_on_with() {
+fn corrupt_main_file_fails_the_integrity_check() {
     let root = crashed(three_commits);
-    fs::remove_file(root.path().join(LOG)).expect("removed");
+    fs::remove_file(root.path().join(WAL_FILE)).expect("removed");
     let mut file = fs::read(root.path().join(JOURNAL_FILE)).expect("read");
-    // The header counts free pages that there are not.
+    // Corrupt the free page count in the database header.
     file[39] = 9;
     fs::write(root.path().join(JOURNAL_FILE), file).expect("written");
-    let checked = open_as_it_is(root.path(), settings()).expect("opens").check_whole();
-    assert!(matches!(checked, Err(JournalError::Damaged { .. })), "{checked:?}");
+    let checked = open_journal_for_repair(root.path(), settings()).expect("opens").check_integrity();
+    assert!(matches!(checked, Err(JournalError::Corrupt { .. })), "{checked:?}");
 }

@@ -1,4 +1,4 @@
-//! The journal as a whole: real files, real threads, and a sink that tells what it was given.
+//! Tests of the whole journal, with real files and threads and a recording sink.
 
 mod backfill;
 mod commit;

@@ -1,17 +1,17 @@
-//! Reading back: the same bytes, whatever the pages.
+//! Tests of replays: the bytes equal the live frames for any page size.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
-use streamcast_proto::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
+use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
-use super::support::{Event, PATIENCE, Rig, request, settings, spec, texts};
-use crate::reader::Page;
-use crate::{JournalSettings, open};
+use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, request, settings, spec, texts};
+use crate::reader::ReplayPage;
+use crate::{JournalSettings, open_journal};
 
-/// Publishes some hundred rows in frames of many sizes and returns the bytes that went out live.
-fn publish(rig: &Rig) -> Vec<u8> {
+/// Publishes a few hundred rows in frames of varying size, and returns the live frames.
+fn publish(rig: &TestJournal) -> Vec<u8> {
     let mut live = Vec::new();
     for index in 0..60_usize {
         let frame: Vec<String> = (0..=index % 7)
@@ -21,7 +21,7 @@ fn publish(rig: &Rig) -> Vec<u8> {
     }
     let mut answered = 0;
     while answered < 60 {
-        if let Event::Commit(commit) = rig.event() {
+        if let SinkEvent::Commit(commit) = rig.event() {
             answered += commit.outcomes.len();
             live.extend(commit.blocks.iter().flat_map(|(_, block, _, _)| block.frames.clone()));
         }
@@ -30,10 +30,10 @@ fn publish(rig: &Rig) -> Vec<u8> {
 }
 
 #[test]
-fn a_replay_is_the_live_bytes_for_every_page_size() {
+fn replay_matches_the_live_bytes_for_every_page_size() {
     let dir = tempfile::tempdir().expect("a directory");
     let small = JournalSettings { max_batch_bytes: 700, ..settings() };
-    let rig = Rig::start_with(dir.path(), &[spec("a")], small);
+    let rig = TestJournal::start_with(dir.path(), &[spec("a")], small);
     let live = publish(&rig);
     let end = texts(&live).len() as i64 + 1;
     for max_bytes in [1, 100, 333, 4096, 1 << 20] {
@@ -51,9 +51,9 @@ fn a_replay_is_the_live_bytes_for_every_page_size() {
 }
 
 #[test]
-fn replays_that_wait_at_the_same_time_share_what_is_read() {
+fn concurrent_replays_share_pages() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let live = texts(&publish(&rig));
     let ((release, held), (sender, pages)) = (bounded::<()>(0), unbounded());
     rig.reader.page(request(1, 1..1, Box::new(move |_| held.recv().unwrap_or_default())));
@@ -63,7 +63,9 @@ fn replays_that_wait_at_the_same_time_share_what_is_read() {
     }
     drop(release);
     for from in 1..=20 {
-        let Ok(Page::Rows { frames, done: true, .. }) = pages.recv_timeout(PATIENCE) else { panic!("no page") };
+        let Ok(ReplayPage::Rows { frames, done: true, .. }) = pages.recv_timeout(TEST_TIMEOUT) else {
+            panic!("no page")
+        };
         assert_eq!(texts(&frames), live[from - 1..199]);
     }
     let counters = &rig.telemetry.writer;
@@ -72,44 +74,49 @@ fn replays_that_wait_at_the_same_time_share_what_is_read() {
 }
 
 #[test]
-fn a_filter_sees_the_row_and_an_empty_page_still_moves_on() {
+fn filter_selects_rows_and_empty_pages_make_progress() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let live = publish(&rig);
     let end = texts(&live).len() as i64 + 1;
     let only = Arc::new(|row: &[u8]| row.starts_with(br#"{"i":33,"#));
-    let Page::Rows { frames, rows, next, done } = rig.page(1, 1, end, 1 << 20, Some(only)) else { panic!("no rows") };
+    let ReplayPage::Rows { frames, rows, next, done } = rig.page(1, 1, end, 1 << 20, Some(only)) else {
+        panic!("no rows")
+    };
     assert_eq!((rows, next, done), (6, end, true));
     assert!(texts(&frames).iter().all(|text| text.contains(r#"{"i":33,"#)));
     rig.append(1, 1, 0, &vec!["{}"; 60_000]);
     rig.outcomes(1);
     let nothing = Arc::new(|_: &[u8]| false);
     let first = rig.page(1, 1, end + 60_000, 1 << 20, Some(nothing.clone()));
-    let Page::Rows { next, done: false, rows: 0, .. } = first else { panic!("the scan takes turns: {first:?}") };
+    let ReplayPage::Rows { next, done: false, rows: 0, .. } = first else { panic!("the scan takes turns: {first:?}") };
     let rest = rig.page(1, next, end + 60_000, 1 << 20, Some(nothing));
-    assert!(matches!(rest, Page::Rows { done: true, rows: 0, .. }));
+    assert!(matches!(rest, ReplayPage::Rows { done: true, rows: 0, .. }));
     rig.stop();
 }
 
 #[test]
 fn an_offset_is_resolved_against_the_log() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    let ask =
-        |offset, frontier, max_replay| rig.resolve(1, ResolveRequest { offset, frontier, floor: None, max_replay });
-    assert_eq!(ask(Requested::Earliest, 1, Some(3)), Resolution::Serve { start: 1 });
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let resolve =
+        |offset, frontier, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier, floor: None, max_replay });
+    assert_eq!(resolve(RequestedOffset::Earliest, 1, Some(3)), ReplayDecision::Serve { start: 1 });
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.outcomes(2);
-    let too_old = NotReplayable::TooOld { offset: 1, behind: 4, max_replay: 3 };
-    assert_eq!(ask(Requested::Earliest, 5, Some(3)), Resolution::Refuse(too_old));
-    assert_eq!(ask(Requested::At(2), 5, Some(3)), Resolution::Serve { start: 2 });
-    assert_eq!(ask(Requested::At(5), 5, Some(0)), Resolution::Serve { start: 5 });
-    let ahead = NotReplayable::Ahead { offset: "6".to_owned(), end_offset: 5 };
-    assert_eq!(ask(Requested::At(6), 5, None), Resolution::Refuse(ahead));
+    let too_old = ReplayRefusal::TooOld { offset: 1, behind: 4, max_replay: 3 };
+    assert_eq!(resolve(RequestedOffset::Earliest, 5, Some(3)), ReplayDecision::Refuse(too_old));
+    assert_eq!(resolve(RequestedOffset::At(2), 5, Some(3)), ReplayDecision::Serve { start: 2 });
+    assert_eq!(resolve(RequestedOffset::At(5), 5, Some(0)), ReplayDecision::Serve { start: 5 });
+    let ahead = ReplayRefusal::Ahead { offset: "6".to_owned(), end_offset: 5 };
+    assert_eq!(resolve(RequestedOffset::At(6), 5, None), ReplayDecision::Refuse(ahead));
     assert!(matches!(
-        rig.resolve(9, ResolveRequest { offset: Requested::At(1), frontier: 5, floor: None, max_replay: None }),
-        Resolution::Failed(_)
+        rig.resolve(
+            9,
+            ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 5, floor: None, max_replay: None }
+        ),
+        ReplayDecision::Failed(_)
     ));
     rig.stop();
 }
@@ -118,39 +125,42 @@ fn an_offset_is_resolved_against_the_log() {
 fn skipped_offsets_are_a_hole_that_replays_pass() {
     const END: i64 = 1_048_582;
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 1, 1, &["{}"; 5]);
     rig.outcomes(1);
     rig.stop();
-    // As a log is that was taken up again elsewhere.
-    let journal = open(dir.path(), settings()).expect("opens");
+    // Create a hole as a restore would.
+    let journal = open_journal(dir.path(), settings()).expect("opens");
     let skip = format!(
         "INSERT INTO skipped (stream, first_offset, end_offset) VALUES (1, 6, {END});
          UPDATE streams SET end_offset = {END} WHERE id = 1"
     );
     journal.connection.execute_batch(&skip).expect("skipped");
     drop(journal);
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    let ask = |offset, frontier| {
-        rig.resolve(1, ResolveRequest { offset: Requested::At(offset), frontier, floor: None, max_replay: Some(100) })
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let resolve = |offset, frontier| {
+        rig.resolve(
+            1,
+            ReplayStartRequest { offset: RequestedOffset::At(offset), frontier, floor: None, max_replay: Some(100) },
+        )
     };
-    assert_eq!(ask(1, END), Resolution::Serve { start: 1 });
-    assert_eq!(ask(1000, END), Resolution::Serve { start: 1000 });
+    assert_eq!(resolve(1, END), ReplayDecision::Serve { start: 1 });
+    assert_eq!(resolve(1000, END), ReplayDecision::Serve { start: 1000 });
     let (frames, _) = rig.replay(1, 1, END, 1 << 20);
     assert_eq!(texts(&frames).len(), 5);
     rig.append(1, 1, 2, &["{}"]);
     assert_eq!(rig.outcomes(1), [(1, super::support::ok(END, 1))]);
-    let evicted = |offset| Resolution::Refuse(NotReplayable::Evicted { offset, earliest: END });
-    assert_eq!((ask(6, END + 1), ask(1000, END + 1)), (evicted(6), evicted(1000)));
+    let evicted = |offset| ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: END });
+    assert_eq!((resolve(6, END + 1), resolve(1000, END + 1)), (evicted(6), evicted(1000)));
     let (frames, _) = rig.replay(1, 5, END + 1, 1 << 20);
     assert_eq!(texts(&frames), ["[5,1,{}]".to_owned(), format!("[{END},2,{{}}]")]);
     rig.stop();
 }
 
 #[test]
-fn rows_that_left_the_log_in_the_middle_of_a_replay_end_it_and_are_not_passed_over() {
+fn missing_rows_fail_the_replay() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
     for token in 0..5 {
         rig.append(1, token, 0, &["{}", "{}"]);
         rig.outcomes(1);
@@ -158,46 +168,48 @@ fn rows_that_left_the_log_in_the_middle_of_a_replay_end_it_and_are_not_passed_ov
     let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
     file.execute("DELETE FROM batches_1 WHERE first_offset IN (5, 9)", []).expect("deleted");
     drop(file);
-    let gone = |from| matches!(rig.page(1, from, 11, 1 << 20, None), Page::Failed(why) if why.contains("from offset"));
-    assert!(gone(5) && gone(6) && gone(9) && gone(10));
-    // What is there is given up to the hole, and not beyond.
+    let is_missing = |from| matches!(rig.page(1, from, 11, 1 << 20, None), ReplayPage::Failed(reason) if reason.contains("from offset"));
+    assert!(is_missing(5) && is_missing(6) && is_missing(9) && is_missing(10));
+    // A page ends at the first missing row.
     for (from, hole) in [(1, 5), (7, 9)] {
         let page = rig.page(1, from, 11, 1 << 20, None);
-        assert!(matches!(page, Page::Rows { next, done: false, .. } if next == hole), "{page:?}");
+        assert!(matches!(page, ReplayPage::Rows { next, done: false, .. } if next == hole), "{page:?}");
     }
     assert_eq!(texts(&rig.replay(1, 7, 9, 1 << 20).0).len(), 2);
     rig.stop();
 }
 
 #[test]
-fn a_batch_that_has_changed_is_not_served_until_somebody_vouches_for_it() {
-    for damage in ["body = replace(body, '7', '6')", "body = replace(body, ':', char(10))", "ts_us = 1", "count = 1"] {
+fn corrupt_batch_is_not_served_until_its_checksum_is_cleared() {
+    for corruption in
+        ["body = replace(body, '7', '6')", "body = replace(body, ':', char(10))", "ts_us = 1", "count = 1"]
+    {
         let dir = tempfile::tempdir().expect("a directory");
-        let rig = Rig::start(dir.path(), &[spec("a")]);
+        let rig = TestJournal::start(dir.path(), &[spec("a")]);
         rig.append(1, 0, 0, &[r#"{"x":7}"#, r#"{"x":8}"#]);
         rig.outcomes(1);
         let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
-        file.execute(&format!("UPDATE batches_1 SET {damage}"), []).expect("damaged");
+        file.execute(&format!("UPDATE batches_1 SET {corruption}"), []).expect("damaged");
         let page = rig.page(1, 1, 2, 1 << 20, None);
         assert!(
-            matches!(&page, Page::Failed(why) if why.contains("offset 1 of the journal is damaged")),
-            "{damage}: {page:?}"
+            matches!(&page, ReplayPage::Failed(reason) if reason.contains("offset 1 of the journal is damaged")),
+            "{corruption}: {page:?}"
         );
         file.execute("UPDATE batches_1 SET checksum = NULL", []).expect("vouched for");
-        assert!(matches!(rig.page(1, 1, 2, 1 << 20, None), Page::Rows { rows: 1, .. }), "{damage}");
+        assert!(matches!(rig.page(1, 1, 2, 1 << 20, None), ReplayPage::Rows { rows: 1, .. }), "{corruption}");
         rig.stop();
     }
 }
 
 #[test]
-fn the_checksum_of_a_batch_is_the_documented_one_and_covers_its_stamps() {
+fn checksum_matches_the_documented_format_and_covers_timestamps() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    // Keeps the writer until both are queued, for one batch.
-    let go = rig.hold();
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    // Block the writer so that both frames form one batch.
+    let hold = rig.hold();
     rig.append(1, 0, 1_795_979_200_460_601, &[r#"{"x":7}"#, r#"{"x":8}"#]);
     rig.append(1, 0, 1_795_979_200_460_613, &[r#"{"x":9}"#]);
-    drop(go);
+    drop(hold);
     rig.outcomes(2);
     rig.append(1, 0, 1_795_979_200_461_520, &[r#"{"x":10}"#]);
     rig.outcomes(1);
@@ -206,15 +218,15 @@ fn the_checksum_of_a_batch_is_the_documented_one_and_covers_its_stamps() {
         let query = "SELECT stamps, hex(checksum) FROM batches_1 WHERE first_offset = ?1";
         file.query_row(query, [first], |row| Ok((row.get(0)?, row.get(1)?))).expect("a batch")
     };
-    // From Python: zlib.crc32(struct.pack("<qqq", first_offset, count, ts_us) + stamps + body).
+    // Expected values from Python: `zlib.crc32(struct.pack("<qqq", first_offset, count, ts_us) + stamps + body)`.
     assert_eq!(stored(1), (Some("1795979200460601x2 +12".to_owned()), "94B758D2".to_owned()));
     assert_eq!(stored(4), (None, "334BCA6C".to_owned()));
-    // All of them would do for three rows with that last stamp.
+    // Each variant is well-formed for three rows with the same last timestamp, so only the checksum detects it.
     for stamps in [Some("1795979200460600x2 +13"), Some("1795979200460601 +12x2"), None] {
         file.execute("UPDATE batches_1 SET stamps = ?1 WHERE first_offset = 1", [stamps]).expect("damaged");
         let page = rig.page(1, 1, 4, 1 << 20, None);
         assert!(
-            matches!(&page, Page::Failed(why) if why.contains("offset 1 of the journal is damaged")),
+            matches!(&page, ReplayPage::Failed(reason) if reason.contains("offset 1 of the journal is damaged")),
             "{stamps:?}: {page:?}"
         );
     }
@@ -222,29 +234,29 @@ fn the_checksum_of_a_batch_is_the_documented_one_and_covers_its_stamps() {
 }
 
 #[test]
-fn a_journal_without_checksums_is_read_and_gets_them() {
+fn journal_without_checksums_is_migrated() {
     let dir = tempfile::tempdir().expect("a directory");
     for round in 1..=2 {
-        let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
+        let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
         rig.append(1, 0, 0, &["{}"]);
         rig.outcomes(1);
         assert_eq!(texts(&rig.replay(1, 1, round + 1, 1 << 20).0).len() as i64, round);
         rig.stop();
         let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
         assert_eq!(file.query_row("SELECT count(checksum) FROM batches_1", [], |row| row.get(0)), Ok(1));
-        let back = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum;
+        let downgrade = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum;
                     ALTER TABLE marks DROP run; PRAGMA user_version = 5";
-        file.execute_batch(back).expect("as an earlier version left it");
+        file.execute_batch(downgrade).expect("as an earlier version left it");
     }
 }
 
 #[test]
-fn a_stream_that_is_no_more_is_no_damage() {
+fn deleted_stream_is_not_reported_as_corruption() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a")]);
-    let gone = "the stream has been deleted".to_owned();
-    assert_eq!(rig.page(7, 1, 2, 1 << 20, None), Page::Failed(gone.clone()));
-    let request = ResolveRequest { offset: Requested::At(1), frontier: 2, floor: None, max_replay: None };
-    assert_eq!(rig.resolve(7, request), Resolution::Failed(gone));
+    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let is_missing = "the stream has been deleted".to_owned();
+    assert_eq!(rig.page(7, 1, 2, 1 << 20, None), ReplayPage::Failed(is_missing.clone()));
+    let request = ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 2, floor: None, max_replay: None };
+    assert_eq!(rig.resolve(7, request), ReplayDecision::Failed(is_missing));
     rig.stop();
 }

@@ -1,8 +1,8 @@
-//! A file of a database that was emptied while it is open, as by somebody who wants its room.
+//! VFS shim that detects a database file truncated while open, for example by an operator freeing disk space.
 //!
-//! SQLite goes on writing where it was, which leaves zeros in front, and believes what it reads there. Commits would be acknowledged
-//! that no start finds, and the next checkpoint would put the zeros of the log over pages of the main file that are whole. Each commit
-//! ends with a sync of the log and each checkpoint begins with one, so that is where its header is looked at.
+//! SQLite keeps writing at its old position, which leaves zeros at the start of the file. Commits would be acknowledged
+//! but not recoverable, and the next checkpoint would copy zeros from the WAL over intact pages. Every commit ends with
+//! a WAL sync and every checkpoint starts with one, so the header is checked there.
 
 use std::ffi::c_int;
 use std::fmt::Display;
@@ -10,62 +10,67 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_io_methods as Methods};
 
-use super::layer::{File, name_of};
+use super::layer::{SqliteFilePtr, name_of};
 
-/// The table that logs come with, and a copy with [`sync`] in it.
-static LOG: OnceLock<(&Methods, Methods)> = OnceLock::new();
+/// The default VFS's method table for WAL files, and a copy that overrides `xSync`.
+static WAL_METHODS: OnceLock<(&Methods, Methods)> = OnceLock::new();
 
-/// Has a log looked at before every sync, below whatever layer takes it.
+/// Makes every sync of a WAL check its header first. Sits below any other shim on the file.
 ///
 /// # Safety
-/// `file` has just been opened for a layer.
-pub(crate) unsafe fn watch(file: File) {
-    // SAFETY: the file is open, so its table is set; those of SQLite's own file system are constants.
-    let Some(theirs) = (unsafe { (*file).pMethods.as_ref() }) else { return };
-    let (first, ours) = LOG.get_or_init(|| (theirs, Methods { xSync: Some(sync), ..*theirs }));
-    if std::ptr::eq(*first, theirs) {
-        // SAFETY: nobody else has the file yet, and the table is a constant from here on.
-        unsafe { (*file).pMethods = ours };
+/// `file` has just been opened through a shim VFS.
+pub(crate) unsafe fn install(file: SqliteFilePtr) {
+    // SAFETY: an open file's method table is set, and the default VFS's tables are static.
+    let Some(base) = (unsafe { (*file).pMethods.as_ref() }) else { return };
+    let (first, guarded) = WAL_METHODS.get_or_init(|| (base, Methods { xSync: Some(sync), ..*base }));
+    if std::ptr::eq(*first, base) {
+        // SAFETY: the file is not shared yet, and the new table is static.
+        unsafe { (*file).pMethods = guarded };
     }
 }
 
-unsafe extern "C" fn sync(file: File, flags: c_int) -> c_int {
-    let Some((theirs, _)) = LOG.get() else { return ffi::SQLITE_IOERR_FSYNC };
-    // SAFETY: SQLite calls this for open logs that came to `watch`, and the arguments are passed on as they came.
+unsafe extern "C" fn sync(file: SqliteFilePtr, flags: c_int) -> c_int {
+    let Some((base, _)) = WAL_METHODS.get() else { return ffi::SQLITE_IOERR_FSYNC };
+    // SAFETY: SQLite calls this method only for open WALs passed to `install`, and its arguments are forwarded
+    // unchanged.
     unsafe {
-        end_if_emptied(file, theirs, || name_of(file));
-        sync_unwatched(file, flags)
+        exit_if_truncated(file, base, || name_of(file));
+        sync_unchecked(file, flags)
     }
 }
 
-/// Syncs a log without a look at it.
+/// Syncs a WAL without the truncation check.
 ///
 /// # Safety
-/// `file` is a log that is open through a layer.
-pub(crate) unsafe fn sync_unwatched(file: File, flags: c_int) -> c_int {
-    // SAFETY: the caller says so.
-    LOG.get().and_then(|(theirs, _)| theirs.xSync).map_or(ffi::SQLITE_IOERR_FSYNC, |sync| unsafe { sync(file, flags) })
+/// `file` is a WAL that is open through a shim VFS.
+pub(crate) unsafe fn sync_unchecked(file: SqliteFilePtr, flags: c_int) -> c_int {
+    // SAFETY: the caller guarantees that `file` is an open WAL.
+    WAL_METHODS
+        .get()
+        .and_then(|(base, _)| base.xSync)
+        .map_or(ffi::SQLITE_IOERR_FSYNC, |sync| unsafe { sync(file, flags) })
 }
 
-/// Ends the process if a file has lost its header, which a main file always has, and a log whenever it is synced.
+/// Exits the process if the file's magic number is zero. A main file always has a header, and a WAL has one whenever it
+/// is synced.
 ///
 /// # Safety
-/// `file` is open, and `methods` are its.
-pub(crate) unsafe fn end_if_emptied(file: File, methods: &Methods, name: impl FnOnce() -> String) {
+/// `file` is open, and `methods` is its method table.
+pub(crate) unsafe fn exit_if_truncated(file: SqliteFilePtr, methods: &Methods, name: impl FnOnce() -> String) {
     let mut magic = [0_u8; 4];
-    // SAFETY: the caller says so, and there is room for the bytes.
+    // SAFETY: the caller guarantees that the file is open, and the length passed is that of `magic`.
     let code = methods.xRead.map(|read| unsafe { read(file, magic.as_mut_ptr().cast(), magic.len() as c_int, 0) });
     if matches!(code, Some(ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ)) && magic == [0; 4] {
-        end_at_once(format_args!(
+        exit_immediately(format_args!(
             "{} was emptied while it was in use, and what it held is lost; nothing more is written. Start the broker again",
             name()
         ));
     }
 }
 
-/// Ends the process with 1 where an orderly end, which moves the logs into their files, would do harm.
-pub(crate) fn end_at_once(why: impl Display) -> ! {
-    tracing::error!("{why}");
-    // SAFETY: the call does not return.
+/// Logs `reason` and exits with status 1, skipping the clean shutdown because its checkpoints would corrupt data.
+pub(crate) fn exit_immediately(reason: impl Display) -> ! {
+    tracing::error!("{reason}");
+    // SAFETY: `_exit` has no preconditions and does not return.
     unsafe { libc::_exit(1) }
 }

@@ -1,5 +1,5 @@
-//! A layer of our own over SQLite's file system: it is told of every file that is opened through it, and may put
-//! functions of its own in place of some of that file's. Everything else stays SQLite's.
+//! Infrastructure for VFS shims. A shim VFS wraps SQLite's default VFS, is notified of each file opened through it, and
+//! can override individual I/O methods of that file.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
@@ -10,215 +10,221 @@ use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::emptied;
 
-pub(crate) type File = *mut ffi::sqlite3_file;
+pub(crate) type SqliteFilePtr = *mut ffi::sqlite3_file;
 
-/// What SQLite's own file system does with a kind of file.
-pub(crate) struct Calls {
-    pub(crate) read: unsafe extern "C" fn(File, *mut c_void, c_int, i64) -> c_int,
-    pub(crate) write: unsafe extern "C" fn(File, *const c_void, c_int, i64) -> c_int,
-    pub(crate) truncate: unsafe extern "C" fn(File, i64) -> c_int,
-    pub(crate) sync: unsafe extern "C" fn(File, c_int) -> c_int,
-    pub(crate) file_size: unsafe extern "C" fn(File, *mut i64) -> c_int,
-    pub(crate) control: unsafe extern "C" fn(File, c_int, *mut c_void) -> c_int,
-    pub(crate) lock: unsafe extern "C" fn(File, c_int, c_int, c_int) -> c_int,
-    close: unsafe extern "C" fn(File) -> c_int,
+/// The default VFS's I/O methods for one kind of file, to which a shim delegates.
+pub(crate) struct BaseFileMethods {
+    pub(crate) read: unsafe extern "C" fn(SqliteFilePtr, *mut c_void, c_int, i64) -> c_int,
+    pub(crate) write: unsafe extern "C" fn(SqliteFilePtr, *const c_void, c_int, i64) -> c_int,
+    pub(crate) truncate: unsafe extern "C" fn(SqliteFilePtr, i64) -> c_int,
+    pub(crate) sync: unsafe extern "C" fn(SqliteFilePtr, c_int) -> c_int,
+    pub(crate) file_size: unsafe extern "C" fn(SqliteFilePtr, *mut i64) -> c_int,
+    pub(crate) control: unsafe extern "C" fn(SqliteFilePtr, c_int, *mut c_void) -> c_int,
+    pub(crate) lock: unsafe extern "C" fn(SqliteFilePtr, c_int, c_int, c_int) -> c_int,
+    close: unsafe extern "C" fn(SqliteFilePtr) -> c_int,
 }
 
-/// The functions of a kind of file.
-struct Tables {
-    /// The table that such files come with, and what is in it.
-    theirs: &'static ffi::sqlite3_io_methods,
-    calls: Calls,
-    /// A copy with the layer's functions in it.
-    ours: ffi::sqlite3_io_methods,
+/// The original and the overridden I/O method tables for one kind of file.
+struct ShimMethodTables {
+    /// The default VFS's method table; `calls` holds its unwrapped entries.
+    base: &'static ffi::sqlite3_io_methods,
+    calls: BaseFileMethods,
+    /// A copy of `base` with the shim's overrides.
+    shimmed: ffi::sqlite3_io_methods,
 }
 
-/// A kind of file that goes through a layer, which keeps a `T` for each that is open.
-pub(crate) struct Kind<T> {
+/// A set of I/O method overrides for one kind of SQLite file, with a state `T` per open file.
+pub(crate) struct FileShim<T> {
     replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods,
-    tables: OnceLock<Option<Tables>>,
-    kept: PhantomData<fn() -> T>,
+    tables: OnceLock<Option<ShimMethodTables>>,
+    state_type: PhantomData<fn() -> T>,
 }
 
-/// What a file that was taken points to, from [`OWN_AT`].
-type Own<T> = (&'static Tables, T);
+/// Heap-allocated state of a shimmed file, to which the pointer at [`STATE_OFFSET`] refers.
+type ShimFileState<T> = (&'static ShimMethodTables, T);
 
-/// Where a file of any layer has room for two pointers, to what is kept and to its name: behind what SQLite's own file system has in it.
-static OWN_AT: OnceLock<usize> = OnceLock::new();
+/// Byte offset of two pointers appended to the default VFS's file structure: one to the shim state and one to the file
+/// name.
+static STATE_OFFSET: OnceLock<usize> = OnceLock::new();
 
-impl<T: Default> Kind<T> {
-    /// `replace` puts the layer's functions into a table, except the one that closes.
+impl<T: Default> FileShim<T> {
+    /// Creates a shim. `replace` overrides entries of the method table; `xClose` cannot be overridden.
     pub(crate) const fn new(replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods) -> Self {
-        Self { replace, tables: OnceLock::new(), kept: PhantomData }
+        Self { replace, tables: OnceLock::new(), state_type: PhantomData }
     }
 
-    /// Has a file go through the layer. One whose table is not that of the first stays as it is.
+    /// Installs the shim on `file`. A file whose method table differs from that of the first file is left unchanged.
     ///
     /// # Safety
-    /// `file` has just come to an [`Opened`].
-    pub(crate) unsafe fn take(&'static self, file: File) {
-        // SAFETY: the file is open, so its table is set; those of SQLite's own file system are constants.
-        let Some(theirs) = (unsafe { (*file).pMethods.as_ref() }) else { return };
-        let Some(tables) = self.tables.get_or_init(|| self.tables_from(theirs)) else { return };
-        // SAFETY: the file is one of a layer.
-        let Some(slot) = (unsafe { slot::<T>(file) }).filter(|_| std::ptr::eq(tables.theirs, theirs)) else { return };
-        // SAFETY: nobody else uses the slot, and the table is a constant from here on.
+    /// `file` has just been passed to an [`OnOpenFn`].
+    pub(crate) unsafe fn install(&'static self, file: SqliteFilePtr) {
+        // SAFETY: an open file's method table is set, and the default VFS's tables are static.
+        let Some(base) = (unsafe { (*file).pMethods.as_ref() }) else { return };
+        let Some(tables) = self.tables.get_or_init(|| self.tables_from(base)) else { return };
+        // SAFETY: the file was opened through a shim VFS.
+        let Some(slot) = (unsafe { slot::<T>(file) }).filter(|_| std::ptr::eq(tables.base, base)) else { return };
+        // SAFETY: the state slot is still unused, and the new method table is static.
         unsafe {
             slot.write(Box::into_raw(Box::new((tables, T::default()))));
-            (*file).pMethods = &raw const tables.ours;
+            (*file).pMethods = &raw const tables.shimmed;
         }
     }
 
     #[cfg(test)]
-    pub(crate) fn has_taken_any(&self) -> bool {
+    pub(crate) fn was_installed(&self) -> bool {
         self.tables.get().is_some_and(Option::is_some)
     }
 
-    fn tables_from(&self, theirs: &'static ffi::sqlite3_io_methods) -> Option<Tables> {
-        let calls = Calls {
-            read: theirs.xRead?,
-            write: theirs.xWrite?,
-            truncate: theirs.xTruncate?,
-            sync: theirs.xSync?,
-            file_size: theirs.xFileSize?,
-            control: theirs.xFileControl?,
-            lock: theirs.xShmLock?,
-            close: theirs.xClose?,
+    fn tables_from(&self, base: &'static ffi::sqlite3_io_methods) -> Option<ShimMethodTables> {
+        let calls = BaseFileMethods {
+            read: base.xRead?,
+            write: base.xWrite?,
+            truncate: base.xTruncate?,
+            sync: base.xSync?,
+            file_size: base.xFileSize?,
+            control: base.xFileControl?,
+            lock: base.xShmLock?,
+            close: base.xClose?,
         };
-        let ours = ffi::sqlite3_io_methods { xClose: Some(close::<T>), ..(self.replace)(*theirs) };
-        Some(Tables { theirs, calls, ours })
+        let shimmed = ffi::sqlite3_io_methods { xClose: Some(close::<T>), ..(self.replace)(*base) };
+        Some(ShimMethodTables { base, calls, shimmed })
     }
 
-    /// How a file is reached, and what is kept for it.
+    /// Returns the default VFS's methods for `file` and the shim's state for it.
     ///
     /// # Safety
-    /// `file` was taken as this kind and is not closed, and what an earlier call gave for it is no longer used: SQLite uses a
-    /// file on one thread at a time.
-    pub(crate) unsafe fn parts<'a>(&self, file: File) -> Option<(&'static Calls, &'a mut T)> {
-        // SAFETY: `take` has put a pointer there, which is valid until `close`.
-        let (tables, kept) = unsafe { slot::<T>(file)?.read().as_mut() }?;
-        Some((&tables.calls, kept))
+    /// This shim is installed on `file`, the file is not closed, and no reference from an earlier call is still in use.
+    /// SQLite uses a file on one thread at a time.
+    pub(crate) unsafe fn state<'a>(&self, file: SqliteFilePtr) -> Option<(&'static BaseFileMethods, &'a mut T)> {
+        // SAFETY: `install` stored a pointer in the slot, which stays valid until `close`.
+        let (tables, state) = unsafe { slot::<T>(file)?.read().as_mut() }?;
+        Some((&tables.calls, state))
     }
 }
 
 /// # Safety
-/// `file` was opened through a layer.
-unsafe fn slot<T>(file: File) -> Option<*mut *mut Own<T>> {
-    // SAFETY: such a file has the size that was registered; the place is aligned because SQLite aligns files to eight bytes.
-    OWN_AT.get().map(|at| unsafe { file.byte_add(*at) }.cast())
+/// `file` was opened through a shim VFS.
+unsafe fn slot<T>(file: SqliteFilePtr) -> Option<*mut *mut ShimFileState<T>> {
+    // SAFETY: the file structure has the size given at registration, and the slot is aligned because SQLite aligns
+    // files to eight bytes.
+    STATE_OFFSET.get().map(|at| unsafe { file.byte_add(*at) }.cast())
 }
 
 /// # Safety
-/// As [`slot`].
-unsafe fn name_slot(file: File) -> Option<*mut ffi::sqlite3_filename> {
-    // SAFETY: there is room for two pointers.
-    unsafe { slot::<()>(file).map(|kept| kept.add(1).cast()) }
+/// `file` was opened through a shim VFS.
+unsafe fn name_slot(file: SqliteFilePtr) -> Option<*mut ffi::sqlite3_filename> {
+    // SAFETY: the file structure has space for two pointers at the state offset.
+    unsafe { slot::<()>(file).map(|state| state.add(1).cast()) }
 }
 
-/// The path of a file, for people.
+/// Path of `file`, for log messages.
 ///
 /// # Safety
-/// `file` is open through a layer.
-pub(crate) unsafe fn name_of(file: File) -> String {
-    // SAFETY: `open` has put the name there, which SQLite keeps until the file is closed. A temporary file has none.
+/// `file` is open through a shim VFS.
+pub(crate) unsafe fn name_of(file: SqliteFilePtr) -> String {
+    // SAFETY: `open` stored the name, which SQLite keeps alive until the file is closed. The name of a temporary file
+    // is null.
     let name = unsafe {
         name_slot(file).map(|slot| slot.read()).filter(|name| !name.is_null()).map(|name| CStr::from_ptr(name))
     };
     name.unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Drops what was kept for a file, and closes it.
-unsafe extern "C" fn close<T>(file: File) -> c_int {
-    // SAFETY: SQLite calls this for files that were taken as a kind that keeps a `T`.
+/// `xClose` override: frees the shim state and closes the underlying file.
+unsafe extern "C" fn close<T>(file: SqliteFilePtr) -> c_int {
+    // SAFETY: SQLite calls this method only for files on which a `FileShim<T>` is installed.
     let Some(slot) = (unsafe { slot::<T>(file) }) else { return ffi::SQLITE_IOERR_CLOSE };
-    // SAFETY: the pointer came from a box in `take`; SQLite does not use the file again.
+    // SAFETY: the pointer came from `Box::into_raw` in `install`, and SQLite does not use the file again.
     let (tables, _) = *unsafe { Box::from_raw(slot.read()) };
-    // SAFETY: the file gets the table back that it was opened with, and is closed by that.
+    // SAFETY: the file gets its original method table back and is closed through that table.
     unsafe {
-        (*file).pMethods = tables.theirs;
+        (*file).pMethods = tables.base;
         (tables.calls.close)(file)
     }
 }
 
-/// Is told of a file that SQLite's own file system has just opened, with the name and the flags it was asked for.
-pub(crate) type Opened = unsafe fn(File, ffi::sqlite3_filename, c_int);
+/// Callback for a file that the default VFS has just opened, with the requested name and open flags.
+pub(crate) type OnOpenFn = unsafe fn(SqliteFilePtr, ffi::sqlite3_filename, c_int);
 
-type OpenCall = unsafe extern "C" fn(*mut ffi::sqlite3_vfs, ffi::sqlite3_filename, File, c_int, *mut c_int) -> c_int;
+type VfsOpenFn =
+    unsafe extern "C" fn(*mut ffi::sqlite3_vfs, ffi::sqlite3_filename, SqliteFilePtr, c_int, *mut c_int) -> c_int;
 
-/// What a layer is over, and who is told.
-struct Layer {
-    below: *mut ffi::sqlite3_vfs,
-    open: OpenCall,
-    opened: Opened,
+/// `pAppData` of a shim VFS: the wrapped VFS and the callback for opened files.
+struct ShimVfsData {
+    base_vfs: *mut ffi::sqlite3_vfs,
+    open: VfsOpenFn,
+    on_open: OnOpenFn,
 }
 
-/// Registers a layer under `name` and gives that back; `None` where SQLite has no file system to build on.
-pub(crate) fn register(name: &'static CStr, opened: Opened) -> Option<&'static CStr> {
-    // SAFETY: without a name the default file system is found, or none.
-    let below = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
-    // SAFETY: what SQLite has registered is valid and stays.
-    let default = unsafe { below.as_ref() }?;
-    let their_bytes = default.szOsFile as usize;
-    // Only another default file system than the one under the first layer could need more.
-    let own_at = Some(*OWN_AT.get_or_init(|| their_bytes.next_multiple_of(8))).filter(|at| *at >= their_bytes)?;
-    let layer = Layer { below, open: default.xOpen?, opened };
-    let ours = ffi::sqlite3_vfs {
-        szOsFile: (own_at + 2 * size_of::<*mut c_void>()) as c_int,
+/// Registers a shim VFS under `name` and returns the name; `None` if SQLite has no default VFS or registration fails.
+pub(crate) fn register(name: &'static CStr, on_open: OnOpenFn) -> Option<&'static CStr> {
+    // SAFETY: a null name selects the default VFS, and the call returns null if there is none.
+    let base_vfs = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
+    // SAFETY: the pointer is null or refers to a registered VFS, which is never freed.
+    let default = unsafe { base_vfs.as_ref() }?;
+    let base_bytes = default.szOsFile as usize;
+    // The size check can fail only if the default VFS changed after the first shim was registered.
+    let state_offset =
+        Some(*STATE_OFFSET.get_or_init(|| base_bytes.next_multiple_of(8))).filter(|at| *at >= base_bytes)?;
+    let data = ShimVfsData { base_vfs, open: default.xOpen?, on_open };
+    let shimmed = ffi::sqlite3_vfs {
+        szOsFile: (state_offset + 2 * size_of::<*mut c_void>()) as c_int,
         pNext: std::ptr::null_mut(),
         zName: name.as_ptr(),
-        pAppData: Box::into_raw(Box::new(layer)).cast(),
+        pAppData: Box::into_raw(Box::new(data)).cast(),
         xOpen: Some(open),
         ..*default
     };
-    // SAFETY: the structure is complete, and neither it nor the layer is ever freed. It is not made the default.
-    let code = unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(ours)), 0) };
+    // SAFETY: the structure is fully initialised, and neither it nor its application data is ever freed.
+    let code = unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(shimmed)), 0) };
     (code == ffi::SQLITE_OK).then_some(name)
 }
 
 unsafe extern "C" fn open(
     vfs: *mut ffi::sqlite3_vfs,
     name: ffi::sqlite3_filename,
-    file: File,
+    file: SqliteFilePtr,
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite calls this with the structure that `register` has made.
-    let layer = unsafe { &*(*vfs).pAppData.cast::<Layer>() };
-    // SAFETY: the arguments are passed on as they came; `file` has room for a file of SQLite's own and more.
-    let code = unsafe { (layer.open)(layer.below, name, file, flags, out_flags) };
+    // SAFETY: SQLite passes the VFS structure that `register` created.
+    let data = unsafe { &*(*vfs).pAppData.cast::<ShimVfsData>() };
+    // SAFETY: SQLite's arguments are forwarded unchanged, and `file` is larger than the default VFS requires.
+    let code = unsafe { (data.open)(data.base_vfs, name, file, flags, out_flags) };
     if code == ffi::SQLITE_OK {
-        // SAFETY: the file is open, and nobody else has it yet.
+        // SAFETY: the file was just opened through this VFS and is not shared yet.
         unsafe {
             if let Some(slot) = name_slot(file) {
                 slot.write(name);
             }
             if flags & ffi::SQLITE_OPEN_WAL != 0 {
-                emptied::watch(file);
+                emptied::install(file);
             }
-            (layer.opened)(file, name, flags);
+            (data.on_open)(file, name, flags);
         }
     }
     code
 }
 
-/// Opens a database through a layer, or without one where there is none. Its index keeps its room.
-pub(crate) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr>) -> rusqlite::Result<Connection> {
+/// Opens a database through the VFS `vfs_name`, or the default VFS if `None`, with the WAL index protection enabled.
+pub(crate) fn connect(path: &Path, flags: OpenFlags, vfs_name: Option<&'static CStr>) -> rusqlite::Result<Connection> {
     super::log::check_not_missing(path)?;
-    super::index::keep_room();
-    match layer {
+    super::index::override_system_calls();
+    match vfs_name {
         Some(name) => Connection::open_with_flags_and_vfs(path, flags, name),
         None => Connection::open_with_flags(path, flags),
     }
 }
 
-/// Calls a method of a connection's main file, which is open meanwhile. `call` gives its code, or `None` if there is no such method.
+/// Runs `call` on the main file of a connection. `call` returns a SQLite result code, or `None` if the file lacks the
+/// method.
 pub(crate) fn call_on_main_file(
     connection: &Connection,
-    call: impl FnOnce(File, &ffi::sqlite3_io_methods) -> Option<c_int>,
+    call: impl FnOnce(SqliteFilePtr, &ffi::sqlite3_io_methods) -> Option<c_int>,
 ) -> rusqlite::Result<()> {
-    let mut file: File = std::ptr::null_mut();
-    // SAFETY: the handle is that of an open connection that only this thread uses; for this operation SQLite
-    // writes one pointer to a file object, which lives as long as the connection.
+    let mut file: SqliteFilePtr = std::ptr::null_mut();
+    // SAFETY: the handle belongs to an open connection that only this thread uses. This opcode writes one pointer to a
+    // file object that lives as long as the connection.
     let code = unsafe {
         ffi::sqlite3_file_control(
             connection.handle(),
@@ -234,7 +240,7 @@ pub(crate) fn call_on_main_file(
     if file.is_null() {
         return failure(ffi::SQLITE_NOTFOUND);
     }
-    // SAFETY: SQLite gave the file object of an open database, whose methods are set.
+    // SAFETY: SQLite returned the file object of an open database, whose method table is set.
     match unsafe { (*file).pMethods.as_ref() }.and_then(|methods| call(file, methods)) {
         None | Some(ffi::SQLITE_OK) => Ok(()),
         Some(code) => failure(code),

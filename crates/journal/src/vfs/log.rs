@@ -1,4 +1,4 @@
-//! The write-ahead log of an SQLite database.
+//! File-level operations on the WAL of any SQLite database: paths, permission checks, checkpoints and syncs.
 
 use std::fs::File;
 use std::io;
@@ -10,70 +10,75 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, accessat, statx};
 use rustix::io::Errno;
-use streamcast_sys::disk::owner::{hand_over, no_link};
-use streamcast_sys::disk::unless_gone;
+use streamcast_sys::disk::ignore_not_found;
+use streamcast_sys::disk::owner::{chown_to_parent_owner, nofollow_options};
 
-/// What a log has before its first page, and before each (sqlite.org/fileformat2.html#walformat).
+/// Sizes of the WAL file header and of each frame header (sqlite.org/fileformat2.html#walformat).
 const HEADER_BYTES: u64 = 32;
 const PAGE_HEADER_BYTES: u64 = 24;
 
-/// The write-ahead log of a database.
+/// Path of a database's WAL (`-wal`).
 #[must_use]
-pub fn log_of(database: &Path) -> PathBuf {
-    beside(database, "-wal")
+pub fn wal_path(database: &Path) -> PathBuf {
+    with_suffix(database, "-wal")
 }
 
-/// The index of that log.
+/// Path of a database's WAL index (`-shm`).
 #[must_use]
-pub fn index_of(database: &Path) -> PathBuf {
-    beside(database, "-shm")
+pub fn wal_index_path(database: &Path) -> PathBuf {
+    with_suffix(database, "-shm")
 }
 
-fn beside(database: &Path, ending: &str) -> PathBuf {
+fn with_suffix(database: &Path, suffix: &str) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
-    path.push(ending);
+    path.push(suffix);
     path.into()
 }
 
-/// Refuses to make a database beside a log that has been written to: SQLite would delete that, with the last commits of the one that
-/// is missing.
+/// Fails if the database file is missing or empty while a used WAL exists. SQLite would create a new database and
+/// delete that WAL, with the last commits in it.
 pub(crate) fn check_not_missing(database: &Path) -> rusqlite::Result<()> {
-    let log = log_of(database);
-    let is_there = database.metadata().map_or_else(|error| error.kind() != io::ErrorKind::NotFound, |it| it.len() > 0);
-    if is_there {
+    let wal = wal_path(database);
+    let exists = database.metadata().map_or_else(|error| error.kind() != io::ErrorKind::NotFound, |it| it.len() > 0);
+    if exists {
         return Ok(());
     }
-    let why = match is_written(&log) {
+    let message = match is_written(&wal) {
         Ok(false) => return Ok(()),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => return Ok(()),
         Ok(true) => format!(
             "it is missing or empty, and its write-ahead log is there; put it back. Only if it is lost, delete {}",
-            log.display()
+            wal.display()
         ),
-        Err(error) => format!("it is missing or empty; cannot read {}: {error}", log.display()),
+        Err(error) => format!("it is missing or empty; cannot read {}: {error}", wal.display()),
     };
-    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(why)))
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(message)))
 }
 
-fn is_written(log: &Path) -> io::Result<bool> {
+fn is_written(wal: &Path) -> io::Result<bool> {
     let mut magic = [0; 4];
-    if log.metadata()?.is_file() {
-        File::open(log)?.read_exact_at(&mut magic, 0)?;
+    if wal.metadata()?.is_file() {
+        File::open(wal)?.read_exact_at(&mut magic, 0)?;
     }
     Ok(magic != [0; 4])
 }
 
-/// SQLite opens for reading what it may not write, without a word: only the commits would fail, all of them. The error has the file
-/// of the `database` that is so.
-pub fn check_writable(database: &Path) -> Result<(), (PathBuf, io::Error)> {
-    for path in [database.to_owned(), log_of(database), index_of(database)] {
-        // Not opened: closing it would drop SQLite's locks. Whatever else is wrong, SQLite tells.
+/// Checks that a database, its WAL and its WAL index are writable. SQLite would silently open them read-only and fail
+/// every commit.
+///
+/// # Errors
+/// Returns the first file that is not writable, and the reason.
+pub fn check_database_writable(database: &Path) -> Result<(), (PathBuf, io::Error)> {
+    for path in [database.to_owned(), wal_path(database), wal_index_path(database)] {
+        // Do not open the file: closing it would release SQLite's POSIX locks. SQLite reports all other problems.
         if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
             return Err((path, Errno::ACCESS.into()));
         }
-        // Asked for by themselves: `accessat` lets an append-only file pass, and its EPERM may be that of a filter of system calls.
-        let fixed = StatxAttributes::IMMUTABLE | StatxAttributes::APPEND;
-        if statx(CWD, &path, AtFlags::empty(), StatxFlags::empty()).is_ok_and(|it| it.stx_attributes.intersects(fixed))
+        // Check the attributes separately: `accessat` accepts an append-only file, and its `EPERM` may come from a
+        // seccomp filter.
+        let read_only_attributes = StatxAttributes::IMMUTABLE | StatxAttributes::APPEND;
+        if statx(CWD, &path, AtFlags::empty(), StatxFlags::empty())
+            .is_ok_and(|it| it.stx_attributes.intersects(read_only_attributes))
         {
             return Err((
                 path,
@@ -84,61 +89,68 @@ pub fn check_writable(database: &Path) -> Result<(), (PathBuf, io::Error)> {
     Ok(())
 }
 
-/// [Hands over](hand_over) a database with its log, to which SQLite gives the owner that the file had when the log was made.
-pub fn hand_over_database(database: &Path) {
-    [database, &log_of(database), &index_of(database)].into_iter().for_each(hand_over);
+/// Gives a database, its WAL and its WAL index the owner of their directory. SQLite sets the WAL's owner only when it
+/// creates the WAL.
+pub fn chown_database_to_parent(database: &Path) {
+    [database, &wal_path(database), &wal_index_path(database)].into_iter().for_each(chown_to_parent_owner);
 }
 
-/// Whether closing the connection leaves the log as it is. Otherwise the last one to be closed moves it into the file.
-pub fn keep_log_at_close(connection: &Connection, keeps: bool) -> rusqlite::Result<()> {
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps).map(drop)
-}
-
-/// A checkpoint, `PASSIVE`, `RESTART` or `TRUNCATE`, that waits for others no longer than `patience`. False if one was in the way.
+/// Sets whether closing the connection leaves the WAL untouched. By default, the last connection to close runs a
+/// checkpoint.
 ///
 /// # Errors
-/// When SQLite refuses.
-pub fn checkpoint_within(connection: &Connection, how: &str, patience: Duration) -> rusqlite::Result<bool> {
-    let usual_ms: u32 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
-    connection.busy_timeout(patience)?;
-    let is_busy = connection.query_row(&format!("PRAGMA wal_checkpoint({how})"), [], |row| row.get::<_, bool>(0));
-    connection.busy_timeout(Duration::from_millis(usual_ms.into()))?;
+/// Fails if SQLite rejects the setting.
+pub fn keep_wal_on_close(connection: &Connection, keep: bool) -> rusqlite::Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keep).map(drop)
+}
+
+/// Runs a checkpoint in `mode` (`PASSIVE`, `RESTART` or `TRUNCATE`), waiting at most `timeout` for other connections.
+/// Returns false if another connection blocked it.
+///
+/// # Errors
+/// Fails if SQLite fails.
+pub fn checkpoint_with_timeout(connection: &Connection, mode: &str, timeout: Duration) -> rusqlite::Result<bool> {
+    let previous_ms: u32 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+    connection.busy_timeout(timeout)?;
+    let is_busy = connection.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| row.get::<_, bool>(0));
+    connection.busy_timeout(Duration::from_millis(previous_ms.into()))?;
     Ok(!is_busy?)
 }
 
-/// What is in a write-ahead log, or that nothing is, cannot be made sure of.
+/// A sync of a WAL file failed, so its contents may not be durable.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot sync the write-ahead log {}: {source}; look at the disk", .log.display())]
-pub struct Unsynced {
-    /// The log's file.
-    pub log: PathBuf,
-    /// What the system said.
+#[error("cannot sync the write-ahead log {}: {source}; look at the disk", .wal.display())]
+pub struct WalSyncError {
+    /// Path of the WAL.
+    pub wal: PathBuf,
+    /// Error from the operating system.
     pub source: io::Error,
 }
 
-/// Syncs the log of a `database`, if it has one. SQLite does so for a commit, and not when it has cut the log off.
+/// Syncs the WAL of `database`, if it exists. SQLite syncs the WAL on commit but not after truncating it.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn sync_log(database: &Path) -> Result<(), Unsynced> {
-    let log = log_of(database);
-    unless_gone(no_link().read(true).open(&log).and_then(|log| log.sync_all()))
-        .map_err(|source| Unsynced { log, source })
+/// Fails if the WAL cannot be opened or synced.
+pub fn sync_wal(database: &Path) -> Result<(), WalSyncError> {
+    let wal = wal_path(database);
+    ignore_not_found(nofollow_options().read(true).open(&wal).and_then(|wal| wal.sync_all()))
+        .map_err(|source| WalSyncError { wal, source })
 }
 
-/// Writes what is in the log of a `database` that was just opened over itself, and syncs it. Pages whose sync failed in the last
-/// process may be in memory alone, where they count as written. A loss of power would take along all that is committed behind them,
-/// or leave the file with some of them and no log to complete it. So this comes before any commit or checkpoint.
+/// Rewrites the WAL of a newly opened `database` in place and syncs it. Must precede any commit or checkpoint.
+///
+/// Frames whose sync failed in the previous process may exist only in the page cache, marked clean. A power loss would
+/// then drop every later commit, or leave a partial checkpoint without a WAL to complete it.
 ///
 /// # Errors
-/// When this sync fails, too; closing the connection leaves the log alone then. That it cannot be written, as on a full disk that
-/// copies on write, is only warned of.
-pub fn write_log_again(connection: &Connection, database: &Path) -> Result<(), Unsynced> {
+/// Fails if the sync fails; the connection then keeps the WAL on close. A failed write, as on a full copy-on-write file
+/// system, is only logged.
+pub fn rewrite_wal(connection: &Connection, database: &Path) -> Result<(), WalSyncError> {
     match overwrite(connection, database) {
-        Ok(log) => log.map_or(Ok(()), |log| log.sync_all()).map_err(|source| {
-            // The error is told in any case.
-            let _ = keep_log_at_close(connection, true);
-            Unsynced { log: log_of(database), source }
+        Ok(wal) => wal.map_or(Ok(()), |wal| wal.sync_all()).map_err(|source| {
+            // The sync error is returned even if this call fails.
+            let _ = keep_wal_on_close(connection, true);
+            WalSyncError { wal: wal_path(database), source }
         }),
         Err(error) => {
             tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");
@@ -147,21 +159,21 @@ pub fn write_log_again(connection: &Connection, database: &Path) -> Result<(), U
     }
 }
 
-/// The log, unless there was nothing in it.
+/// Rewrites the WAL's frames in place under the write lock. Returns the file, or `None` if the WAL is empty.
 fn overwrite(connection: &Connection, database: &Path) -> Result<Option<File>, Box<dyn std::error::Error>> {
     let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
     let Ok(pages @ 1..) = u64::try_from(pages) else { return Ok(None) };
     let page_bytes: u32 = connection.pragma_query_value(None, "page_size", |row| row.get(0))?;
     let end = HEADER_BYTES + pages * (PAGE_HEADER_BYTES + u64::from(page_bytes));
     let _lock = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
-    // The log's file carries no locks, which closing it would drop.
-    let log = no_link().read(true).write(true).open(log_of(database))?;
-    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
-    while at < end
-        && let length @ 1.. = log.read_at(&mut piece, at)?
+    // Opening the WAL is safe: SQLite holds no POSIX locks on it that closing would release.
+    let wal = nofollow_options().read(true).write(true).open(wal_path(database))?;
+    let (mut buffer, mut offset) = (vec![0; 256 << 10], 0);
+    while offset < end
+        && let length @ 1.. = wal.read_at(&mut buffer, offset)?
     {
-        log.write_all_at(&piece[..length], at)?;
-        at += length as u64;
+        wal.write_all_at(&buffer[..length], offset)?;
+        offset += length as u64;
     }
-    Ok(Some(log))
+    Ok(Some(wal))
 }

@@ -3,8 +3,8 @@ pub(crate) mod index;
 pub(crate) mod layer;
 mod log;
 
-pub use index::{open_database, open_existing_database};
+pub use index::{open_existing_sqlite_database, open_sqlite_database};
 pub use log::{
-    Unsynced, check_writable, checkpoint_within, hand_over_database, index_of, keep_log_at_close, log_of, sync_log,
-    write_log_again,
+    WalSyncError, check_database_writable, checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close,
+    rewrite_wal, sync_wal, wal_index_path, wal_path,
 };

@@ -1,25 +1,25 @@
-//! From the writer's queue to the jobs of one turn.
+//! Collects jobs from the writer's queue into the group for one iteration.
 
 use std::time::Instant;
 
-use super::Worker;
-use crate::gather::Gathering;
-use crate::group::Group;
-use crate::job::Job;
-use crate::sender::Command;
+use super::WriterThread;
+use crate::gather::GroupCommitDelay;
+use crate::group::CommitGroup;
+use crate::job::WriterJob;
+use crate::sender::WriterMessage;
 
-/// What the writer does next.
-pub(super) enum Next {
-    Job(Job),
+/// One item from the writer's queue: a job or the stop signal.
+pub(super) enum QueueItem {
+    Job(WriterJob),
     Stop,
 }
 
-impl Worker {
-    /// The next thing to do, if it is there already.
-    pub(super) fn next_now(&mut self) -> Option<Next> {
+impl WriterThread {
+    /// Returns the next queued item without blocking.
+    pub(super) fn try_next(&mut self) -> Option<QueueItem> {
         loop {
             if let Some(job) = self.backlog.pop_front() {
-                return Some(Next::Job(job));
+                return Some(QueueItem::Job(job));
             }
             let command = self.queue.try_recv().ok()?;
             if let Some(next) = self.unpack(command) {
@@ -28,94 +28,99 @@ impl Worker {
         }
     }
 
-    pub(super) fn unpack(&mut self, command: Command) -> Option<Next> {
+    pub(super) fn unpack(&mut self, command: WriterMessage) -> Option<QueueItem> {
         match command {
-            Command::Job(job) => Some(Next::Job(job)),
-            Command::Stop => Some(Next::Stop),
-            Command::Jobs(jobs) => {
+            WriterMessage::Job(job) => Some(QueueItem::Job(job)),
+            WriterMessage::Stop => Some(QueueItem::Stop),
+            WriterMessage::Jobs(jobs) => {
                 self.backlog = jobs.into();
-                self.backlog.pop_front().map(Next::Job)
+                self.backlog.pop_front().map(QueueItem::Job)
             }
         }
     }
 
-    /// The next thing to do while a transaction waits for those that were just answered.
-    fn next_returning(&mut self, frames: usize) -> Option<Next> {
+    /// Waits for the next item until the group-commit delay expires.
+    fn next_within_commit_delay(&mut self, frames: usize) -> Option<QueueItem> {
         loop {
-            let until = self.gathering.until(frames, Instant::now())?;
-            let command = self.waiting.receive(&self.queue, until, &self.shared).ok()?;
+            let until = self.commit_delay.deadline(frames, Instant::now())?;
+            let command = self.waiter.receive(&self.queue, until, &self.shared_core).ok()?;
             if let Some(next) = self.unpack(command) {
                 return Some(next);
             }
         }
     }
 
-    /// Whether jobs that were taken from the queue wait for a later turn.
-    pub(super) fn has_aside(&self) -> bool {
-        !(self.alone.is_empty() && self.bulk.is_empty())
+    /// Whether the backfill queue or the ungrouped queue holds jobs for a later iteration.
+    pub(super) fn has_deferred_jobs(&self) -> bool {
+        !(self.ungrouped.is_empty() && self.backfill.is_empty())
     }
 
-    /// Takes everything that is queued, up to the bounds of one transaction. Half of those is left to backfills that wait.
-    pub(super) fn collect(&mut self, first: Option<Next>) -> Group {
-        let mut group = Group::new(&self.store.settings);
+    /// Collects queued jobs up to the limits of one transaction. Half of the capacity is reserved for deferred backfill
+    /// jobs, if there are any.
+    pub(super) fn collect(&mut self, first: Option<QueueItem>) -> CommitGroup {
+        let mut group = CommitGroup::new(&self.store.settings);
         let mut next = first;
-        while let Some(taken) = next {
-            self.take(&mut group, taken);
-            if group.stop || group.errand.is_some() || group.has_filled(if self.bulk.is_empty() { 1 } else { 2 }) {
+        while let Some(item) = next {
+            self.route(&mut group, item);
+            if group.stop
+                || group.admin_command.is_some()
+                || group.is_filled_to(if self.backfill.is_empty() { 1 } else { 2 })
+            {
                 break;
             }
-            next = self.next_now();
-            if next.is_none() && self.bulk.is_empty() {
-                next = self.next_returning(group.frames);
+            next = self.try_next();
+            if next.is_none() && self.backfill.is_empty() {
+                next = self.next_within_commit_delay(group.frames);
             }
         }
-        let gathering = &mut self.gathering;
-        self.bulk.complete(&mut group, |group, job| share(group, gathering, job));
-        self.gathering.closed(group.frames, Instant::now);
-        self.alone.complete(&mut group, &self.bulk);
+        let commit_delay = &mut self.commit_delay;
+        self.backfill.fill(&mut group, |group, job| add_to_group(group, commit_delay, job));
+        self.commit_delay.on_begin(group.frames, Instant::now);
+        self.ungrouped.fill(&mut group, &self.backfill);
         group
     }
 
-    fn take(&mut self, group: &mut Group, next: Next) {
+    fn route(&mut self, group: &mut CommitGroup, next: QueueItem) {
         match next {
-            Next::Stop => group.stop = true,
-            Next::Job(Job::Note(a, b, c)) => self.sink.note(a, b, c),
-            Next::Job(Job::Errand(errand)) => group.errand = Some(errand),
-            Next::Job(Job::Hurry(stream)) => {
+            QueueItem::Stop => group.stop = true,
+            QueueItem::Job(WriterJob::SetInterest(a, b, c)) => self.sink.set_interest(a, b, c),
+            QueueItem::Job(WriterJob::Admin(command)) => group.admin_command = Some(command),
+            QueueItem::Job(WriterJob::Drain(stream)) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
-                stopping.for_each(|state| state.is_hurried = true);
-                // They are taken once more; those of other streams go back to wait.
-                self.backlog = self.alone.drain().chain(self.bulk.drain()).chain(self.backlog.drain(..)).collect();
+                stopping.for_each(|state| state.is_draining = true);
+                // Route all deferred jobs again. Those of other streams are deferred again.
+                self.backlog =
+                    self.ungrouped.drain().chain(self.backfill.drain()).chain(self.backlog.drain(..)).collect();
             }
-            Next::Job(job) => {
+            QueueItem::Job(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
-                let job = match state.filter(|state| !state.is_hurried) {
+                let job = match state.filter(|state| !state.is_draining) {
                     Some(state) => {
-                        self.bulk.saw(state.id);
+                        self.backfill.observe(state.id);
                         if !state.group_commit {
-                            return group.jobs.extend(self.alone.keep(state.id, job));
+                            return group.jobs.extend(self.ungrouped.defer(state.id, job));
                         }
-                        self.bulk.keep(state.id, job)
+                        self.backfill.defer(state.id, job)
                     }
                     None => Some(job),
                 };
                 if let Some(job) = job {
-                    share(group, &mut self.gathering, job);
+                    add_to_group(group, &mut self.commit_delay, job);
                 }
             }
         }
     }
 }
 
-/// Adds a job to those that share the transaction.
-fn share(group: &mut Group, gathering: &mut Gathering, job: Job) {
-    if let Job::Append(append) = &job {
+/// Adds a job to the group's shared transaction.
+fn add_to_group(group: &mut CommitGroup, commit_delay: &mut GroupCommitDelay, job: WriterJob) {
+    if let WriterJob::Append(append) = &job {
         group.frames += append.frames as usize;
         group.rows += append.rows.ends.len();
         group.bytes += append.rows.body.len();
-        // A request of the batch API comes once.
+        // An HTTP insert is a one-off request, so the commit delay never waits for its sender.
         if append.insert.is_none() {
-            gathering.took(append.token);
+            commit_delay.record_frame(append.token);
         }
     }
     group.jobs.push(job);

@@ -1,98 +1,104 @@
-//! The catalog's connection: a change that has failed is undone for good before anything is done on that ground.
+//! The catalog's SQLite connection, with durable rollback of failed commits.
 //!
-//! When the sync of a COMMIT fails, SQLite goes on without the transaction, but all of it may be in the write-ahead log, and then it is
-//! there again at the next start. Files that were deleted or published meanwhile, as if it had never been, would be the wrong ones.
-//! The next transaction overwrites it. Until one has, the catalog answers nobody, and whoever deletes or publishes asks it first.
+//! When the fsync of a COMMIT fails, SQLite continues without the transaction, but its frames may be complete in the
+//! WAL and be recovered at the next start. Files deleted or published in between would then contradict the catalog. The
+//! next transaction overwrites those frames; until one has succeeded, every read and write of the catalog fails.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, Transaction};
-use streamcast_journal::keep_room_for_log;
-use streamcast_journal::vfs::{checkpoint_within, sync_log};
+use streamcast_journal::reserve_wal_space;
+use streamcast_journal::vfs::{checkpoint_with_timeout, sync_wal};
 
 use super::error::CatalogError;
 use super::sql;
 
-/// Room that is kept for the write-ahead log: twice what it has when SQLite moves it into the file.
-pub(super) const LOG_ROOM_BYTES: u64 = 8 << 20;
+/// Disk space preallocated for the catalog's WAL: twice the size at which SQLite checkpoints automatically.
+pub(super) const WAL_RESERVE_BYTES: u64 = 8 << 20;
 
-/// The open file.
-pub(super) struct Database {
+/// SQLite connection to `lake.db`.
+pub(super) struct CatalogConnection {
     connection: Connection,
     path: PathBuf,
-    /// Whether a change that has failed may come back.
-    is_unsure: bool,
-    /// Whether the log had its room when that was last seen to.
-    had_room: bool,
+    /// Set while the frames of a failed COMMIT may still be in the WAL, where crash recovery would replay them.
+    commit_in_doubt: bool,
+    /// Whether the last attempt to preallocate WAL space succeeded.
+    wal_reserved: bool,
 }
 
-impl Database {
+impl CatalogConnection {
     pub(super) fn open(path: PathBuf) -> Result<Self, CatalogError> {
-        Ok(Self { connection: sql::open(&path)?, path, is_unsure: false, had_room: false })
+        Ok(Self { connection: sql::open(&path)?, path, commit_in_doubt: false, wal_reserved: false })
     }
 
-    /// Carries out what changes nothing; `action` is for the error.
+    /// Runs a read-only query. `action` names the operation in the error message.
     pub(super) fn read<T>(
         &mut self,
         action: &'static str,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T, CatalogError> {
-        self.make_sure().and_then(|()| work(&self.connection)).map_err(|source| self.refused(action, source))
+        self.resolve_failed_commit()
+            .and_then(|()| work(&self.connection))
+            .map_err(|source| self.sql_error(action, source))
     }
 
-    /// Does `work` in a synced transaction. After an error nothing of it is there, now or after a crash, unless that is
-    /// [`CatalogError::Unsure`].
+    /// Runs `work` in a synced transaction. A failed transaction has no effect, even after a crash, unless the error is
+    /// [`CatalogError::CommitInDoubt`].
     pub(super) fn write<T>(
         &mut self,
         action: &'static str,
         work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
     ) -> Result<T, CatalogError> {
-        self.keep_room();
-        let carried_out = self.make_sure().and_then(|()| {
+        self.reserve_wal_space();
+        let result = self.resolve_failed_commit().and_then(|()| {
             let transaction = self.connection.transaction()?;
-            let done = work(&transaction)?;
-            Ok(transaction.commit().map(|()| done))
+            let value = work(&transaction)?;
+            Ok(transaction.commit().map(|()| value))
         });
-        carried_out.map_err(|source| self.refused(action, source))?.map_err(|source| {
-            // Without room it has not got to its end, and there would be none for the next one either.
-            self.is_unsure = source.sqlite_error_code() != Some(ErrorCode::DiskFull);
-            match self.make_sure() {
-                Ok(()) => self.refused(action, source),
-                Err(_) => CatalogError::Unsure { action, path: self.path.clone(), source },
+        result.map_err(|source| self.sql_error(action, source))?.map_err(|source| {
+            // On a full disk the commit frame was not written, and there would be no space for an overwriting
+            // transaction either.
+            self.commit_in_doubt = source.sqlite_error_code() != Some(ErrorCode::DiskFull);
+            match self.resolve_failed_commit() {
+                Ok(()) => self.sql_error(action, source),
+                Err(_) => CatalogError::CommitInDoubt { action, path: self.path.clone(), source },
             }
         })
     }
 
-    /// False if another process is in the way.
-    pub(super) fn empty_log(&mut self) -> Result<bool, CatalogError> {
-        let emptied = self
-            .read("empty the write-ahead log", |connection| checkpoint_within(connection, "TRUNCATE", Duration::ZERO));
-        self.keep_room();
+    /// Checkpoints and truncates the WAL. Returns false if another process blocks the checkpoint.
+    pub(super) fn truncate_wal(&mut self) -> Result<bool, CatalogError> {
+        let emptied = self.read("empty the write-ahead log", |connection| {
+            checkpoint_with_timeout(connection, "TRUNCATE", Duration::ZERO)
+        });
+        self.reserve_wal_space();
         let is_empty = emptied?;
-        sync_log(&self.path)?;
+        sync_wal(&self.path)?;
         Ok(is_empty)
     }
 
-    /// Files leave a full disk only after the catalog has noted that they are published, and that they go.
-    pub(super) fn keep_room(&mut self) {
-        // What it has lost by being emptied was not meant for others.
-        let kept = keep_room_for_log(&self.path, LOG_ROOM_BYTES, if self.had_room { 0 } else { LOG_ROOM_BYTES });
-        self.had_room = kept.is_ok();
-        if let Err(error) = kept {
+    /// Preallocates WAL space. Freeing a full disk requires catalog writes: a file is deleted only after it is recorded
+    /// as published and then as trash.
+    pub(super) fn reserve_wal_space(&mut self) {
+        // Space released by truncating the WAL is reclaimed without leaving the usual free-space margin.
+        let reserved =
+            reserve_wal_space(&self.path, WAL_RESERVE_BYTES, if self.wal_reserved { 0 } else { WAL_RESERVE_BYTES });
+        self.wal_reserved = reserved.is_ok();
+        if let Err(error) = reserved {
             tracing::debug!(%error, "no room is kept for the catalog");
         }
     }
 
-    fn make_sure(&mut self) -> rusqlite::Result<()> {
-        if self.is_unsure {
-            sql::void(&self.connection)?;
-            self.is_unsure = false;
+    fn resolve_failed_commit(&mut self) -> rusqlite::Result<()> {
+        if self.commit_in_doubt {
+            sql::commit_noop(&self.connection)?;
+            self.commit_in_doubt = false;
         }
         Ok(())
     }
 
-    fn refused(&self, action: &'static str, source: rusqlite::Error) -> CatalogError {
+    fn sql_error(&self, action: &'static str, source: rusqlite::Error) -> CatalogError {
         CatalogError::Sql { action, path: self.path.clone(), source }
     }
 }

@@ -1,98 +1,98 @@
-//! Why the catalog cannot be read or changed.
+//! Error type of the file catalog.
 
 use std::path::PathBuf;
 
 use rusqlite::ErrorCode;
 
-/// Why the catalog cannot be read or changed.
+/// Failure to read or write the file catalog (`lake.db`).
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
-    /// SQLite refused.
-    #[error("cannot {action} in the catalog {}: {source}{}", .path.display(), way_out(.source))]
+    /// A SQLite statement failed and changed nothing.
+    #[error("cannot {action} in the catalog {}: {source}{}", .path.display(), corruption_advice(.source))]
     Sql {
-        /// What was being done.
+        /// Operation that failed, as a verb phrase.
         action: &'static str,
-        /// The catalog's file.
+        /// Path of the catalog database.
         path: PathBuf,
-        /// What SQLite said.
+        /// Underlying SQLite error.
         source: rusqlite::Error,
     },
-    /// A change has failed, and the disk refuses to see to it that it stays undone.
+    /// A commit failed and could not be durably rolled back, so crash recovery may still apply the transaction.
     #[error(
         "cannot {action} in the catalog {}: {source}; if the disk does not recover before this process ends, the next one may \
          find it done",
         .path.display()
     )]
-    Unsure {
-        /// What was being done.
+    CommitInDoubt {
+        /// Operation that failed, as a verb phrase.
         action: &'static str,
-        /// The catalog's file.
+        /// Path of the catalog database.
         path: PathBuf,
-        /// What SQLite said.
+        /// SQLite error returned by the COMMIT.
         source: rusqlite::Error,
     },
-    /// What the last process has left cannot be made sure of.
+    /// The catalog's WAL could not be synced to disk.
     #[error(transparent)]
-    Unsynced(#[from] streamcast_journal::vfs::Unsynced),
-    /// The file is of a later version.
+    WalSync(#[from] streamcast_journal::vfs::WalSyncError),
+    /// The catalog was written by a newer version of the broker.
     #[error(
         "the catalog {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",
         .path.display()
     )]
-    Later {
-        /// The file.
+    UnsupportedFormat {
+        /// Path of the catalog database.
         path: PathBuf,
-        /// Its format.
+        /// Format version found in the database.
         found: i32,
-        /// The latest that is known.
+        /// Highest format version this build supports.
         known: usize,
     },
-    /// The file is a database of something else.
+    /// The SQLite database belongs to another application.
     #[error("{} is no catalog (application id {application_id:#x}, format {format}); move the file away", .path.display())]
-    Foreign {
-        /// The file.
+    NotACatalog {
+        /// Path of the rejected database.
         path: PathBuf,
-        /// The application id it carries.
+        /// Value of `PRAGMA application_id`.
         application_id: i32,
-        /// Its format.
+        /// Value of `PRAGMA user_version`.
         format: i32,
     },
-    /// The log is not in the catalog.
+    /// The catalog has no entry for the requested log.
     #[error("the catalog has no log {log:?} of stream {stream:?}")]
-    NoLog {
-        /// The stream.
+    LogNotFound {
+        /// Name of the stream.
         stream: String,
-        /// The log.
+        /// Name of the requested log.
         log: String,
     },
-    /// A file does not fit to those that are there.
-    #[error("a file with offsets {start} to {end} does not fit log {log:?}: {why}")]
-    Misfit {
-        /// The log.
+    /// A Parquet file's offset range is empty or conflicts with the files already recorded.
+    #[error("a file with offsets {start} to {end} does not fit log {log:?}: {reason}")]
+    InvalidFileRange {
+        /// Name of the log.
         log: String,
-        /// The first offset of the file.
+        /// First offset of the rejected range.
         start: i64,
-        /// The offset after its last one.
+        /// Exclusive end offset of the rejected range.
         end: i64,
-        /// What is in the way.
-        why: String,
+        /// Description of the conflict.
+        reason: String,
     },
-    /// A path that cannot be written down.
+    /// A file path is not UTF-8 and cannot be stored in the catalog.
     #[error("the path of the file {} is not UTF-8", .0.display())]
-    NotUtf8(PathBuf),
+    NonUtf8Path(PathBuf),
 }
 
 impl CatalogError {
-    /// Whether a change was refused, and is not made, because the disk is full.
+    /// Whether the write failed, without effect, because the disk is full.
     #[must_use]
-    pub fn is_out_of_room(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Sql { source, .. } if source.sqlite_error_code() == Some(ErrorCode::DiskFull))
     }
 }
 
-/// What to do where the file itself is damaged.
-fn way_out(refusal: &rusqlite::Error) -> &'static str {
-    match refusal.sqlite_error_code() {
+/// Recovery advice appended to the message when SQLite reports a corrupt database.
+fn corruption_advice(error: &rusqlite::Error) -> &'static str {
+    match error.sqlite_error_code() {
         Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => {
             "; put the data root back from a backup, or move the file and its -wal away: a start tells what is missing then"
         }

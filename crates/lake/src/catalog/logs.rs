@@ -1,5 +1,5 @@
-//! Logs as they come into the catalog and leave it. A name may be another stream's by then, and its files are none of the
-//! next one's: a log belongs to the stream whose `stream_id` it has.
+//! Adds logs to the catalog and removes them. Stream names can be reused, so a log is tied to its stream by
+//! `stream_id`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,82 +9,84 @@ use streamcast_sys::telemetry::now_us;
 use streamcast_table::store::local_uri;
 
 use super::error::CatalogError;
-use super::store::{Catalog, discard};
+use super::store::{FileCatalog, insert_trash};
 use super::view::{LogId, LogView};
 
-/// A log that comes into the catalog.
+/// Description of a log to record in the catalog.
 #[derive(Debug, Clone)]
-pub struct NewLog<'a> {
-    /// The stream.
+pub struct LogRegistration<'a> {
+    /// Name of the stream.
     pub stream: &'a str,
-    /// Its UUID.
+    /// UUID of the stream.
     pub stream_id: &'a str,
-    /// Its name.
+    /// Name of the log.
     pub name: &'a str,
-    /// Where its table is: the published prefix and the name.
+    /// URI of the log's Iceberg table: `<published prefix>/<log name>`.
     pub location: &'a str,
-    /// The first offset it may hold.
+    /// Lowest offset the log may contain.
     pub start_offset: i64,
 }
 
-impl Catalog {
-    /// Records a log, or finds it. A location that differs takes the place of the recorded one. Logs of another stream that
-    /// had the name are forgotten, and copies that it had of its table's files are deleted soon.
+impl FileCatalog {
+    /// Returns the catalog entry of a log, creating it or updating its location as needed.
+    ///
+    /// Logs of an earlier stream with the same name are removed, and local copies of their published files move to the
+    /// trash.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn ensure_log(&self, log: &NewLog<'_>) -> Result<Arc<LogView>, CatalogError> {
+    /// Fails if the SQLite transaction fails.
+    pub(crate) fn ensure_log(&self, log: &LogRegistration<'_>) -> Result<Arc<LogView>, CatalogError> {
         let mut database = self.lock();
         let known = self.logs(log.stream);
-        // Most often it is there, and nothing has to be written.
+        // Fast path: the log is already recorded, so no transaction is needed.
         if known.iter().all(|known| known.stream_id.as_deref() == Some(log.stream_id))
             && let Some(found) = known.iter().find(|known| known.name == log.name && known.location == log.location)
         {
             return Ok(Arc::clone(found));
         }
-        let (own, others): (Vec<_>, Vec<_>) = known.iter().partition(|known| known.is_of(log.stream_id));
+        let (own, others): (Vec<_>, Vec<_>) = known.iter().partition(|known| known.belongs_to(log.stream_id));
         let (view, own) = database.write("record a log", |transaction| {
-            let id = record(transaction, &self.root, log, &others)?;
-            let own: rusqlite::Result<Vec<_>> = own.iter().map(|known| self.view(transaction, known.id)).collect();
-            Ok((self.view(transaction, id)?, own?))
+            let id = upsert_log(transaction, &self.root, log, &others)?;
+            let own: rusqlite::Result<Vec<_>> = own.iter().map(|known| self.load_view(transaction, known.id)).collect();
+            Ok((self.load_view(transaction, id)?, own?))
         })?;
-        others.iter().for_each(|other| self.forget_view(other.id));
+        others.iter().for_each(|other| self.remove_view(other.id));
         for known in own {
-            self.show(known);
+            self.install_view(known);
         }
-        Ok(self.show(view))
+        Ok(self.install_view(view))
     }
 
-    /// Forgets a log with all its files, which somebody else has deleted.
+    /// Removes a log and its file entries from the catalog. The caller deletes the files themselves.
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// Fails if the SQLite transaction fails.
     pub fn remove_log(&self, log: LogId) -> Result<(), CatalogError> {
         let mut database = self.lock();
-        database.write("remove a log", |transaction| forget(transaction, log))?;
-        self.forget_view(log);
+        database.write("remove a log", |transaction| delete_log_rows(transaction, log))?;
+        self.remove_view(log);
         Ok(())
     }
 }
 
-/// Writes a log down, and `others` of its name out.
-fn record(
+/// Inserts or updates `log` and removes `others`, the logs of earlier streams with the same name.
+fn upsert_log(
     transaction: &Transaction<'_>,
     root: &Path,
-    log: &NewLog<'_>,
+    log: &LogRegistration<'_>,
     others: &[&Arc<LogView>],
 ) -> rusqlite::Result<LogId> {
     for other in others {
-        for file in other.files.iter().filter(|file| file.published && !file.is_shared()) {
+        for file in other.files.iter().filter(|file| file.published && !file.is_in_local_table()) {
             if let Some(path) = &file.path {
-                discard(transaction, other.id, &local_uri(path), now_us())?;
+                insert_trash(transaction, other.id, &local_uri(path), now_us())?;
             }
         }
-        forget(transaction, other.id)?;
+        delete_log_rows(transaction, other.id)?;
     }
-    // Logs that were recorded before there were ids here.
+    // Backfill `stream_id` for logs recorded before the column existed.
     transaction.execute("UPDATE logs SET stream_id = ?2 WHERE stream = ?1", [log.stream, log.stream_id])?;
-    // A table that was not begun moves with its data root, and so have the files that wait for it.
+    // If the data root moved before the table was created, the URIs of unpublished files move with it.
     transaction.execute(
         "UPDATE files SET uri = ?4 || '/' || path WHERE NOT published AND uri LIKE 'file://%' AND path NOT LIKE '/%'
          AND log IN (SELECT id FROM logs WHERE stream = ?1 AND name = ?2 AND location <> ?3)",
@@ -98,7 +100,7 @@ fn record(
     transaction.query_row(sql, values, |row| row.get(0)).map(LogId)
 }
 
-fn forget(transaction: &Transaction<'_>, log: LogId) -> rusqlite::Result<()> {
+fn delete_log_rows(transaction: &Transaction<'_>, log: LogId) -> rusqlite::Result<()> {
     for sql in [
         "DELETE FROM files WHERE log = ?1",
         "DELETE FROM intents WHERE log = ?1",

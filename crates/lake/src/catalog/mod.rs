@@ -1,8 +1,8 @@
-//! What is sealed: the files of every log and how far each is sealed and published, in `<root>/lake.db`.
+//! The file catalog (`<data root>/lake.db`): each log's Parquet files and its sealed and published offsets.
 //!
-//! The journal holds the rows that are not in a file yet, the Iceberg table what readers see; this is the truth about
-//! the files in between (docs/storage.md). Every change is one synced transaction, and readers work with immutable
-//! views, so that a replay never waits for a merge.
+//! The journal holds unsealed rows and the Iceberg table holds what readers see; the catalog is authoritative for the
+//! files in between (docs/internals/storage-format.md#catalog). Every change is one synced transaction. Readers use
+//! immutable [`LogView`] snapshots, so a replay never waits for a compaction.
 
 mod database;
 mod error;
@@ -15,11 +15,11 @@ mod trash;
 mod view;
 
 pub use error::CatalogError;
-pub use logs::NewLog;
+pub use logs::LogRegistration;
 pub use sql::CATALOG_FILE;
-pub use store::{Catalog, Intent, NewFile};
-pub use trash::Trash;
-pub use view::{LogId, LogView, SealedFile, Tier};
+pub use store::{FileCatalog, NewCatalogFile, WriteIntent};
+pub use trash::TrashEntry;
+pub use view::{CatalogFile, FileOrigin, LogId, LogView};
 
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,9 @@
-//! How far the erased rows of a log are purged from files (docs/storage.md, "Purging").
+//! Catalog tables that track the purging of erased rows (docs/internals/storage-format.md#purging).
 
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::store::Catalog;
+use super::store::FileCatalog;
 use super::view::LogId;
 
 pub(super) const TABLES: &str = "
@@ -19,25 +19,27 @@ pub(super) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-impl Catalog {
-    /// The latest erasure of whose rows no file of the log holds any, and whose left-over files are all condemned.
+impl FileCatalog {
+    /// Returns the offset of the latest erasure for which the log's live files are rewritten and its obsolete files are
+    /// recorded as condemned.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn rewritten_through(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
+    /// Fails if the SQLite query fails.
+    pub(crate) fn rewritten_through(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT through FROM purges WHERE log = ?1";
         self.lock().read("read how far a log is purged", |connection| {
             connection.query_row(sql, [log.0], |row| row.get(0)).optional()
         })
     }
 
-    /// No file of the log holds rows that erasures up to `through` took; `uris` are files that are not the log's any more
-    /// and may hold some until they are deleted. Those of erasures that the log was rewritten for before are in none that
-    /// was not listed then.
+    /// Records that the log's live files are free of rows erased up to offset `through`.
+    ///
+    /// `uris` are condemned files: obsolete files that may contain erased rows until they are deleted. A newly listed
+    /// file can only contain rows of erasures after the previously recorded `through`.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn condemn(&self, log: LogId, through: i64, uris: &[String]) -> Result<(), CatalogError> {
+    /// Fails if the SQLite transaction fails.
+    pub(crate) fn record_condemned(&self, log: LogId, through: i64, uris: &[String]) -> Result<(), CatalogError> {
         self.lock().write("note files with erased rows", |transaction| {
             let before = "SELECT coalesce(max(through) + 1, 0) FROM purges WHERE log = ?1";
             let marker: i64 = transaction.query_row(before, [log.0], |row| row.get(0))?;
@@ -55,32 +57,33 @@ impl Catalog {
         })
     }
 
-    /// The condemned files of a log that are not known to be deleted.
+    /// Returns the URIs of the log's obsolete files that may contain erased rows and are not known to be deleted.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn condemned(&self, log: LogId) -> Result<Vec<String>, CatalogError> {
+    /// Fails if the SQLite query fails.
+    pub(crate) fn condemned_files(&self, log: LogId) -> Result<Vec<String>, CatalogError> {
         self.lock().read("read files with erased rows", |connection| {
             let mut statement = connection.prepare_cached("SELECT uri FROM condemned WHERE log = ?1")?;
             statement.query_map([log.0], |row| row.get(0))?.collect()
         })
     }
 
-    /// The offset from which on the erasures are whose rows the condemned files of a log may hold.
+    /// Returns the lowest erasure offset whose rows may remain in the log's obsolete files, or `None` if no such file
+    /// is left.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn first_condemned(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
+    /// Fails if the SQLite query fails.
+    pub(crate) fn oldest_condemned_marker(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT min(marker) FROM condemned WHERE log = ?1";
         self.lock()
             .read("read files with erased rows", |connection| connection.query_row(sql, [log.0], |row| row.get(0)))
     }
 
-    /// Condemned files are deleted.
+    /// Removes deleted files from the list of obsolete files that may contain erased rows.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn forget_condemned(&self, log: LogId, uris: &[String]) -> Result<(), CatalogError> {
+    /// Fails if the SQLite transaction fails.
+    pub(crate) fn remove_condemned(&self, log: LogId, uris: &[String]) -> Result<(), CatalogError> {
         self.lock().write("forget files with erased rows", |transaction| {
             for uri in uris {
                 transaction
@@ -91,13 +94,13 @@ impl Catalog {
         })
     }
 
-    /// Moves the write-ahead log into the file and empties it: nothing of what was deleted is in it after a loss of power either.
-    /// False if another process is in the way.
+    /// Checkpoints, truncates and syncs the WAL, so that deleted catalog rows cannot be recovered from it. Returns
+    /// false if another process blocks the checkpoint.
     ///
     /// # Errors
-    /// When SQLite or the disk refuses.
-    pub fn empty_log(&self) -> Result<bool, CatalogError> {
-        // Seals and replays wait for the catalog meanwhile.
-        self.lock().empty_log()
+    /// Fails if the checkpoint or the sync fails.
+    pub fn truncate_wal(&self) -> Result<bool, CatalogError> {
+        // Seals and other catalog users block on this lock during the checkpoint.
+        self.lock().truncate_wal()
     }
 }

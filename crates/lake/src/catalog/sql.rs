@@ -1,26 +1,26 @@
-//! The catalog's file: how it is opened, its tables and their versions.
+//! Opens and configures the catalog database and migrates its schema.
 
 use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _};
-use streamcast_journal::vfs::{hand_over_database, keep_log_at_close, open_database, write_log_again};
+use streamcast_journal::vfs::{chown_database_to_parent, keep_wal_on_close, open_sqlite_database, rewrite_wal};
 
 use super::error::CatalogError;
 use super::purges;
 
-/// The catalog's file below the data root.
+/// File name of the catalog database in the data root.
 pub const CATALOG_FILE: &str = "lake.db";
 
-/// How long a statement waits for another process.
+/// SQLite busy timeout for locks held by another process.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `scul` in ASCII.
+/// SQLite application id of the catalog: `scul` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_756c;
 
-/// The steps from an empty file to the current format; format `n` is what the first `n` steps make.
-const FORMATS: [&str; 3] = [
+/// Schema migrations. Format version `n` is the result of applying the first `n` to an empty database.
+const MIGRATIONS: [&str; 3] = [
     "
     CREATE TABLE meta (
         one INTEGER PRIMARY KEY CHECK (one = 1),
@@ -74,13 +74,14 @@ const FORMATS: [&str; 3] = [
     "ALTER TABLE logs ADD COLUMN stream_id TEXT;",
 ];
 
-/// Opens the catalog and brings it to the current format. The data root's lock keeps other processes away.
+/// Opens the catalog database and migrates it to the current format. The caller holds the data root lock.
 pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     let fail = |action| move |source| CatalogError::Sql { action, path: path.to_owned(), source };
-    let connection = open_database(path).map_err(fail("open the file"))?;
-    hand_over_database(path);
-    // A file that is refused does not get the log, which belongs to the one that is put back.
-    keep_log_at_close(&connection, true).map_err(fail("open the file"))?;
+    let connection = open_sqlite_database(path).map_err(fail("open the file"))?;
+    chown_database_to_parent(path);
+    // Do not checkpoint the WAL into a database that fails validation: the WAL belongs to the file the operator will
+    // restore.
+    keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
     let number = |pragma| {
         connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format"))
     };
@@ -90,19 +91,19 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         .optional()
         .map_err(fail("read the tables"))?
         .is_none();
-    if application_id == APPLICATION_ID && format > FORMATS.len() as i32 {
-        return Err(CatalogError::Later { path: path.to_owned(), found: format, known: FORMATS.len() });
+    if application_id == APPLICATION_ID && format > MIGRATIONS.len() as i32 {
+        return Err(CatalogError::UnsupportedFormat { path: path.to_owned(), found: format, known: MIGRATIONS.len() });
     }
     if application_id != APPLICATION_ID && !(empty && format == 0) {
-        return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
+        return Err(CatalogError::NotACatalog { path: path.to_owned(), application_id, format });
     }
-    keep_log_at_close(&connection, false).map_err(fail("choose settings"))?;
+    keep_wal_on_close(&connection, false).map_err(fail("choose settings"))?;
     configure(&connection).map_err(fail("choose settings"))?;
-    write_log_again(&connection, path)?;
+    rewrite_wal(&connection, path)?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
         tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");
     }
-    for (step, tables) in FORMATS.iter().enumerate().skip(format.max(0) as usize) {
+    for (step, tables) in MIGRATIONS.iter().enumerate().skip(format.max(0) as usize) {
         let next = step + 1;
         let sql = format!(
             "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"
@@ -112,19 +113,19 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     Ok(connection)
 }
 
-/// A transaction that changes nothing, and overwrites what a failed COMMIT has left in the write-ahead log: this pragma writes its
-/// page whatever it was.
-pub(super) fn void(connection: &Connection) -> rusqlite::Result<()> {
-    connection.pragma_update(None, "user_version", FORMATS.len() as i32)
+/// Commits a no-op transaction to overwrite the WAL frames of a failed COMMIT. Setting `user_version` writes its page
+/// even if the value is unchanged.
+pub(super) fn commit_noop(connection: &Connection) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "user_version", MIGRATIONS.len() as i32)
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
-    // As in the journal: statements are made once and not for every call.
+    // The query planner stability guarantee stops SQLite from re-preparing statements when bound values change.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
     connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(()))?;
     connection.pragma_update(None, "synchronous", "FULL")?;
-    // What is known of the values in a file goes with the file.
+    // Column bounds can contain erased values, so deleted catalog rows must be zeroed.
     connection.pragma_update_and_check(None, "secure_delete", true, |_| Ok(()))?;
     connection.pragma_update(None, "temp_store", "MEMORY")?;
     connection.pragma_update(None, "foreign_keys", false)?;

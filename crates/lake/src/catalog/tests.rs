@@ -1,18 +1,18 @@
-//! The catalog through its life: what was recorded is found again, and nothing overlaps.
+//! Catalog tests: persistence, offset range validation, trash and failed commits.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_faults::Call;
+use streamcast_faults::FaultyCall;
 use streamcast_table::data_file::DataFile;
 
 use super::*;
 
-fn file(root: &Path, start: i64, end: i64) -> NewFile {
+fn file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
     let path = root.join(format!("t/t/published/t/data/sealed/{start}-{end}.parquet"));
-    NewFile {
+    NewCatalogFile {
         file: DataFile {
             uri: format!("file://{}", path.display()),
             start,
@@ -24,29 +24,29 @@ fn file(root: &Path, start: i64, end: i64) -> NewFile {
             columns: Vec::new(),
         },
         path: Some(path),
-        tier: Tier::Sealed,
+        tier: FileOrigin::Sealed,
         local: true,
         published: false,
     }
 }
 
-/// A file that the table will have elsewhere.
-fn remote(root: &Path, start: i64, end: i64) -> NewFile {
+/// Returns a file with a local copy and a table URI in a bucket.
+fn bucket_file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
     let mut new = file(root, start, end);
     new.file.uri = format!("s3://bucket/t/t/data/sealed/{start}-{end}.parquet");
     new
 }
 
-fn open(root: &Path) -> (Catalog, LogId) {
-    let catalog = Catalog::open(root).expect("opens");
-    let log = ensure(&catalog, root, "a", "t");
+fn open(root: &Path) -> (FileCatalog, LogId) {
+    let catalog = FileCatalog::open(root).expect("opens");
+    let log = ensure_log(&catalog, root, "a", "t");
     (catalog, log.id)
 }
 
-/// A log of the stream `t` that has this id.
-fn ensure(catalog: &Catalog, root: &Path, stream_id: &str, name: &str) -> Arc<LogView> {
+/// Records a log of the stream named `t` with the given UUID.
+fn ensure_log(catalog: &FileCatalog, root: &Path, stream_id: &str, name: &str) -> Arc<LogView> {
     let location = format!("file://{}/t/{name}/published/{name}", root.display());
-    let log = NewLog { stream: "t", stream_id, name, location: &location, start_offset: 1 };
+    let log = LogRegistration { stream: "t", stream_id, name, location: &location, start_offset: 1 };
     catalog.ensure_log(&log).expect("recorded")
 }
 
@@ -55,15 +55,15 @@ fn ranges(view: &LogView) -> Vec<(i64, i64, bool, bool)> {
 }
 
 #[test]
-fn a_change_reads_only_its_own_files_again_and_shows_what_is_recorded() {
+fn update_reloads_only_changed_files_and_matches_database() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
-    let at = |start, end| remote(dir.path(), start, end);
+    let at = |start, end| bucket_file(dir.path(), start, end);
     let files: Vec<_> = (1..=9).map(|number| at(10 * number, 10 * number + 10)).collect();
     let mut before = catalog.append(log, &files).expect("recorded");
     let mut check = |after: Result<Arc<LogView>, CatalogError>| {
         let after = after.expect("changed");
-        assert_eq!(*after, catalog.lock().read("read", |connection| catalog.view(connection, log)).expect("read"));
+        assert_eq!(*after, catalog.lock().read("read", |connection| catalog.load_view(connection, log)).expect("read"));
         assert_ne!(after, before);
         for start in [10, 90] {
             let of = |view: &LogView| Arc::clone(view.file_at_or_above(start, |_| true).expect("there").1);
@@ -73,23 +73,23 @@ fn a_change_reads_only_its_own_files_again_and_shows_what_is_recorded() {
     };
     check(catalog.append(log, &[at(100, 105), at(105, 110)]));
     check(catalog.mark_published(log, &[50, 20, 30], 60));
-    check(catalog.recall(log, &[(50, at(50, 60).file)]));
-    check(catalog.leave_local(log, &[20, 30], 0));
+    check(catalog.mark_unpublished(log, &[(50, at(50, 60).file)]));
+    check(catalog.evict_local(log, &[20, 30], 0));
     check(catalog.replace(log, (40, 70), &[at(41, 69), at(69, 70)], 0));
     check(catalog.remove_files(log, &[30, 80]));
-    check(catalog.leave_out(log, 200));
+    check(catalog.skip_to_offset(log, 200));
 }
 
 #[test]
-fn files_and_watermarks_are_there_after_opening_again() {
+fn files_and_watermarks_survive_reopen() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
     let epoch = catalog.writer_epoch();
     let intent = file(dir.path(), 1, 6);
     let path = intent.path.clone().expect("local");
-    catalog.intend(log, Tier::Sealed, &path, (1, 6)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Sealed, &path, (1, 6)).expect("noted");
     let noted = &catalog.intents().expect("read")[0];
-    assert_eq!((noted.log, noted.tier, &noted.path, &noted.file), (log, Tier::Sealed, &path, &None));
+    assert_eq!((noted.log, noted.tier, &noted.path, &noted.file), (log, FileOrigin::Sealed, &path, &None));
     catalog.append(log, std::slice::from_ref(&intent)).expect("recorded");
     assert_eq!(catalog.intents().expect("read"), []);
     catalog.append(log, &[file(dir.path(), 8, 11)]).expect("recorded, after a hole");
@@ -105,31 +105,31 @@ fn files_and_watermarks_are_there_after_opening_again() {
     let view = catalog.find("t", "t").expect("there");
     assert_eq!((view.id, view.sealed_end, view.published_end), (log, 11, 6));
     assert_eq!(ranges(&view), [(1, 6, true, true), (8, 11, true, false)]);
-    assert!(matches!(catalog.find("t", "t-v2"), Err(CatalogError::NoLog { .. })));
+    assert!(matches!(catalog.find("t", "t-v2"), Err(CatalogError::LogNotFound { .. })));
     for (start, end) in [(5, 12), (10, 20), (11, 11), (12, 11)] {
         let error = catalog.append(log, &[file(dir.path(), start, end)]).expect_err("overlaps");
-        assert!(matches!(error, CatalogError::Misfit { .. }), "{error}");
+        assert!(matches!(error, CatalogError::InvalidFileRange { .. }), "{error}");
     }
     assert_eq!(catalog.logs("t"), [view]);
 }
 
 #[test]
-fn a_merged_file_takes_the_place_of_whole_files_and_what_is_left_waits_to_be_deleted() {
+fn replace_requires_whole_files_and_trashes_inputs() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
     for (start, end) in [(1, 5), (5, 9), (9, 13)] {
-        catalog.append(log, &[remote(dir.path(), start, end)]).expect("recorded");
+        catalog.append(log, &[bucket_file(dir.path(), start, end)]).expect("recorded");
     }
     catalog.mark_published(log, &[1], 5).expect("marked");
-    let merged = NewFile { tier: Tier::Compacted, published: true, ..remote(dir.path(), 1, 9) };
+    let merged = NewCatalogFile { tier: FileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
     let path = merged.path.clone().expect("local");
-    catalog.intend(log, Tier::Compacted, &path, (1, 9)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Compacted, &path, (1, 9)).expect("noted");
     catalog.describe_intent(&path, &merged.file).expect("described");
     assert_eq!(catalog.intents().expect("read")[0].file, Some(merged.file.clone()));
     for (start, end) in [(1, 8), (2, 9), (13, 20)] {
         let error =
-            catalog.replace(log, (start, end), &[remote(dir.path(), start, end)], 0).expect_err("no whole files");
-        assert!(matches!(error, CatalogError::Misfit { .. }), "{error}");
+            catalog.replace(log, (start, end), &[bucket_file(dir.path(), start, end)], 0).expect_err("no whole files");
+        assert!(matches!(error, CatalogError::InvalidFileRange { .. }), "{error}");
     }
     let range = (merged.file.start, merged.file.end);
     let view = catalog.replace(log, range, &[merged], 1).expect("replaced");
@@ -140,30 +140,30 @@ fn a_merged_file_takes_the_place_of_whole_files_and_what_is_left_waits_to_be_del
         |start, end| format!("file://{}/t/t/published/t/data/sealed/{start}-{end}.parquet", dir.path().display());
     assert_eq!(due, [local(1, 5), local(5, 9)]);
     assert_eq!(catalog.trash_of(log).expect("read").len(), 2);
-    catalog.forget_trash(&due[0]).expect("forgotten");
+    catalog.remove_from_trash(&due[0]).expect("forgotten");
     assert_eq!(catalog.due_trash(10).expect("read").len(), 1);
-    // The second is by a clock that was a day ahead.
+    // The second deadline simulates a clock that ran a day ahead.
     for (seconds, is_due) in [(60, false), (86_460, true)] {
-        let trash = Trash { uri: due[1].clone(), log };
-        catalog.discard(&trash, streamcast_sys::telemetry::now_us() + seconds * 1_000_000).expect("noted");
+        let trash = TrashEntry { uri: due[1].clone(), log };
+        catalog.add_to_trash(&trash, streamcast_sys::telemetry::now_us() + seconds * 1_000_000).expect("noted");
         assert_eq!(catalog.due_trash(10).expect("read").contains(&trash), is_due);
     }
 }
 
 #[test]
-fn only_published_files_leave_the_local_tier_and_shared_ones_stay_on_disk() {
+fn eviction_skips_unpublished_files_and_keeps_table_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
     catalog
-        .append(log, &[remote(dir.path(), 1, 5), file(dir.path(), 5, 9), file(dir.path(), 9, 13)])
+        .append(log, &[bucket_file(dir.path(), 1, 5), file(dir.path(), 5, 9), file(dir.path(), 9, 13)])
         .expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
-    let view = catalog.leave_local(log, &[1, 5, 9], 1).expect("evicted");
+    let view = catalog.evict_local(log, &[1, 5, 9], 1).expect("evicted");
     assert_eq!(ranges(&view), [(1, 5, false, true), (5, 9, false, true), (9, 13, true, false)]);
     assert_eq!(view.files[0].path, None);
-    assert!(view.files[1].is_shared());
+    assert!(view.files[1].is_in_local_table());
     assert_eq!(catalog.due_trash(10).expect("read").len(), 1);
-    let readable = |file: &SealedFile| file.local;
+    let readable = |file: &CatalogFile| file.local;
     assert_eq!(view.file_at_or_above(1, readable).map(|(index, _)| index), Some(2));
     assert_eq!(view.file_at_or_above(6, |_| true).map(|(index, _)| index), Some(1));
     assert_eq!(view.file_at_or_above(13, |_| true), None);
@@ -172,38 +172,41 @@ fn only_published_files_leave_the_local_tier_and_shared_ones_stay_on_disk() {
 }
 
 #[test]
-fn a_stream_has_nothing_of_another_that_had_its_name() {
+fn reused_stream_name_starts_with_empty_state() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
-    let copy = remote(dir.path(), 1, 5);
+    let copy = bucket_file(dir.path(), 1, 5);
     catalog.append(log, &[copy.clone(), file(dir.path(), 5, 9)]).expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
     let intent = dir.path().join("x.parquet");
-    catalog.intend(log, Tier::Sealed, &intent, (9, 10)).expect("noted");
-    catalog.condemn(log, 7, &["file:///gone.parquet".to_owned()]).expect("noted");
-    ensure(&catalog, dir.path(), "a", "t-v2");
+    catalog.record_intent(log, FileOrigin::Sealed, &intent, (9, 10)).expect("noted");
+    catalog.record_condemned(log, 7, &["file:///gone.parquet".to_owned()]).expect("noted");
+    ensure_log(&catalog, dir.path(), "a", "t-v2");
 
-    let next = ensure(&catalog, dir.path(), "b", "t");
+    let next = ensure_log(&catalog, dir.path(), "b", "t");
     assert_eq!((next.start_offset, next.sealed_end, next.published_end, next.files.len()), (1, 1, 1, 0));
     assert_eq!(catalog.logs("t"), std::slice::from_ref(&next));
     assert_eq!(catalog.intents().expect("read"), []);
-    assert_eq!((catalog.rewritten_through(log).expect("read"), catalog.condemned(log).expect("read").len()), (None, 0));
-    // The table's own files are its own business.
+    assert_eq!(
+        (catalog.rewritten_through(log).expect("read"), catalog.condemned_files(log).expect("read").len()),
+        (None, 0)
+    );
+    // Only local copies move to the trash; files that belong to the old Iceberg table are left alone.
     let due = catalog.due_trash(10).expect("read");
     let left: Vec<_> = due.iter().map(|trash| trash.uri.clone()).collect();
     assert_eq!(left, [format!("file://{}", copy.path.as_deref().expect("local").display())]);
     catalog.append(next.id, &[copy]).expect("taken up again");
     assert_eq!(catalog.due_trash(10).expect("read"), []);
     drop(catalog);
-    let catalog = Catalog::open(dir.path()).expect("opens");
+    let catalog = FileCatalog::open(dir.path()).expect("opens");
     assert_eq!(catalog.logs("t").iter().map(|log| log.id).collect::<Vec<_>>(), [next.id]);
 }
 
 #[test]
-fn a_catalog_from_before_streams_had_ids_in_it_keeps_its_files() {
+fn migration_to_stream_ids_keeps_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
-    ensure(&catalog, dir.path(), "a", "t-v2");
+    ensure_log(&catalog, dir.path(), "a", "t-v2");
     catalog.append(log, &[file(dir.path(), 1, 5)]).expect("recorded");
     drop(catalog);
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
@@ -212,25 +215,25 @@ fn a_catalog_from_before_streams_had_ids_in_it_keeps_its_files() {
     let (catalog, log) = open(dir.path());
     assert_eq!(catalog.log(log).expect("there").files.len(), 1);
     assert!(catalog.logs("t").iter().all(|log| log.stream_id.as_deref() == Some("a")));
-    assert_eq!(ensure(&catalog, dir.path(), "b", "t").files.len(), 0);
+    assert_eq!(ensure_log(&catalog, dir.path(), "b", "t").files.len(), 0);
     assert_eq!(catalog.logs("t").len(), 1);
 }
 
 #[test]
-fn what_a_table_has_lost_waits_for_it_again() {
+fn mark_unpublished_rewinds_published_offset() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
     let files = [file(dir.path(), 1, 5), file(dir.path(), 5, 9)];
     catalog.append(log, &files).expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
     assert_eq!(catalog.data_files(log, &[5]).expect("read"), []);
-    let view = catalog.recall(log, &[(5, files[1].file.clone())]).expect("recalled");
+    let view = catalog.mark_unpublished(log, &[(5, files[1].file.clone())]).expect("recalled");
     assert_eq!((ranges(&view), view.published_end), (vec![(1, 5, true, true), (5, 9, true, false)], 5));
     assert_eq!(catalog.data_files(log, &[5]).expect("read"), [files[1].file.clone()]);
 }
 
 #[test]
-fn a_moved_root_keeps_its_files() {
+fn moved_data_root_keeps_its_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     std::fs::create_dir(&old).expect("made");
@@ -243,7 +246,7 @@ fn a_moved_root_keeps_its_files() {
     assert_eq!(view.files[0].path, Some(new.join("t/t/published/t/data/sealed/1-5.parquet")));
     assert!(view.location.contains("/new/"), "{}", view.location);
     let outside = PathBuf::from("/elsewhere/x.parquet");
-    catalog.intend(log, Tier::Sealed, &outside, (5, 6)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Sealed, &outside, (5, 6)).expect("noted");
     assert_eq!(catalog.intents().expect("read")[0].path, outside);
 }
 
@@ -254,70 +257,70 @@ fn ten_thousand_files_open_within_a_second() {
     let files: Vec<_> = (0..10_000).map(|index| file(dir.path(), index * 10 + 1, index * 10 + 11)).collect();
     catalog.append(log, &files).expect("recorded");
     drop(catalog);
-    let before = computed();
-    let catalog = Catalog::open(dir.path()).expect("opens");
-    let took = computed() - before;
+    let before = thread_cpu_time();
+    let catalog = FileCatalog::open(dir.path()).expect("opens");
+    let took = thread_cpu_time() - before;
     assert_eq!(catalog.log(log).expect("there").files.len(), 10_000);
     assert!(took < Duration::from_secs(1), "{took:?}");
 }
 
-/// For how long this thread has had a core: what others do with the machine meanwhile does not count.
-fn computed() -> Duration {
+/// CPU time of this thread, which is unaffected by other load on the machine.
+fn thread_cpu_time() -> Duration {
     let line = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a line");
     Duration::from_nanos(line.split(' ').next().and_then(|first| first.parse().ok()).expect("nanoseconds"))
 }
 
 #[test]
-fn another_database_is_refused() {
+fn foreign_database_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.execute_batch("CREATE TABLE x (y)").expect("made");
-    assert!(matches!(Catalog::open(dir.path()), Err(CatalogError::Foreign { .. })));
+    assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::NotACatalog { .. })));
 }
 
 #[test]
-fn so_is_that_of_a_later_version() {
+fn newer_format_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    drop(Catalog::open(dir.path()).expect("made"));
+    drop(FileCatalog::open(dir.path()).expect("made"));
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.pragma_update(None, "user_version", 99).expect("set");
-    assert!(matches!(Catalog::open(dir.path()), Err(CatalogError::Later { found: 99, .. })));
+    assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::UnsupportedFormat { found: 99, .. })));
 }
 
-/// The offsets of the files of the log, as a process would find them that starts after this one was killed.
-fn found_after_a_kill(root: &Path, log: LogId) -> Vec<(i64, i64)> {
+/// Returns the log's file ranges as a new process would see them if this one were killed now.
+fn ranges_after_crash(root: &Path, log: LogId) -> Vec<(i64, i64)> {
     let copy = tempfile::tempdir().expect("a directory");
     for name in [CATALOG_FILE, "lake.db-wal"] {
         std::fs::copy(root.join(name), copy.path().join(name)).expect("copied");
     }
-    let view = Catalog::open(copy.path()).expect("opens").log(log).expect("there");
+    let view = FileCatalog::open(copy.path()).expect("opens").log(log).expect("there");
     view.files.iter().map(|file| (file.start, file.end)).collect()
 }
 
 #[test]
-fn a_change_whose_sync_failed_does_not_come_back() {
+fn commit_with_failed_sync_is_not_recovered() {
     let dir = tempfile::tempdir().expect("a directory");
     let (root, (catalog, log)) = (dir.path(), open(dir.path()));
     catalog.append(log, &[file(root, 1, 5), file(root, 5, 9)]).expect("recorded");
-    let _fault = streamcast_faults::arm(Call::Sync, &root.join("lake.db-wal"), libc::EIO, 1);
+    let _fault = streamcast_faults::inject_fault(FaultyCall::Sync, &root.join("lake.db-wal"), libc::EIO, 1);
     assert!(matches!(catalog.replace(log, (1, 9), &[file(root, 1, 9)], 0), Err(CatalogError::Sql { .. })));
-    assert_eq!(found_after_a_kill(root, log), [(1, 5), (5, 9)]);
+    assert_eq!(ranges_after_crash(root, log), [(1, 5), (5, 9)]);
 }
 
 #[test]
-fn nobody_is_answered_while_a_failed_change_may_come_back() {
+fn reads_fail_while_a_commit_is_in_doubt() {
     let dir = tempfile::tempdir().expect("a directory");
     let (root, (catalog, log)) = (dir.path(), open(dir.path()));
     let (wal, merged) = (root.join("lake.db-wal"), [file(root, 1, 9)]);
     catalog.append(log, &[file(root, 1, 5), file(root, 5, 9)]).expect("recorded");
-    // Writes fail from the sync on: attempts tell how many come before.
+    // Find the number of writes that precede the sync, so that all writes after the sync fail.
     let spared = (0..100).find(|spared| {
-        let writes = streamcast_faults::arm_after(*spared, Call::Write, &wal, libc::EIO, usize::MAX);
-        let sync = streamcast_faults::arm(Call::Sync, &wal, libc::EIO, 1);
+        let writes = streamcast_faults::inject_fault_after(*spared, FaultyCall::Write, &wal, libc::EIO, usize::MAX);
+        let sync = streamcast_faults::inject_fault(FaultyCall::Sync, &wal, libc::EIO, 1);
         let replaced = catalog.replace(log, (1, 9), &merged, 0);
         assert!(replaced.is_err());
-        if sync.has_struck() && found_after_a_kill(root, log) == [(1, 9)] {
-            assert!(matches!(replaced, Err(CatalogError::Unsure { .. })));
+        if sync.is_exhausted() && ranges_after_crash(root, log) == [(1, 9)] {
+            assert!(matches!(replaced, Err(CatalogError::CommitInDoubt { .. })));
             assert!(
                 catalog.intents().is_err() && catalog.due_trash(1).is_err() && catalog.data_files(log, &[1]).is_err()
             );
@@ -329,17 +332,17 @@ fn nobody_is_answered_while_a_failed_change_may_come_back() {
     });
     assert!(spared.is_some());
     assert_eq!(catalog.data_files(log, &[1, 5]).expect("the disk is well again").len(), 2);
-    assert_eq!(found_after_a_kill(root, log), [(1, 5), (5, 9)]);
+    assert_eq!(ranges_after_crash(root, log), [(1, 5), (5, 9)]);
 }
 
 #[test]
-fn room_is_kept_for_the_log_also_after_it_was_emptied() {
+fn wal_space_is_reserved_again_after_truncation() {
     let dir = tempfile::tempdir().expect("a directory");
     let other = tempfile::tempfile_in(dir.path()).expect("a file");
     let can_keep = rustix::fs::fallocate(other, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 1).is_ok();
     let (catalog, _) = open(dir.path());
     let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("there");
-    assert_eq!(log().blocks() * 512 >= database::LOG_ROOM_BYTES, can_keep);
-    assert!(catalog.empty_log().expect("emptied"));
-    assert_eq!((log().len(), log().blocks() * 512 >= database::LOG_ROOM_BYTES), (0, can_keep));
+    assert_eq!(log().blocks() * 512 >= database::WAL_RESERVE_BYTES, can_keep);
+    assert!(catalog.truncate_wal().expect("emptied"));
+    assert_eq!((log().len(), log().blocks() * 512 >= database::WAL_RESERVE_BYTES), (0, can_keep));
 }

@@ -1,27 +1,27 @@
-//! A log's files at one moment.
+//! Immutable snapshot of a log's Parquet files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The number of a log in the catalog.
+/// Primary key of a log in the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogId(pub i64);
 
-/// Where a file came from; names its directory below `data/`.
+/// Operation that produced a Parquet file. Determines the file's subdirectory of `data/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tier {
-    /// Rows of the journal.
+pub enum FileOrigin {
+    /// Written from journal rows by a seal.
     Sealed,
-    /// Other files.
+    /// Written from other Parquet files by a compaction or a purge.
     Compacted,
-    /// A bulk load.
+    /// Written by a bulk load.
     Ingested,
 }
 
-impl Tier {
-    /// The directory's name.
+impl FileOrigin {
+    /// Returns the subdirectory name, which is also the value stored in the catalog.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Sealed => "sealed",
             Self::Compacted => "compacted",
@@ -29,9 +29,9 @@ impl Tier {
         }
     }
 
-    /// The inverse of [`Tier::as_str`]; anything unknown counts as a bulk load.
+    /// Inverse of [`FileOrigin::as_str`]. Unknown text maps to [`FileOrigin::Ingested`].
     #[must_use]
-    pub fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         match text {
             "sealed" => Self::Sealed,
             "compacted" => Self::Compacted,
@@ -40,91 +40,92 @@ impl Tier {
     }
 }
 
-/// One file.
+/// Catalog entry of one Parquet file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealedFile {
-    /// The offset of its first row.
+pub struct CatalogFile {
+    /// Offset of the file's first row.
     pub start: i64,
-    /// The offset after its last row.
+    /// Offset after the file's last row.
     pub end: i64,
-    /// How many rows it has.
+    /// Number of rows. Less than `end - start` if the range has holes.
     pub rows: u64,
-    /// Its size in bytes.
+    /// File size in bytes.
     pub size_bytes: u64,
-    /// The lowest and the highest stamp in it, in microseconds.
+    /// Minimum and maximum row timestamp, in Unix microseconds.
     pub ts_us: (i64, i64),
-    /// Where the table has it, or will have it.
+    /// URI under which the Iceberg table references the file, or will once it is published.
     pub uri: String,
-    /// Where it is on this machine, as an absolute path; `None` if only the table's store has it.
+    /// Absolute local path, or `None` if the file exists only in the table's store.
     pub path: Option<PathBuf>,
-    /// Whether a replay reads it as part of the local tier (docs/storage.md).
+    /// Whether the file is in the local tier, which replays read by default.
     pub local: bool,
-    /// Whether the table has it.
+    /// Whether the file is committed to the Iceberg table.
     pub published: bool,
-    /// Where it came from.
-    pub tier: Tier,
-    /// When it was recorded, in microseconds.
+    /// Operation that produced the file.
+    pub tier: FileOrigin,
+    /// Time at which the entry was recorded, in Unix microseconds.
     pub created_us: i64,
 }
 
-impl SealedFile {
-    /// Whether the file that is read here and the one that the table names are the same. A table on this machine has no copies.
-    /// Their names do not tell: behind a link to a data root that was moved, one file has two.
+impl CatalogFile {
+    /// Whether the local file is the Iceberg table's own data file rather than a copy of an object in a bucket.
+    ///
+    /// Decided by URI scheme, not by comparing paths: a symlink to a moved data root gives one file two paths.
     #[must_use]
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_in_local_table(&self) -> bool {
         self.path.is_some() && self.uri.starts_with("file://")
     }
 }
 
-/// A log and its files, as they were after some change.
+/// Immutable snapshot of a log's offsets and Parquet files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogView {
-    /// Its number.
+    /// Primary key of the log in the catalog.
     pub id: LogId,
-    /// The stream.
+    /// Name of the stream.
     pub stream: String,
-    /// The UUID of the stream; `None` if it was recorded before that was.
+    /// UUID of the stream, or `None` if the log was recorded before the catalog stored UUIDs.
     pub stream_id: Option<String>,
-    /// Its name.
+    /// Name of the log.
     pub name: String,
-    /// Where its table is: the published prefix and the name.
+    /// URI of the log's Iceberg table: `<published prefix>/<log name>`.
     pub location: String,
-    /// The first offset it may hold.
+    /// Lowest offset the log may contain.
     pub start_offset: i64,
-    /// Everything before this offset is in files, or was before it was deleted for its age.
+    /// All rows below this offset have been sealed into Parquet files. Retention may have deleted some since.
     pub sealed_end: i64,
-    /// Everything before this offset is in the table, or was.
+    /// All rows below this offset have been committed to the Iceberg table. Retention may have deleted some since.
     pub published_end: i64,
-    /// The files, by offset. They do not overlap.
-    pub files: Vec<Arc<SealedFile>>,
+    /// Parquet files in offset order, without overlaps.
+    pub files: Vec<Arc<CatalogFile>>,
 }
 
 impl LogView {
-    /// Whether it is a log of the stream with this UUID, and not of another one that had the name.
+    /// Whether the log belongs to the stream with this UUID. A log without a recorded UUID matches any stream.
     #[must_use]
-    pub fn is_of(&self, stream_id: &str) -> bool {
+    pub(crate) fn belongs_to(&self, stream_id: &str) -> bool {
         self.stream_id.as_deref().is_none_or(|own| own == stream_id)
     }
 
-    /// The first file that reaches `offset` or begins above it, among those for which `readable` holds.
-    pub fn file_at_or_above(
+    /// Returns the first `readable` file that contains `offset` or starts above it, with its index in `files`.
+    pub(crate) fn file_at_or_above(
         &self,
         offset: i64,
-        readable: impl Fn(&SealedFile) -> bool,
-    ) -> Option<(usize, &Arc<SealedFile>)> {
+        readable: impl Fn(&CatalogFile) -> bool,
+    ) -> Option<(usize, &Arc<CatalogFile>)> {
         let first = self.files.partition_point(|file| file.end <= offset);
         self.files.iter().enumerate().skip(first).find(|(_, file)| readable(file))
     }
 
-    /// Rows in all files.
+    /// Total number of rows in the log's files.
     #[must_use]
-    pub fn rows(&self) -> u64 {
+    pub(crate) fn rows(&self) -> u64 {
         self.files.iter().map(|file| file.rows).sum()
     }
 
-    /// Bytes of all files.
+    /// Total size of the log's files, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.size_bytes).sum()
     }
 }

@@ -1,5 +1,7 @@
-//! Whose a directory for tables is, and where in it that stream has a copy of its documents. The copy is not under the names that it has
-//! in a bucket: the directory may be that of a data root, which has its own documents there.
+//! The directory claim: a `.claim` file that records which stream owns a local table directory outside the data root.
+//!
+//! The claim also locates that stream's metadata copy. On disk the copy has its own subdirectory, unlike in a bucket,
+//! because the table directory may be inside another data root that keeps its primary metadata there.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,170 +9,181 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use streamcast_proto::schema::json;
 use streamcast_proto::stream::record::StreamRecord;
-use streamcast_sys::disk::remove_for_good;
+use streamcast_sys::disk::remove_durable;
 use streamcast_table::owner::host_name;
-use streamcast_table::store::{Lock, check_mounted, put_file_if_absent};
+use streamcast_table::store::{StoreLock, check_mounted, put_file_if_absent};
 
-use super::commit::Documents;
+use super::commit::MetadataStore;
 use super::files;
-use super::model::Document;
-use super::place::lies_in;
-use super::uri::local_path;
-use crate::error::LakeError;
+use super::model::StreamMetadata;
+use super::place::is_inside;
+use super::uri::file_uri_to_path;
+use crate::error::MetadataError;
 
-/// The file in `PREFIX/NAME`. No log is called like it.
-const FILE: &str = ".claim";
+/// Name of the claim file in `<prefix>/<stream>`. It cannot collide with a log name.
+const CLAIM_FILE: &str = ".claim";
 
-/// The stream that has a directory. Only its UUID counts: data roots are moved, and others take their paths.
+/// Contents of the `.claim` file. Ownership is decided by `stream_id` alone, because data roots move and paths are
+/// reused.
 #[derive(Debug, Deserialize)]
-struct Claim {
+struct DirectoryClaim {
     stream_id: String,
-    /// Where it was then, for whoever is refused.
+    /// Host on which the claim was made. With `data_root`, used only in error messages.
     host: String,
     data_root: PathBuf,
 }
 
-fn read(path: &Path) -> Result<Option<Claim>, LakeError> {
-    let damaged = |error| LakeError::Damaged {
+fn read_claim(path: &Path) -> Result<Option<DirectoryClaim>, MetadataError> {
+    let corrupt = |error| MetadataError::Corrupt {
         path: path.to_owned(),
-        what: format!("it names no stream, and can be deleted if none publishes here ({error})"),
+        reason: format!("it names no stream, and can be deleted if none publishes here ({error})"),
     };
-    files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(damaged)).transpose()
+    files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(corrupt)).transpose()
 }
 
-/// Where the stream with `stream_id` has the copy of its documents. What a stream that was given up has left is never taken for it.
-pub(super) fn copy_in(directory: &Path, stream_id: &str) -> PathBuf {
-    directory.join(format!("{}{}", files::COPY, stream_id.replace('/', "-")))
+/// Returns the directory of a stream's local metadata copy. The name includes the UUID, so the leftovers of an earlier
+/// stream are never mistaken for it.
+pub(super) fn metadata_copy_dir(directory: &Path, stream_id: &str) -> PathBuf {
+    directory.join(format!("{}{}", files::COPY_DIR_PREFIX, stream_id.replace('/', "-")))
 }
 
-/// The same of the stream that has claimed `directory`, if one has.
-pub(super) fn claimants_copy(directory: &Path) -> Result<Option<PathBuf>, LakeError> {
-    match read(&directory.join(FILE)) {
-        Err(LakeError::Damaged { .. }) => Ok(None),
-        claim => Ok(claim?.map(|claim| copy_in(directory, &claim.stream_id))),
+/// Returns the metadata copy directory of the stream that has claimed `directory`, or `None` without a valid claim.
+pub(super) fn claimant_copy_dir(directory: &Path) -> Result<Option<PathBuf>, MetadataError> {
+    match read_claim(&directory.join(CLAIM_FILE)) {
+        Err(MetadataError::Corrupt { .. }) => Ok(None),
+        claim_json => Ok(claim_json?.map(|claim_json| metadata_copy_dir(directory, &claim_json.stream_id))),
     }
 }
 
-/// Refuses the `directory` of a stream if another one than that with `stream_id` has claimed it.
-pub(super) fn check_claim(directory: &Path, stream: &str, stream_id: Option<&str>) -> Result<(), LakeError> {
-    let path = directory.join(FILE);
-    match read(&path)?.filter(|found| Some(found.stream_id.as_str()) != stream_id) {
-        Some(Claim { host, data_root, .. }) => {
-            Err(LakeError::Claimed { stream: stream.to_owned(), path, host, data_root })
+/// Fails if `directory` is claimed by a stream whose UUID is not `stream_id`.
+pub(super) fn check_claim(directory: &Path, stream: &str, stream_id: Option<&str>) -> Result<(), MetadataError> {
+    let path = directory.join(CLAIM_FILE);
+    match read_claim(&path)?.filter(|found| Some(found.stream_id.as_str()) != stream_id) {
+        Some(DirectoryClaim { host, data_root, .. }) => {
+            Err(MetadataError::DirectoryClaimed { stream: stream.to_owned(), path, host, data_root })
         }
         None => Ok(()),
     }
 }
 
-/// Whether a stream has claimed its directory below `published`, or nobody can tell. Under another UUID it would be refused there.
+/// Whether the stream holds the claim on its table directory under `published`, or the claim is unreadable.
+///
+/// If so, the stream must keep its UUID: a stream with a new UUID would be rejected by the claim.
 #[must_use]
-pub fn may_have_claimed(stream: &StreamRecord, published: &str) -> bool {
-    let Some(prefix) = local_path(published) else { return false };
-    read(&prefix.join(&stream.name).join(FILE))
+pub fn may_own_directory_claim(stream: &StreamRecord, published: &str) -> bool {
+    let Some(prefix) = file_uri_to_path(published) else { return false };
+    read_claim(&prefix.join(&stream.name).join(CLAIM_FILE))
         .map_or(true, |found| found.is_some_and(|found| found.stream_id == stream.stream_id))
 }
 
-impl Documents {
-    /// Claims the directory of the tables of `document`, if it is on disk. Of streams that do so at the same time, one succeeds.
+impl MetadataStore {
+    /// Claims the stream's table directory if it is local and outside the data root. Among concurrent claimants exactly
+    /// one succeeds.
     ///
     /// # Errors
-    /// [`LakeError::Claimed`], [`LakeError::Deleted`], or when the claim cannot be read or written.
-    pub(super) async fn claim_directory(&self, document: &Document) -> Result<(), LakeError> {
+    /// [`MetadataError::DirectoryClaimed`], [`MetadataError::DeletedByNewOwner`], or an I/O error on the claim file.
+    pub(super) async fn claim_directory(&self, document: &StreamMetadata) -> Result<(), MetadataError> {
         let Some(directory) = document.directory_to_claim(&self.root) else { return Ok(()) };
-        let path = directory.join(FILE);
+        let path = directory.join(CLAIM_FILE);
         if !path.exists() {
             self.check_not_deleted(document).await?;
-            put_file_if_absent(&path, document.claim(&self.root).as_bytes())?;
+            put_file_if_absent(&path, document.claim_json(&self.root).as_bytes())?;
         }
         check_claim(&directory, &self.stream, Some(&document.stream_id))
     }
 }
 
-impl Document {
-    /// Keeps a deletion and a restore of the stream apart; `None` unless it has a directory to claim. On disk a restore goes on
-    /// with what a deletion has left, so that must not be at work. The lock goes with the claim: a deletion deletes that last, and a
-    /// restore replaces it when it has all tables.
+impl StreamMetadata {
+    /// Locks the claim file to serialize a deletion and a restore of the stream. Returns `None` if the stream needs no
+    /// claim.
+    ///
+    /// A restore of local tables reuses whatever a deletion has left, so the two must not overlap. The lock ends with
+    /// the file: a deletion removes the claim last, and a restore replaces it after taking over all tables.
     ///
     /// # Errors
-    /// When the claim cannot be opened, or the other takes too long.
-    pub(crate) async fn lock_claim(&self, root: &Path) -> Result<Option<Lock>, LakeError> {
+    /// Fails if the claim file cannot be opened or the lock times out.
+    pub(crate) async fn lock_claim(&self, root: &Path) -> Result<Option<StoreLock>, MetadataError> {
         let Some(directory) = self.directory_to_claim(root) else { return Ok(None) };
-        Ok(Some(Lock::of_file(directory.join(FILE)).await?))
+        Ok(Some(StoreLock::on_existing_file(directory.join(CLAIM_FILE)).await?))
     }
 
-    /// Claims the directory of its tables whoever has it, with no moment in which nobody has.
+    /// Atomically replaces the claim on the table directory, whichever stream holds it.
     ///
     /// # Errors
-    /// When the claim cannot be written.
-    pub(crate) fn take_directory(&self, root: &Path) -> Result<(), LakeError> {
-        let write = |directory: PathBuf| files::write(&directory.join(FILE), self.claim(root).as_bytes());
+    /// Fails if the claim file cannot be written.
+    pub(crate) fn overwrite_claim(&self, root: &Path) -> Result<(), MetadataError> {
+        let write = |directory: PathBuf| files::write(&directory.join(CLAIM_FILE), self.claim_json(root).as_bytes());
         self.directory_to_claim(root).map_or(Ok(()), write)
     }
 
-    fn claim(&self, root: &Path) -> String {
+    fn claim_json(&self, root: &Path) -> String {
         serde_json::json!({"stream_id": self.stream_id, "host": host_name(), "data_root": root.to_string_lossy()})
             .to_string()
     }
 
-    /// Where the data root `root` is to write the copy of the documents, if that is on disk. Nobody would find one without the claim.
+    /// Returns the directory in which to write the local metadata copy. Returns `None` without a claim, since the copy
+    /// is found only through the claim.
     ///
     /// # Errors
-    /// When the disk is away, or the directory another stream's.
-    pub(super) fn copy_on_disk(&self, root: &Path) -> Result<Option<PathBuf>, LakeError> {
+    /// Fails if the volume is not mounted or another stream has claimed the directory.
+    pub(super) fn local_copy_dir(&self, root: &Path) -> Result<Option<PathBuf>, MetadataError> {
         let Some(directory) = self.directory_to_claim(root) else { return Ok(None) };
         if self.has_directory {
             check_mounted(&directory)?;
         }
-        let copy = claimants_copy(&directory)?;
-        if copy.as_ref().is_some_and(|copy| *copy != copy_in(&directory, &self.stream_id)) {
+        let copy = claimant_copy_dir(&directory)?;
+        if copy.as_ref().is_some_and(|copy| *copy != metadata_copy_dir(&directory, &self.stream_id)) {
             check_claim(&directory, &self.stream, Some(&self.stream_id))?;
         }
         Ok(copy)
     }
 
-    /// Whether it has a copy beside its tables: these are in a bucket, or in a directory that is none of the data root `root`'s own.
+    /// Whether the stream keeps a metadata copy next to its tables, which is the case if they are in a bucket or
+    /// outside its directory in the data root `root`.
     #[must_use]
     pub fn has_copy(&self, root: &Path) -> bool {
         self.bucket_prefix().is_some() || self.directory_to_claim(root).is_some()
     }
 
-    /// Whether another stream has claimed it. Fails where the claim cannot be read.
-    pub(crate) fn has_lost_directory(&self, root: &Path) -> Result<bool, LakeError> {
+    /// Whether another stream has claimed this stream's table directory. Fails if the claim cannot be read.
+    pub(crate) fn is_claimed_by_other(&self, root: &Path) -> Result<bool, MetadataError> {
         let check = |directory: PathBuf| check_claim(&directory, &self.stream, Some(&self.stream_id));
         match self.directory_to_claim(root).map(check) {
-            Some(Err(error @ LakeError::Io { .. })) => Err(error),
-            checked => Ok(matches!(checked, Some(Err(LakeError::Claimed { .. })))),
+            Some(Err(error @ MetadataError::Io { .. })) => Err(error),
+            checked => Ok(matches!(checked, Some(Err(MetadataError::DirectoryClaimed { .. })))),
         }
     }
 
-    /// Whether the directory of its tables has a claim that makes no sense. Fails where that cannot be read.
-    pub(super) fn has_damaged_claim(&self) -> Result<bool, LakeError> {
-        match self.chosen_directory().map(|directory| read(&directory.join(FILE))).transpose() {
-            Err(LakeError::Damaged { .. }) => Ok(true),
-            claim => claim.map(|_| false),
+    /// Whether the claim file of the table directory is corrupt. Fails on an I/O error.
+    pub(super) fn has_corrupt_claim(&self) -> Result<bool, MetadataError> {
+        match self.external_directory().map(|directory| read_claim(&directory.join(CLAIM_FILE))).transpose() {
+            Err(MetadataError::Corrupt { .. }) => Ok(true),
+            claim_json => claim_json.map(|_| false),
         }
     }
 
-    /// Within the stream's own directory the documents tell.
+    /// Returns the table directory if it needs a claim. Tables inside the stream's directory in the data root need
+    /// none, because the primary metadata identifies their owner.
     fn directory_to_claim(&self, root: &Path) -> Option<PathBuf> {
-        let is_at_home = self.tables().all(|(prefix, _)| lies_in(prefix, root, &self.stream));
-        self.chosen_directory().filter(|_| !is_at_home)
+        let is_in_data_root = self.tables().all(|(prefix, _)| is_inside(prefix, root, &self.stream));
+        self.external_directory().filter(|_| !is_in_data_root)
     }
 
-    /// Takes the copy of the documents from the directory of the stream's tables, and then the claim, if `gives_up` the UUID that it has.
+    /// Deletes the local metadata copy, then deletes the claim if `should_release` accepts the claimant's UUID. An
+    /// unreadable claim is left in place.
     ///
     /// # Errors
-    /// When they cannot be deleted. A claim that cannot be read stays.
-    pub(crate) fn release_directory(&self, gives_up: impl FnOnce(&str) -> bool) -> Result<(), LakeError> {
-        let Some(directory) = self.chosen_directory() else { return Ok(()) };
-        let (copy, path) = (copy_in(&directory, &self.stream_id), directory.join(FILE));
-        remove_for_good(&copy, fs::remove_dir_all).map_err(|source| LakeError::Io {
+    /// Fails if a file cannot be deleted.
+    pub(crate) fn release_claim(&self, should_release: impl FnOnce(&str) -> bool) -> Result<(), MetadataError> {
+        let Some(directory) = self.external_directory() else { return Ok(()) };
+        let (copy, path) = (metadata_copy_dir(&directory, &self.stream_id), directory.join(CLAIM_FILE));
+        remove_durable(&copy, fs::remove_dir_all).map_err(|source| MetadataError::Io {
             action: "delete",
             path: copy.clone(),
             source,
         })?;
-        match read(&path) {
-            Ok(Some(found)) if gives_up(&found.stream_id) => files::delete(&path),
+        match read_claim(&path) {
+            Ok(Some(found)) if should_release(&found.stream_id) => files::delete(&path),
             _ => Ok(()),
         }
     }

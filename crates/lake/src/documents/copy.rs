@@ -1,129 +1,146 @@
-//! Reading the copy of a stream's documents that lies beside its tables. It outlives the data root, and tells one that was put back
-//! from a backup what has happened since.
+//! Detects a stale data root by comparing its metadata with the copy next to the tables. The copy survives the loss of
+//! the data root and records what happened after a backup was taken.
 
 use std::path::Path;
 
-use super::claim::{claimants_copy, copy_in};
-use super::commit::{Current, Documents, check_owner};
+use super::claim::{claimant_copy_dir, metadata_copy_dir};
+use super::commit::{MetadataStore, MetadataVersion, check_owner};
 use super::files;
-use super::model::Document;
+use super::model::StreamMetadata;
 use super::place::has_table;
-use crate::error::LakeError;
+use crate::error::MetadataError;
 
-/// What the place of a stream's tables says about the document of a data root.
+/// Result of comparing a data root's stream metadata with the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// Nothing against it.
-    Current,
-    /// The log that takes rows here is over.
-    Ended,
-    /// It knows of an erasure at this offset, which is still to be given out here.
-    Erased(i64),
-    /// Rows are kept for another time: so many microseconds, or for ever.
-    Retained(Option<i64>),
+pub enum MetadataStaleness {
+    /// The copy shows no change that the data root lacks.
+    UpToDate,
+    /// The copy shows that the data root's live log was migrated or retired.
+    LogEnded,
+    /// The copy records an erasure at this offset, which the data root has not assigned yet.
+    UnknownErasure(i64),
+    /// The copy has a newer retention period, in microseconds (`None` is unlimited).
+    RetentionChanged(Option<i64>),
 }
 
-impl Documents {
-    /// The current document beside the tables of `document`, or else its plain copy. In a bucket it may be another stream's;
-    /// on disk one that makes no sense is none.
+impl MetadataStore {
+    /// Reads the metadata copy next to the stream's tables, falling back to its plain copy. In a bucket the result may
+    /// belong to another stream. A corrupt local copy counts as absent.
     ///
     /// # Errors
-    /// When there is no way to the bucket, or a file cannot be read or makes no sense.
-    pub async fn copy_of(&self, document: &Document) -> Result<Option<Current>, LakeError> {
-        match document.bucket_prefix() {
-            Some(prefix) => self.shelf_below(prefix)?.current_or_plain(&self.stream).await,
-            None => self.copy_in_directory(document).await,
+    /// Fails if the bucket is unreachable, or a file is unreadable or corrupt.
+    pub(crate) async fn read_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
+        match metadata.bucket_prefix() {
+            Some(prefix) => self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await,
+            None => self.read_local_copy(metadata).await,
         }
     }
 
-    pub(super) async fn copy_in_directory(&self, document: &Document) -> Result<Option<Current>, LakeError> {
-        let Some(directory) = document.chosen_directory() else { return Ok(None) };
-        unless_damaged(self.shelf_in(&copy_in(&directory, &document.stream_id))?.current_or_plain(&self.stream).await)
+    pub(super) async fn read_local_copy(
+        &self,
+        metadata: &StreamMetadata,
+    ) -> Result<Option<MetadataVersion>, MetadataError> {
+        let Some(directory) = metadata.external_directory() else { return Ok(None) };
+        ignore_corrupt_metadata(
+            self.location_in_dir(&metadata_copy_dir(&directory, &metadata.stream_id))?
+                .current_or_plain(&self.stream)
+                .await,
+        )
     }
 
-    /// The current document of the stream that has its tables in `directory` now.
+    /// Reads the metadata copy of the stream that has claimed `directory`.
     ///
     /// # Errors
-    /// When a file cannot be read or makes no sense.
-    pub async fn of_claimant(&self, directory: &Path) -> Result<Option<Current>, LakeError> {
-        let Some(copy) = claimants_copy(directory)? else { return Ok(None) };
-        self.shelf_in(&copy)?.current(&self.stream).await
+    /// Fails if a file is unreadable or corrupt.
+    pub(crate) async fn read_claimant_copy(&self, directory: &Path) -> Result<Option<MetadataVersion>, MetadataError> {
+        let Some(copy) = claimant_copy_dir(directory)? else { return Ok(None) };
+        self.location_in_dir(&copy)?.current(&self.stream).await
     }
 
-    /// Refuses a stream whose tables' place is no longer its own, where no table need tell: its owner may have none of this log, or have
-    /// deleted the stream, and the next of the name has no owner. On disk the claim tells, whatever has become of the copy.
+    /// Checks that the table location still belongs to this stream and data root, without relying on a table: a new
+    /// owner may not have created one for this log, or may have deleted the stream. For a local directory the claim
+    /// decides.
     ///
     /// # Errors
-    /// [`LakeError::Owned`], [`LakeError::Replaced`], [`LakeError::Deleted`], and when a bucket does not tell.
-    pub async fn check_place(&self, ours: &Document) -> Result<(), LakeError> {
+    /// [`MetadataError::Fenced`], [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or an object
+    /// store error.
+    pub(crate) async fn check_location_owner(&self, ours: &StreamMetadata) -> Result<(), MetadataError> {
         match self.own_copy(ours).await {
-            Ok(Some(copy)) => check_owner(&copy.document, ours),
-            Ok(None) | Err(LakeError::Io { .. }) => Ok(()),
+            Ok(Some(copy)) => check_owner(&copy.metadata, ours),
+            Ok(None) | Err(MetadataError::Io { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The copy of `ours`, unless there is none or it makes no sense.
-    async fn own_copy(&self, ours: &Document) -> Result<Option<Current>, LakeError> {
-        let replaced = || LakeError::Replaced { location: ours.live_log.table() };
-        // Without the claim the copy may still tell.
-        if matches!(ours.has_lost_directory(&self.root), Ok(true)) {
+    /// Reads this stream's metadata copy. Returns `None` if the copy is missing or corrupt.
+    async fn own_copy(&self, ours: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
+        let replaced = || MetadataError::StreamReplaced { location: ours.live_log.table() };
+        // If the claim is unreadable, the UUID in the copy can still reveal a replacement.
+        if matches!(ours.is_claimed_by_other(&self.root), Ok(true)) {
             return Err(replaced());
         }
-        match self.copy_of(ours).await {
-            Ok(Some(copy)) if copy.document.stream_id != ours.stream_id => Err(replaced()),
-            // This data root may have written a plain copy itself, if it stood still while the stream was deleted.
+        match self.read_copy(ours).await {
+            Ok(Some(copy)) if copy.metadata.stream_id != ours.stream_id => Err(replaced()),
+            // This data root may have written the plain copy itself, if it was paused while the new owner deleted the
+            // stream.
             Ok(Some(copy)) if copy.version.is_none() => self.check_not_deleted(ours).await.map(|()| Some(copy)),
             Ok(Some(copy)) => Ok(Some(copy)),
-            Err(error @ (LakeError::Store(_) | LakeError::Io { .. } | LakeError::Later { .. })) => Err(error),
+            Err(
+                error @ (MetadataError::Store(_) | MetadataError::Io { .. } | MetadataError::UnsupportedFormat { .. }),
+            ) => Err(error),
             _ if ours.has_copy(&self.root) => self.check_not_deleted(ours).await.map(|()| None),
             _ => Ok(None),
         }
     }
 
-    /// Compares the document of the data root, whose next row gets the offset `end`, with its copy. Of one that makes
-    /// no sense, or is of a data root that has restored the stream, whoever writes there is told.
+    /// Compares the data root's metadata with the copy. `end` is the next offset the data root will assign. A corrupt
+    /// copy or a newer owner is not reported here; the next write detects both.
     ///
     /// # Errors
-    /// [`LakeError::Replaced`], [`LakeError::Deleted`], and when the copy or the data root cannot be read.
-    pub async fn standing(&self, ours: &Current, end: i64) -> Result<Standing, LakeError> {
-        let Some(copy) = self.own_copy(&ours.document).await? else { return Ok(Standing::Current) };
-        let (here, there) = (&ours.document, &copy.document);
+    /// [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or a read error.
+    pub(crate) async fn staleness(&self, ours: &MetadataVersion, end: i64) -> Result<MetadataStaleness, MetadataError> {
+        let Some(copy) = self.own_copy(&ours.metadata).await? else { return Ok(MetadataStaleness::UpToDate) };
+        let (here, there) = (&ours.metadata, &copy.metadata);
         Ok(if check_owner(there, here).is_err() {
-            Standing::Current
-        } else if here.has_ended_in(there) {
-            Standing::Ended
-        } else if let Some(last) =
-            unless_damaged(self.holes(&copy).await)?.and_then(|holes| holes.end()).filter(|last| *last > end)
+            MetadataStaleness::UpToDate
+        } else if here.live_log_ended_in(there) {
+            MetadataStaleness::LogEnded
+        } else if let Some(last) = ignore_corrupt_metadata(self.read_holes(&copy).await)?
+            .and_then(|holes| holes.end())
+            .filter(|last| *last > end)
         {
-            Standing::Erased(last - 1)
-        } else if there.retention != here.retention && self.is_later(&copy, ours).await? {
-            Standing::Retained(there.retention)
+            MetadataStaleness::UnknownErasure(last - 1)
+        } else if there.retention != here.retention && self.is_copy_newer(&copy, ours).await? {
+            MetadataStaleness::RetentionChanged(there.retention)
         } else {
-            Standing::Current
+            MetadataStaleness::UpToDate
         })
     }
 
-    /// Whether a later log has followed `log`, which takes rows by the current document of the data root. For tables on disk without a
-    /// copy: a backup that is copied over the data root sets the hint back, and leaves the later versions. A crash before the hint leaves
-    /// one, too, so it counts only with what comes after the hint: that the table of `log` `is_marked`, or the table of a later log.
+    /// Whether the data root contains a metadata version in which the live `log` has a successor. Used for streams
+    /// without a metadata copy.
+    ///
+    /// Copying a backup over the data root rewinds the hint but leaves newer versions. A crash before the hint is
+    /// written leaves one too, so the version counts only with evidence written after the hint: the retired mark on the
+    /// table of `log` (`is_marked`), or the table of a later log.
     ///
     /// # Errors
-    /// When the data root cannot be read.
-    pub async fn has_gone_on_at_home(&self, log: &str, is_marked: bool) -> Result<bool, LakeError> {
-        let home = self.shelf_at_home()?;
-        let Some(ours) = unless_damaged(home.current(&self.stream).await)? else { return Ok(false) };
-        let here = &ours.document;
+    /// Fails if the data root cannot be read.
+    pub(crate) async fn has_newer_local_version(&self, log: &str, is_marked: bool) -> Result<bool, MetadataError> {
+        let local = self.local_location()?;
+        let Some(ours) = ignore_corrupt_metadata(local.current(&self.stream).await)? else { return Ok(false) };
+        let here = &ours.metadata;
         if here.retirement.is_some() || here.live_log.name != log {
             return Ok(false);
         }
-        let mut later = home.names().await?;
-        // Also of the same number: this start has written a version if that of the backup lacked the stamp of its first row.
+        let mut later = local.list_files().await?;
+        // Include versions with the same number: startup commits one if the backup lacked the timestamp of the first
+        // row.
         let lowest = Some(ours.number().unwrap_or(0));
         later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
         for name in later {
-            let Some(bytes) = home.beside(&name).await? else { continue };
-            let Ok(there) = Document::parse(&String::from_utf8_lossy(&bytes)) else { continue };
+            let Some(bytes) = local.read_file(&name).await? else { continue };
+            let Ok(there) = StreamMetadata::parse(&String::from_utf8_lossy(&bytes)) else { continue };
             if there.stream_id == here.stream_id
                 && there.owner == here.owner
                 && here.is_older_than(&there.live_log.name)
@@ -135,43 +152,53 @@ impl Documents {
         Ok(false)
     }
 
-    /// Whether `copy` was written after the document `own` of a data root. Either may have been put back from a backup.
+    /// Whether `copy` was written after the data root's version `own`. Either may have been restored from a backup.
     ///
     /// # Errors
-    /// When versions cannot be listed.
-    pub async fn is_later(&self, copy: &Current, own: &Current) -> Result<bool, LakeError> {
-        let (there, here) = (&copy.document, &own.document);
-        if here.has_ended_in(there) || there.has_ended_in(here) {
-            return Ok(here.has_ended_in(there));
+    /// Fails if the versions cannot be listed.
+    pub(crate) async fn is_copy_newer(
+        &self,
+        copy: &MetadataVersion,
+        own: &MetadataVersion,
+    ) -> Result<bool, MetadataError> {
+        let (there, here) = (&copy.metadata, &own.metadata);
+        if here.live_log_ended_in(there) || there.live_log_ended_in(here) {
+            return Ok(here.live_log_ended_in(there));
         }
-        // Two restores may have gone on from the same number, and earlier programs began anew.
+        // Version numbers are not comparable across owners: two restores can continue from the same number, and older
+        // releases restarted at 1.
         if there.owner != here.owner {
             return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
         }
         let Some(version) = self.version_of(copy).await? else { return Ok(false) };
-        // Higher numbers do not tell: a data root has versions that the copy never gets.
-        let names = files::names(Path::new(own.directory()))?;
+        // Compare names, not numbers: the data root has versions that are never written to the copy.
+        let names = files::list_names(Path::new(own.directory()))?;
         let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
         Ok(!names.contains(&version) && files::version_number(&version) > oldest)
     }
 
-    /// The name of a document's version. A plain copy, which is read for want of a sound hint, is taken for that of the newest.
-    async fn version_of(&self, current: &Current) -> Result<Option<String>, LakeError> {
+    /// Returns the version name of `current`. A plain copy, read when the hint is unusable, is assumed to equal the
+    /// newest version.
+    async fn version_of(&self, current: &MetadataVersion) -> Result<Option<String>, MetadataError> {
         if current.version.is_some() {
             return Ok(current.version.clone());
         }
-        let shelf = self.shelf_below(current.directory())?;
-        let versions = shelf.names().await?.into_iter().filter(|name| files::version_number(name).is_some());
+        let location = self.location_at_prefix(current.directory())?;
+        let versions = location.list_files().await?.into_iter().filter(|name| files::version_number(name).is_some());
         Ok(versions.max_by_key(|name| files::version_number(name)))
     }
 }
 
-/// For a copy that can be done without.
+/// Maps a corrupt or mismatched metadata file to `None`, for reads of an optional copy.
 ///
 /// # Errors
-/// All others of `read`.
-pub fn unless_damaged<T>(read: Result<Option<T>, LakeError>) -> Result<Option<T>, LakeError> {
+/// Passes on all other errors of `read`.
+pub fn ignore_corrupt_metadata<T>(read: Result<Option<T>, MetadataError>) -> Result<Option<T>, MetadataError> {
     read.or_else(|error| {
-        if matches!(error, LakeError::Damaged { .. } | LakeError::Foreign { .. }) { Ok(None) } else { Err(error) }
+        if matches!(error, MetadataError::Corrupt { .. } | MetadataError::StreamMismatch { .. }) {
+            Ok(None)
+        } else {
+            Err(error)
+        }
     })
 }

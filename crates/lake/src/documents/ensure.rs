@@ -1,4 +1,5 @@
-//! Making sure, before a stream is served, that its documents are there, complete and those of this stream.
+//! Creates, validates and repairs a stream's metadata before the stream is served, and validates the table location of
+//! a new stream.
 
 use std::future::Future;
 use std::path::Path;
@@ -7,75 +8,85 @@ use std::time::Duration;
 
 use serde_json::Value;
 use streamcast_proto::schema::json;
-use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_proto::stream::place::is_s3_uri;
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::disk;
 use streamcast_sys::runtime::block_on;
 use streamcast_table::store::{StoreError, local_uri};
 
 use super::claim::check_claim;
-use super::commit::{Change, Current, Documents, Order};
-use super::files::at_home;
-use super::home::{any_file, in_the_way};
-use super::model::{Document, LiveLog, system_schema};
-use super::place::{TABLE_HINT, check_neighbours, chosen_prefix, has_table, lies_in_anothers_log, take_along_if_sure};
-use super::remote::Objects;
-use super::uri::local_path;
+use super::commit::{CommitOrder, ManifestUpdate, MetadataStore, MetadataVersion};
+use super::files::block_on_local;
+use super::home::{find_conflicting_file, find_nonempty_file};
+use super::model::{LiveLog, StreamMetadata, system_schema};
+use super::place::{
+    TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir,
+    relocate_if_verifiable,
+};
+use super::remote::MetadataBackend;
+use super::uri::file_uri_to_path;
 use crate::boxed::boxed;
-use crate::error::LakeError;
+use crate::error::MetadataError;
 
-/// How long the bucket of a stream that the data root knows nothing of may take to answer all that is asked.
-const BUCKET_PATIENCE: Duration = Duration::from_secs(20);
+/// Total timeout for the bucket requests of a stream that has no metadata in the data root.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The directories of a table, in which everything counts as its own.
-pub const TABLE_PARTS: [&str; 2] = ["data", "metadata"];
+/// Subdirectories of an Iceberg table. Orphan file removal treats everything in them as the table's.
+pub const TABLE_SUBDIRS: [&str; 2] = ["data", "metadata"];
 
-/// What is known of a stream besides its record in the journal.
+/// Inputs to [`ensure_metadata`] that the stream's journal record does not contain.
 #[derive(Debug, Clone, Default)]
-pub struct Declared<'a> {
-    /// The URI below which its tables are to be, without the stream's name: `file:///prefix` or
-    /// `s3://bucket/prefix`. Counts when the stream is created, and is compared afterwards.
+pub struct MetadataInitOptions<'a> {
+    /// Configured table prefix without the stream name: `file:///prefix` or `s3://bucket/prefix`. Recorded when the
+    /// stream is created and only compared afterwards.
     pub published: Option<&'a str>,
-    /// Where the catalog has the table of its log. It counts if the documents are lost and no place is declared.
+    /// Table location recorded in the catalog. Used if the metadata is lost and no prefix is configured.
     pub table: Option<String>,
-    /// The stamp of its first row, in microseconds, if there is one.
+    /// Timestamp of the live log's first row, in Unix microseconds.
     pub first_ts_us: Option<i64>,
-    /// Whether its directory is missing from the data root, with files whose rows are nowhere else.
-    pub misses_files: bool,
-    /// The way to a bucket, if tables are in one.
-    pub bucket: Option<Arc<dyn Objects>>,
+    /// Whether the stream's directory is missing from the data root although it held the only copy of some rows.
+    pub has_missing_files: bool,
+    /// Object store backend, required if the tables are in a bucket.
+    pub bucket: Option<Arc<dyn MetadataBackend>>,
 }
 
-/// Makes sure that the documents of a stream below `root` (an absolute path) are there and complete: writes them if
-/// the stream is new, takes the copy beside its tables if the data root has none, and repairs what a crash left behind.
-/// Returns what they say. The bucket of a stream that the data root has documents of is not asked: its copy follows when the
-/// stream is served ([`Documents::complete_current`]).
+/// Returns the metadata of a stream in the data root `root` (an absolute path), creating or repairing it as needed.
+///
+/// A new stream gets its first version. If the data root has lost the metadata, the copy next to the tables is adopted.
+/// If the data root has metadata, the bucket is not accessed; [`MetadataStore::sync_copies`] updates the copy later.
 ///
 /// # Errors
-/// When a place cannot be read or written, the root cannot be named in a document, documents of another stream are
-/// in the way, the tables are declared to be elsewhere, or the directory of a stream that is not new is empty or missing.
-pub fn ensure(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
-    ensure_within(root, stream, declared, BUCKET_PATIENCE)
-}
-
-fn ensure_within(
+/// Fails on an I/O error, an invalid data root path, metadata of another stream, a changed table prefix, or a missing
+/// or empty directory of an existing stream.
+pub fn ensure_metadata(
     root: &Path,
     stream: &StreamRecord,
-    declared: &Declared<'_>,
-    patience: Duration,
-) -> Result<Document, LakeError> {
-    let home = Documents::read_home(root, &stream.name)?;
-    let known = declared.table.as_deref().filter(|_| home.is_none()).and_then(|table| chosen_prefix(table, stream));
-    let declared = Declared { published: declared.published.or(known), ..declared.clone() };
-    let work = ensure_there(root, stream, &declared);
-    // The catalog learns of a log only when that has documents.
-    let had_documents = stream.end_offset > stream.first_offset || declared.table.is_some();
-    if declared.misses_files || had_documents && disk::is_empty_directory(&root.join(&stream.name)) {
-        return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
+    options: &MetadataInitOptions<'_>,
+) -> Result<StreamMetadata, MetadataError> {
+    ensure_with_timeout(root, stream, options, BUCKET_TIMEOUT)
+}
+
+fn ensure_with_timeout(
+    root: &Path,
+    stream: &StreamRecord,
+    options: &MetadataInitOptions<'_>,
+    time_limit: Duration,
+) -> Result<StreamMetadata, MetadataError> {
+    let local = MetadataStore::read_local(root, &stream.name)?;
+    let known = options.table.as_deref().filter(|_| local.is_none()).and_then(|table| external_prefix(table, stream));
+    let options = MetadataInitOptions { published: options.published.or(known), ..options.clone() };
+    let work = ensure_async(root, stream, &options);
+    // A log is recorded in the catalog only after its metadata was written.
+    let had_metadata = stream.end_offset > stream.first_offset || options.table.is_some();
+    if options.has_missing_files || had_metadata && disk::is_empty_directory(&root.join(&stream.name)) {
+        return Err(MetadataError::StreamDirectoryMissing {
+            stream: stream.name.clone(),
+            path: root.join(&stream.name),
+        });
     }
-    match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {
-        Some(prefix) => wait(root, &below(prefix, &stream.name), patience, work),
-        None => at_home(work).map_err(|source| LakeError::Io {
+    match options.published.filter(|prefix| local.is_none() && is_s3_uri(prefix)) {
+        Some(prefix) => block_on_bucket(root, &join_uri(prefix, &stream.name), time_limit, work),
+        None => block_on_local(work).map_err(|source| MetadataError::Io {
             action: "wait for the documents below",
             path: root.to_owned(),
             source,
@@ -83,58 +94,64 @@ fn ensure_within(
     }
 }
 
-/// Does what waits for the bucket with the documents below `prefix`, on a thread that may.
-fn wait<T: Send>(
+/// Runs `work` with a timeout on a separate thread, so the caller may be inside an async runtime. `prefix` is for the
+/// error message.
+fn block_on_bucket<T: Send>(
     root: &Path,
     prefix: &str,
-    patience: Duration,
-    work: impl Future<Output = Result<T, LakeError>> + Send,
-) -> Result<T, LakeError> {
-    let failed = |source| LakeError::Io { action: "start a thread for", path: root.to_owned(), source };
-    let unreached = |why| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), why };
-    let silent = || {
-        unreached(format!(
+    time_limit: Duration,
+    work: impl Future<Output = Result<T, MetadataError>> + Send,
+) -> Result<T, MetadataError> {
+    let failed = |source| MetadataError::Io { action: "start a thread for", path: root.to_owned(), source };
+    let unavailable = |reason| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), reason };
+    let timed_out = || {
+        unavailable(format!(
             "there was no answer within {} s, and without one nobody knows whether the stream is new",
-            patience.as_secs()
+            time_limit.as_secs()
         ))
     };
-    let wait = || block_on(async { tokio::time::timeout(patience, boxed(work)).await });
-    let outcome = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, wait).map_err(failed)?;
-        Ok::<_, LakeError>(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    let run = || block_on(async { tokio::time::timeout(time_limit, boxed(work)).await });
+    let result = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, run).map_err(failed)?;
+        Ok::<_, MetadataError>(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
-    outcome.map_err(|error| unreached(error.to_string()))?.unwrap_or_else(|_| Err(silent().into()))
+    result.map_err(|error| unavailable(error.to_string()))?.unwrap_or_else(|_| Err(timed_out().into()))
 }
 
-/// The same, for those who can wait for a bucket.
-async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
-    let documents = Documents::new(root, &stream.name, declared.bucket.clone());
-    let mut found = documents.current().await?;
+/// Async body of [`ensure_metadata`].
+async fn ensure_async(
+    root: &Path,
+    stream: &StreamRecord,
+    options: &MetadataInitOptions<'_>,
+) -> Result<StreamMetadata, MetadataError> {
+    let store = MetadataStore::new(root, &stream.name, options.bucket.clone());
+    let mut found = store.current().await?;
     if found.is_none()
-        && let Some(prefix) = declared.published
+        && let Some(prefix) = options.published
     {
-        let live = live_log(stream, below(prefix, &stream.name), None)?;
-        found = documents.copy_of(&Document::new(&stream.name, &stream.stream_id, live)).await?;
+        let live = live_log(stream, join_uri(prefix, &stream.name), None)?;
+        found = store.read_copy(&StreamMetadata::new(&stream.name, &stream.stream_id, live)).await?;
         if let Some(there) = &found {
-            check_own_copy(root, there, stream)?;
-            let manifest = documents.same_manifest(there).await?;
-            found = Some(documents.commit(there.document.clone(), manifest, None, Order::HomeFirst).await?);
+            check_copy_adoptable(root, there, stream)?;
+            let manifest = store.carry_over_manifest(there).await?;
+            found = Some(store.commit(there.metadata.clone(), manifest, None, CommitOrder::DataRootFirst).await?);
         }
     }
     let Some(found) = found else {
-        let mut document = first_document(root, stream, declared)?;
+        let mut metadata = initial_metadata(root, stream, options)?;
         if stream.end_offset == stream.first_offset {
-            check_no_table(&stream.name, document.live_log.published.as_deref().unwrap_or_default())?;
-            if let Some(published) = declared.published {
-                check_bucket_unused(&documents, &stream.name, published).await?;
+            check_no_table(&stream.name, metadata.live_log.published.as_deref().unwrap_or_default())?;
+            if let Some(published) = options.published {
+                check_bucket_unused(&store, &stream.name, published).await?;
             }
-        } else if let Some(directory) = document.chosen_directory()
-            && declared.table == Some(document.live_log.table())
+        } else if let Some(directory) = metadata.external_directory()
+            && options.table == Some(metadata.live_log.table())
             && !directory.starts_with(root)
             && disk::is_missing_or_empty(&directory)
         {
-            // Its disk has the copy, and its return would hide what is sealed in a directory that is made now.
-            return Err(StoreError::Away { directory }.into());
+            // The volume with the metadata copy is not mounted. Mounting it later would hide files sealed into a
+            // directory created now.
+            return Err(StoreError::DirectoryMissing { directory }.into());
         } else {
             tracing::warn!(
                 stream = stream.name,
@@ -142,118 +159,125 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
                  erased from such a log: stop the broker and put the documents back if there were any"
             );
         }
-        if let Some(directory) = document.chosen_directory() {
-            directory.parent().map_or(Ok(()), |prefix| check_neighbours(root, prefix))?;
-            make_for_tables(&directory)?;
-            documents.claim_directory(&document).await?;
-            document.has_directory = true;
+        if let Some(directory) = metadata.external_directory() {
+            directory.parent().map_or(Ok(()), |prefix| check_sibling_directories(root, prefix))?;
+            create_table_directory(&directory)?;
+            store.claim_directory(&metadata).await?;
+            metadata.has_directory = true;
         }
-        return Ok(documents.commit(document, Change::Clear, None, Order::HomeFirst).await?.document);
+        return Ok(store.commit(metadata, ManifestUpdate::Clear, None, CommitOrder::DataRootFirst).await?.metadata);
     };
-    check_same(&found, stream)?;
-    let mut document = found.document.clone();
-    fill(&mut document, root, stream, declared)?;
-    check_published(&document, declared.published)?;
-    // For streams that are older than claims. Of a disk that is away, or a table that was taken over, publishing tells.
-    if let Err(error) = documents.claim_directory(&document).await {
-        if matches!(error, LakeError::Damaged { .. }) {
+    check_matches_journal(&found, stream)?;
+    let mut metadata = found.metadata.clone();
+    upgrade_metadata(&mut metadata, root, stream, options)?;
+    check_published_prefix(&metadata, options.published)?;
+    // Streams created before directory claims existed get one here. An unmounted volume or a new owner is reported when
+    // publishing.
+    if let Err(error) = store.claim_directory(&metadata).await {
+        if matches!(error, MetadataError::Corrupt { .. }) {
             tracing::warn!(stream = stream.name, %error, "the documents have no copy beside the tables until the claim is written anew");
         } else {
             tracing::debug!(stream = stream.name, %error, "the directory of its tables is not claimed");
         }
     }
-    let is_at_its_place = document.live_log.published == found.document.live_log.published;
-    let outcome = if document != found.document || found.version.is_none() {
-        let manifest = documents.same_manifest(&found).await?;
-        documents.commit_at_home(document, manifest, None).await.map(|now| now.document)
+    let location_unchanged = metadata.live_log.published == found.metadata.live_log.published;
+    let result = if metadata != found.metadata || found.version.is_none() {
+        let manifest = store.carry_over_manifest(&found).await?;
+        store.commit_local(metadata, manifest, None).await.map(|now| now.metadata)
     } else {
-        documents.complete_at_home(&found).await.map(|()| document)
+        store.repair_local(&found).await.map(|()| metadata)
     };
-    match outcome {
-        // What it lacks are figures, and copies for others. A disk without room is no reason to let nobody read.
-        Err(error) if error.is_out_of_room() && found.version.is_some() && is_at_its_place => {
+    match result {
+        // Only optional fields and plain copies are missing, so a full disk must not prevent serving reads.
+        Err(error) if error.is_disk_full() && found.version.is_some() && location_unchanged => {
             tracing::warn!(stream = stream.name, %error, "the documents are completed by a later start");
-            Ok(found.document)
+            Ok(found.metadata)
         }
-        outcome => outcome,
+        result => result,
     }
 }
 
-/// The document that a stream without one is going to get. Nothing is written.
-pub(crate) fn first_document(
+/// Builds the first metadata version of a stream without writing it.
+pub(crate) fn initial_metadata(
     root: &Path,
     stream: &StreamRecord,
-    declared: &Declared<'_>,
-) -> Result<Document, LakeError> {
-    let published = match declared.published {
-        Some(prefix) => check_prefix(&below(prefix, &stream.name))?,
-        None => new_default_prefix(root, &stream.name, &stream.log)?,
+    options: &MetadataInitOptions<'_>,
+) -> Result<StreamMetadata, MetadataError> {
+    let published = match options.published {
+        Some(prefix) => validate_prefix(&join_uri(prefix, &stream.name))?,
+        None => validated_default_prefix(root, &stream.name, &stream.log)?,
     };
-    let live = live_log(stream, published, declared.first_ts_us)?;
+    let live = live_log(stream, published, options.first_ts_us)?;
     let data_root = root.to_str().map(str::to_owned);
-    Ok(Document { data_root, ..Document::new(&stream.name, &stream.stream_id, live) })
+    Ok(StreamMetadata { data_root, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
 }
 
-/// Fills in what older documents lack, and follows a data root that was moved.
-fn fill(document: &mut Document, root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<(), LakeError> {
-    let live = &mut document.live_log;
-    let default = default_prefix(root, &stream.name, &live.name)?;
+/// Fills in fields that older metadata lacks and updates the paths if the data root was moved.
+fn upgrade_metadata(
+    metadata: &mut StreamMetadata,
+    root: &Path,
+    stream: &StreamRecord,
+    options: &MetadataInitOptions<'_>,
+) -> Result<(), MetadataError> {
+    let live = &mut metadata.live_log;
+    let default = default_table_prefix(root, &stream.name, &live.name)?;
     live.published.get_or_insert(default);
     live.sort_by.get_or_insert_with(|| stream.sort_by.clone());
     if live.start_ts.is_none() {
-        live.start_ts = declared.first_ts_us;
+        live.start_ts = options.first_ts_us;
     }
-    take_along_if_sure(document, root, stream)?;
-    document.has_directory |= document.chosen_directory().is_some_and(|directory| directory.exists());
-    if document.data_root.is_none() {
-        document.data_root = root.to_str().map(str::to_owned);
+    relocate_if_verifiable(metadata, root, stream)?;
+    metadata.has_directory |= metadata.external_directory().is_some_and(|directory| directory.exists());
+    if metadata.data_root.is_none() {
+        metadata.data_root = root.to_str().map(str::to_owned);
     }
     Ok(())
 }
 
-/// Refuses the documents of another stream, and those from before its log was begun.
-pub(crate) fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
-    let document = &found.document;
+/// Rejects metadata that belongs to another stream or predates the journal's live log.
+pub(crate) fn check_matches_journal(found: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
+    let metadata = &found.metadata;
     for (what, found_there, recorded) in
-        [("stream", &document.stream, &stream.name), ("stream_id", &document.stream_id, &stream.stream_id)]
+        [("stream", &metadata.stream, &stream.name), ("stream_id", &metadata.stream_id, &stream.stream_id)]
     {
         if found_there != recorded {
-            return Err(LakeError::Foreign {
+            return Err(MetadataError::StreamMismatch {
                 path: found.source.clone().into(),
-                what,
+                field: what,
                 found: format!("{found_there:?}"),
                 recorded: format!("{recorded:?}"),
             });
         }
     }
-    if document.is_older_than(&stream.log) {
-        return Err(LakeError::OldDocument { stream: stream.name.clone(), log: stream.log.clone() });
+    if metadata.is_older_than(&stream.log) {
+        return Err(MetadataError::OlderThanJournal { stream: stream.name.clone(), log: stream.log.clone() });
     }
     Ok(())
 }
 
-/// Refuses a copy that cannot stand in for the lost documents of `root`. By that of another owner this data root would write and delete
-/// that one's tables; and the journal follows one whose log is over, and gives up rows that no table has.
-fn check_own_copy(root: &Path, copy: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
-    check_same(copy, stream)?;
-    let Document { owner, live_log, retirement, .. } = &copy.document;
-    let why = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
+/// Rejects a metadata copy that cannot replace the data root's lost metadata. Adopting another owner's copy would let
+/// this data root modify that owner's tables; adopting one whose log has ended would make the journal drop unpublished
+/// rows.
+fn check_copy_adoptable(root: &Path, copy: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
+    check_matches_journal(copy, stream)?;
+    let StreamMetadata { owner, live_log, retirement, .. } = &copy.metadata;
+    let reason = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
         format!("by it the stream belongs to {owner}")
     } else if live_log.name != stream.log || retirement.as_ref().is_some_and(|end| end.end_offset > stream.end_offset) {
         format!("it knows of an end of the log {:?} that the journal has not come to", stream.log)
     } else {
         return Ok(());
     };
-    Err(LakeError::GoneOn { stream: stream.name.clone(), copy: copy.source.clone(), why })
+    Err(MetadataError::CopyNotAdoptable { stream: stream.name.clone(), copy: copy.source.clone(), reason })
 }
 
-/// Where the tables of a log are if nothing was declared: below its own directory. Readers open it as it stands, so
-/// it is not percent-encoded.
+/// Returns the default table prefix of a log: `file://<root>/<stream>/<log>/published`. It is not percent-encoded,
+/// because Iceberg readers use it verbatim.
 ///
 /// # Errors
-/// When the root cannot be written so.
-pub fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, LakeError> {
-    let fail = |why| LakeError::Root { root: root.to_owned(), why };
+/// Fails if `root` is relative, is not UTF-8 or contains `%`.
+pub fn default_table_prefix(root: &Path, stream: &str, log: &str) -> Result<String, MetadataError> {
+    let fail = |reason| MetadataError::InvalidDataRoot { root: root.to_owned(), reason };
     let root_text = root.to_str().ok_or_else(|| fail("is not UTF-8"))?;
     if !root.is_absolute() {
         return Err(fail("is not absolute"));
@@ -264,148 +288,162 @@ pub fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, La
     Ok(format!("file://{}/{stream}/{log}/published", root_text.trim_end_matches('/')))
 }
 
-/// The same for a stream that has no table yet, and whose data root may have been moved since it was made.
-pub(super) fn new_default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, LakeError> {
-    let prefix = default_prefix(root, stream, log)?;
-    let why = "has a `#`, `?`, `\"` or control character in it, with which readers cannot open a table";
-    check_prefix(&local_uri(root)).map(|_| prefix).map_err(|_| LakeError::Root { root: root.to_owned(), why })
+/// Like [`default_table_prefix`], but also rejects characters that Iceberg readers cannot handle. For a log without a
+/// table, whose data root may have moved.
+pub(super) fn validated_default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, MetadataError> {
+    let prefix = default_table_prefix(root, stream, log)?;
+    let reason = "has a `#`, `?`, `\"` or control character in it, with which readers cannot open a table";
+    validate_prefix(&local_uri(root))
+        .map(|_| prefix)
+        .map_err(|_| MetadataError::InvalidDataRoot { root: root.to_owned(), reason })
 }
 
-/// Refuses a place for the tables of a new stream that readers could not open or that would be deleted as another's, and a directory
-/// with something that would be deleted as the stream's own. Documents that are there are for others to tell of.
+/// Validates the table location of a new stream: readers must be able to open it, it must not be inside another
+/// stream's log, and it must not contain files that would be deleted as orphans. Existing metadata is not reported
+/// here.
 ///
 /// # Errors
-/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong; [`LakeError::Taken`], [`LakeError::Claimed`] and
-/// [`LakeError::Occupied`].
-pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
-    let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
-    check_prefix(&prefix)?;
-    if published.is_some() && lies_in_anothers_log(&prefix, root, stream) {
-        let why = "lies in the directory of another stream's log, and would be deleted with that; publish elsewhere";
-        return Err(LakeError::Prefix { prefix, why });
+/// [`MetadataError::InvalidPrefix`], [`MetadataError::InvalidDataRoot`], [`MetadataError::TableExists`],
+/// [`MetadataError::DirectoryClaimed`] or [`MetadataError::PathOccupied`].
+pub fn check_new_stream_location(root: &Path, stream: &str, published: Option<&str>) -> Result<(), MetadataError> {
+    let prefix =
+        published.map_or_else(|| default_table_prefix(root, stream, stream), |prefix| Ok(join_uri(prefix, stream)))?;
+    validate_prefix(&prefix)?;
+    if published.is_some() && is_inside_foreign_log_dir(&prefix, root, stream) {
+        let reason = "lies in the directory of another stream's log, and would be deleted with that; publish elsewhere";
+        return Err(MetadataError::InvalidPrefix { prefix, reason });
     }
-    let nested = published.map(|published| nested_places(stream, published)).unwrap_or_default();
-    for directory in nested.iter().filter_map(|place| local_path(place)) {
+    let nested = published.map(|published| nested_prefixes(stream, published)).unwrap_or_default();
+    for directory in nested.iter().filter_map(|other_prefix| file_uri_to_path(other_prefix)) {
         check_claim(&directory, stream, None)?;
     }
-    let has_documents = || matches!(Documents::read_home(root, stream), Ok(Some(_)));
-    let Some(path) = in_the_way(root, stream)?.filter(|_| !has_documents()) else { return Ok(()) };
+    let has_metadata = || matches!(MetadataStore::read_local(root, stream), Ok(Some(_)));
+    let Some(path) = find_conflicting_file(root, stream)?.filter(|_| !has_metadata()) else { return Ok(()) };
     check_no_table(stream, &prefix)?;
-    Err(LakeError::Occupied { stream: stream.to_owned(), path })
+    Err(MetadataError::PathOccupied { stream: stream.to_owned(), path })
 }
 
-/// Makes sure, before a stream is recorded, that no other has left documents or a table under its name, below `root` or where it is to
-/// publish, and that this place is there: none of it can be chosen anew afterwards.
+/// Checks that no other stream has metadata or a table under the new stream's name, and creates its local table prefix.
+/// Call this before recording the stream, because the location cannot be changed afterwards.
 ///
 /// # Errors
-/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], [`LakeError::Stray`], [`LakeError::Claimed`], and when the
-/// directory cannot be made or the bucket not be read.
-pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result<(), LakeError> {
-    check_new(root, stream, declared.published)?;
-    if let Some(found) = Documents::read_home(root, stream)? {
-        return Err(LakeError::Unrecorded { stream: stream.to_owned(), path: found.source.into() });
+/// Those of [`check_new_stream_location`], [`MetadataError::NotInJournal`], [`MetadataError::StrayCopy`], or an I/O or
+/// object store error.
+pub fn prepare_new_stream_location(
+    root: &Path,
+    stream: &str,
+    options: &MetadataInitOptions<'_>,
+) -> Result<(), MetadataError> {
+    check_new_stream_location(root, stream, options.published)?;
+    if let Some(found) = MetadataStore::read_local(root, stream)? {
+        return Err(MetadataError::NotInJournal { stream: stream.to_owned(), path: found.source.into() });
     }
-    let Some(published) = declared.published else { return Ok(()) };
-    let prefix = below(published, stream);
-    if let Some(directory) = local_path(published) {
-        check_unused(root, stream, published)?;
-        return make_for_tables(&directory);
+    let Some(published) = options.published else { return Ok(()) };
+    let prefix = join_uri(published, stream);
+    if let Some(directory) = file_uri_to_path(published) {
+        check_directory_unused(root, stream, published)?;
+        return create_table_directory(&directory);
     }
-    let documents = Documents::new(root, stream, declared.bucket.clone());
-    wait(root, &prefix, BUCKET_PATIENCE, async {
-        match documents.current_below(&prefix).await? {
-            Some(Current { version: None, source, .. }) => {
-                check_bucket_unused(&documents, stream, published).await?;
-                Err(LakeError::Stray { stream: stream.to_owned(), copy: source })
+    let store = MetadataStore::new(root, stream, options.bucket.clone());
+    block_on_bucket(root, &prefix, BUCKET_TIMEOUT, async {
+        match store.current_at_prefix(&prefix).await? {
+            Some(MetadataVersion { version: None, source, .. }) => {
+                check_bucket_unused(&store, stream, published).await?;
+                Err(MetadataError::StrayCopy { stream: stream.to_owned(), copy: source })
             }
-            Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix.clone() }),
-            None => check_bucket_unused(&documents, stream, published).await,
+            Some(_) => Err(MetadataError::TableExists { stream: stream.to_owned(), published: prefix.clone() }),
+            None => check_bucket_unused(&store, stream, published).await,
         }
     })
 }
 
-/// The places of other streams of this name whose table would be a directory of the one below `published`, or have that one as a
-/// directory: the sweep of the outer one deletes the inner one. A stream called `data` at `PREFIX/data` is in one at `PREFIX`.
-fn nested_places(stream: &str, published: &str) -> Vec<String> {
-    if !TABLE_PARTS.contains(&stream) {
+/// Returns the prefixes at which a stream of the same name would have its table nested in this one, or the reverse.
+/// Orphan file removal in the outer table would delete the inner one. Example: a stream named `data` published to
+/// `PREFIX/data` and another published to `PREFIX`.
+fn nested_prefixes(stream: &str, published: &str) -> Vec<String> {
+    if !TABLE_SUBDIRS.contains(&stream) {
         return Vec::new();
     }
     let published = published.trim_end_matches('/');
     let outer = published.ends_with(&format!("/{stream}")).then(|| published.to_owned());
-    outer.into_iter().chain([below(&below(published, stream), stream)]).collect()
+    outer.into_iter().chain([join_uri(&join_uri(published, stream), stream)]).collect()
 }
 
-/// Refuses a new stream that has found no documents in its bucket if a table is there all the same, or if one of its [`nested_places`]
-/// has documents. The keys need not be good for these places.
-async fn check_bucket_unused(documents: &Documents, stream: &str, published: &str) -> Result<(), LakeError> {
-    let prefix = below(published, stream);
-    let hint = format!("{prefix}/{stream}/{TABLE_HINT}");
-    if is_in_bucket(&prefix) && matches!(documents.bucket()?.get(&hint).await, Ok(Some(_))) {
-        return Err(LakeError::Taken { stream: stream.to_owned(), published: prefix });
+/// Rejects a new stream if its bucket prefix already has a table, or one of its [`nested_prefixes`] has metadata. Read
+/// errors are ignored, since the credentials may not cover those prefixes.
+async fn check_bucket_unused(store: &MetadataStore, stream: &str, published: &str) -> Result<(), MetadataError> {
+    let prefix = join_uri(published, stream);
+    let hint = format!("{prefix}/{stream}/{TABLE_VERSION_HINT}");
+    if is_s3_uri(&prefix) && matches!(store.bucket()?.get(&hint).await, Ok(Some(_))) {
+        return Err(MetadataError::TableExists { stream: stream.to_owned(), published: prefix });
     }
-    for place in nested_places(stream, published) {
-        if is_in_bucket(&place) && matches!(documents.current_below(&place).await, Ok(Some(_))) {
-            return Err(LakeError::Taken { stream: stream.to_owned(), published: place });
+    for other_prefix in nested_prefixes(stream, published) {
+        if is_s3_uri(&other_prefix) && matches!(store.current_at_prefix(&other_prefix).await, Ok(Some(_))) {
+            return Err(MetadataError::TableExists { stream: stream.to_owned(), published: other_prefix });
         }
     }
     Ok(())
 }
 
-/// Refuses for the tables of a new stream a directory that is another stream's, or another data root's. A bucket is not asked.
+/// Rejects a local table directory that belongs to another stream or data root. Bucket prefixes are not checked.
 ///
 /// # Errors
-/// [`LakeError::Taken`], [`LakeError::Claimed`], [`LakeError::Occupied`], and when its disk is not mounted.
-pub fn check_unused(root: &Path, stream: &str, published: &str) -> Result<(), LakeError> {
-    let Some(directory) = local_path(published) else { return Ok(()) };
-    check_neighbours(root, &directory)?;
-    check_no_table(stream, &below(published, stream))?;
+/// [`MetadataError::TableExists`], [`MetadataError::DirectoryClaimed`], [`MetadataError::PathOccupied`], or an
+/// unmounted volume.
+pub fn check_directory_unused(root: &Path, stream: &str, published: &str) -> Result<(), MetadataError> {
+    let Some(directory) = file_uri_to_path(published) else { return Ok(()) };
+    check_sibling_directories(root, &directory)?;
+    check_no_table(stream, &join_uri(published, stream))?;
     check_claim(&directory.join(stream), stream, None)
 }
 
-/// Refuses to declare for the stream of a document another place than the one that its tables have.
+/// Checks that the configured table prefix, if any, equals the one recorded in the metadata.
 ///
 /// # Errors
-/// [`LakeError::Elsewhere`].
-pub fn check_published(document: &Document, declared: Option<&str>) -> Result<(), LakeError> {
-    let (stream, recorded) = (&document.stream, document.live_log.published.as_deref().unwrap_or_default());
-    match declared.map(|prefix| below(prefix, stream)).filter(|declared| declared != recorded) {
-        Some(declared) => Err(LakeError::Elsewhere { stream: stream.clone(), declared, recorded: recorded.to_owned() }),
+/// [`MetadataError::PrefixChanged`] if they differ.
+pub fn check_published_prefix(metadata: &StreamMetadata, declared: Option<&str>) -> Result<(), MetadataError> {
+    let (stream, recorded) = (&metadata.stream, metadata.live_log.published.as_deref().unwrap_or_default());
+    match declared.map(|prefix| join_uri(prefix, stream)).filter(|declared| declared != recorded) {
+        Some(declared) => {
+            Err(MetadataError::PrefixChanged { stream: stream.clone(), declared, recorded: recorded.to_owned() })
+        }
         None => Ok(()),
     }
 }
 
-/// A table on disk may have no documents beside it, and is no new stream's all the same; nor is a file in its place, which the sweep
-/// would delete.
-fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
+/// Rejects a local table location that already has a table, even one without stream metadata, or any file that would be
+/// deleted as an orphan.
+fn check_no_table(stream: &str, published: &str) -> Result<(), MetadataError> {
     if published.starts_with("file://") && has_table(published, stream) {
-        return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
+        return Err(MetadataError::TableExists { stream: stream.to_owned(), published: published.to_owned() });
     }
-    let table = local_path(&below(published, stream));
-    let found = table.and_then(|table| TABLE_PARTS.iter().find_map(|part| any_file(&table.join(part)).transpose()));
-    found.transpose()?.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
+    let table = file_uri_to_path(&join_uri(published, stream));
+    let found =
+        table.and_then(|table| TABLE_SUBDIRS.iter().find_map(|part| find_nonempty_file(&table.join(part)).transpose()));
+    found.transpose()?.map_or(Ok(()), |path| Err(MetadataError::PathOccupied { stream: stream.to_owned(), path }))
 }
 
-fn make_for_tables(path: &Path) -> Result<(), LakeError> {
-    disk::make_directory(path).map_err(|source| LakeError::Io {
+fn create_table_directory(path: &Path) -> Result<(), MetadataError> {
+    disk::create_dir_durable(path).map_err(|source| MetadataError::Io {
         action: "make the directory for tables",
         path: path.to_owned(),
         source,
     })
 }
 
-/// Where something is below a prefix: the logs of a stream, the table of a log.
-pub fn below(prefix: &str, name: &str) -> String {
+/// Appends one path segment to a URI prefix, with exactly one slash in between.
+pub fn join_uri(prefix: &str, name: &str) -> String {
     format!("{}/{name}", prefix.trim_end_matches('/'))
 }
 
-/// A declared prefix that readers can open as it stands.
-fn check_prefix(prefix: &str) -> Result<String, LakeError> {
+/// Checks that Iceberg readers can open `prefix` verbatim.
+fn validate_prefix(prefix: &str) -> Result<String, MetadataError> {
     let local = prefix.strip_prefix("file://");
-    let why = match local {
+    let reason = match local {
         Some(path) if !path.starts_with('/') => "has no absolute path after file://",
         Some(path) if path.contains('%') => "contains a percent sign; write the path as it is, not percent-encoded",
-        None if !is_in_bucket(prefix) => "is neither file:///path nor s3://bucket/prefix",
-        // Streams that were made before this was known stay as they are.
+        None if !is_s3_uri(prefix) => "is neither file:///path nor s3://bucket/prefix",
+        // The following checks apply only to new streams; existing streams keep their prefix.
         _ if prefix.contains(['#', '?']) => {
             "has a `#` or `?` in it, where readers take the URI to end; call the stream, or the directory, something else"
         }
@@ -414,13 +452,13 @@ fn check_prefix(prefix: &str) -> Result<String, LakeError> {
         }
         _ => return Ok(prefix.to_owned()),
     };
-    Err(LakeError::Prefix { prefix: prefix.to_owned(), why })
+    Err(MetadataError::InvalidPrefix { prefix: prefix.to_owned(), reason })
 }
 
-fn live_log(stream: &StreamRecord, published: String, start_ts: Option<i64>) -> Result<LiveLog, LakeError> {
-    let schema: Value = json::deserialize(&stream.schema_canonical).map_err(|error| LakeError::Damaged {
+fn live_log(stream: &StreamRecord, published: String, start_ts: Option<i64>) -> Result<LiveLog, MetadataError> {
+    let schema: Value = json::deserialize(&stream.schema_canonical).map_err(|error| MetadataError::Corrupt {
         path: "journal.db".into(),
-        what: format!("the recorded schema of stream {:?} is not JSON: {error}", stream.name),
+        reason: format!("the recorded schema of stream {:?} is not JSON: {error}", stream.name),
     })?;
     Ok(LiveLog {
         name: stream.log.clone(),

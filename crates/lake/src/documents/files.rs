@@ -1,4 +1,4 @@
-//! The files of a stream's metadata: their places and names, and writing one so that a crash leaves old or new.
+//! Names of metadata files, and atomic file operations on the local disk.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
@@ -10,94 +10,93 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use streamcast_sys::disk;
-use streamcast_sys::disk::{hand_over, no_link, remove_for_good};
+use streamcast_sys::disk::{chown_to_parent_owner, nofollow_options, remove_durable};
 use tokio::runtime::Builder;
 
 use crate::boxed::boxed;
-use crate::error::LakeError;
+use crate::error::MetadataError;
 
-/// The file in the directory of versions that names the current one.
-pub(super) const HINT: &str = "version-hint.text";
+/// File in the versions directory that contains the name of the current version.
+pub(super) const VERSION_HINT_FILE: &str = "version-hint.text";
 
-/// How often it is looked whether a lock is free.
-const LOCK_AGAIN: Duration = Duration::from_millis(10);
+/// Polling interval while waiting for the metadata lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The end of a version's name.
-pub(super) const VERSION: &str = ".metadata.json";
-/// The end of a manifest's name.
-pub(super) const MANIFEST: &str = ".manifest.parquet";
-/// What is behind the name of a file while it is written.
-pub(super) const TEMPORARY: &str = ".tmp";
-/// How the name of the directory with a copy on disk begins.
-pub(super) const COPY: &str = ".documents-";
-/// How the name of the directory of versions ends.
-pub(super) const VERSIONS: &str = ".metadata";
+/// File name suffix of a metadata version.
+pub(super) const VERSION_SUFFIX: &str = ".metadata.json";
+/// File name suffix of a statistics manifest.
+pub(super) const MANIFEST_SUFFIX: &str = ".manifest.parquet";
+/// Suffix of a file that is still being written.
+pub(super) const TEMP_SUFFIX: &str = ".tmp";
+/// Name prefix of the directory that holds a local metadata copy.
+pub(super) const COPY_DIR_PREFIX: &str = ".documents-";
+/// Name suffix of the versions directory.
+pub(super) const VERSIONS_DIR_SUFFIX: &str = ".metadata";
 
-/// Where the documents of one stream are: below a directory of the data root, or below a prefix of a bucket.
+/// Paths of one stream's metadata files under a directory or bucket prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Places {
-    /// The directory of versions and hint.
+pub(super) struct MetadataPaths {
+    /// Directory that holds the versions and the version hint.
     pub versions: String,
-    /// The file that names the current version.
+    /// Version hint: the file that names the current version.
     pub hint: String,
-    /// The copy of the current version.
+    /// Plain copy: the current version under a fixed name.
     pub plain: String,
-    /// The copy of the current manifest.
+    /// Copy of the current manifest under a fixed name.
     pub plain_manifest: String,
 }
 
-impl Places {
-    /// The places below `home`, a path or a URI without a slash at its end.
-    pub(super) fn new(home: &str, name: &str) -> Self {
-        let versions = format!("{home}/{name}{VERSIONS}");
+impl MetadataPaths {
+    /// Builds the paths under `base`, a path or URI without a trailing slash.
+    pub(super) fn new(base: &str, name: &str) -> Self {
+        let versions = format!("{base}/{name}{VERSIONS_DIR_SUFFIX}");
         Self {
-            hint: format!("{versions}/{HINT}"),
-            plain: format!("{home}/{name}{VERSION}"),
-            plain_manifest: format!("{home}/{name}{MANIFEST}"),
+            hint: format!("{versions}/{VERSION_HINT_FILE}"),
+            plain: format!("{base}/{name}{VERSION_SUFFIX}"),
+            plain_manifest: format!("{base}/{name}{MANIFEST_SUFFIX}"),
             versions,
         }
     }
 
-    /// A file beside the hint.
-    pub(super) fn beside_hint(&self, name: &str) -> String {
+    /// Returns the path of the file `name` in the versions directory.
+    pub(super) fn in_versions_dir(&self, name: &str) -> String {
         format!("{}/{name}", self.versions)
     }
 }
 
-/// The name of a version and that of its manifest: one tag for both.
+/// Returns unique file names for version `number` and its manifest. Both share one random tag.
 pub(super) fn version_names(number: u64) -> (String, String) {
     let tag = uuid::Uuid::new_v4().simple();
-    (format!("{number:05}-{tag}{VERSION}"), format!("{number:05}-{tag}{MANIFEST}"))
+    (format!("{number:05}-{tag}{VERSION_SUFFIX}"), format!("{number:05}-{tag}{MANIFEST_SUFFIX}"))
 }
 
-/// The number in the name of a version: five or more digits, `-`, 32 lower-case hexadecimal digits,
-/// `.metadata.json`.
+/// Parses the number from a version file name: five or more digits, `-`, 32 lower-case hex digits, `.metadata.json`.
 pub(super) fn version_number(name: &str) -> Option<u64> {
-    numbered(name.strip_suffix(VERSION)?)
+    parse_number(name.strip_suffix(VERSION_SUFFIX)?)
 }
 
-/// The same of a manifest.
+/// Parses the number from a manifest file name.
 pub(super) fn manifest_number(name: &str) -> Option<u64> {
-    numbered(name.strip_suffix(MANIFEST)?)
+    parse_number(name.strip_suffix(MANIFEST_SUFFIX)?)
 }
 
-/// Whether it is the name of a version or a manifest that was never written to its end.
-pub(super) fn is_half_written(name: &str) -> bool {
-    name.strip_suffix(TEMPORARY).is_some_and(|name| version_number(name).or(manifest_number(name)).is_some())
+/// Whether `name` is the temporary file of an incomplete version or manifest.
+pub(super) fn is_temp_file(name: &str) -> bool {
+    name.strip_suffix(TEMP_SUFFIX).is_some_and(|name| version_number(name).or(manifest_number(name)).is_some())
 }
 
-fn numbered(stem: &str) -> Option<u64> {
+fn parse_number(stem: &str) -> Option<u64> {
     let (number, tag) = stem.split_once('-')?;
     let hexadecimal = tag.len() == 32 && tag.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let digits = number.len() >= 5 && number.bytes().all(|byte| byte.is_ascii_digit());
     if hexadecimal && digits { number.parse().ok() } else { None }
 }
 
-/// Ends the first look at a future, which goes on at once.
-async fn give_up_turn() {
-    let mut given = false;
+/// Returns `Pending` once and wakes immediately. Needs no runtime.
+async fn yield_once() {
+    let mut yielded = false;
     poll_fn(|context| {
-        if std::mem::replace(&mut given, true) {
+        if std::mem::replace(&mut yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();
@@ -106,11 +105,12 @@ async fn give_up_turn() {
     .await;
 }
 
-/// Does what asks the disk alone, on any thread. Only a lock can keep it waiting; that is done on a thread that can wait.
+/// Runs a future that only accesses the local disk, from any thread. If the future has to wait for the metadata lock,
+/// it is finished on a temporary thread with its own runtime.
 ///
 /// # Errors
-/// When such a thread cannot begin.
-pub(crate) fn at_home<T: Send>(work: impl Future<Output = T> + Send) -> std::io::Result<T> {
+/// Fails if that thread or runtime cannot be started.
+pub(crate) fn block_on_local<T: Send>(work: impl Future<Output = T> + Send) -> std::io::Result<T> {
     let mut work = boxed(work);
     if let Some(done) = work.as_mut().now_or_never() {
         return Ok(done);
@@ -118,62 +118,63 @@ pub(crate) fn at_home<T: Send>(work: impl Future<Output = T> + Send) -> std::io:
     std::thread::scope(|scope| {
         let wait = || Ok(Builder::new_current_thread().enable_time().build()?.block_on(work));
         match std::thread::Builder::new().spawn_scoped(scope, wait)?.join() {
-            Ok(outcome) => outcome,
+            Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })
 }
 
-/// The bytes of a file, `None` if there is no such file.
-pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, LakeError> {
+/// Reads a file, returning `None` if it does not exist.
+pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, MetadataError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(LakeError::Io { action: "read", path: path.to_owned(), source }),
+        Err(source) => Err(MetadataError::Io { action: "read", path: path.to_owned(), source }),
     }
 }
 
-/// Replaces a file as a whole, and makes its directory: after a crash it has the old bytes or the new. The directory that a copy is in is
-/// never made: its disk may go at any moment, and it would hide that.
-pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
+/// Atomically and durably replaces a file, creating its parent directories. The directory that contains a metadata copy
+/// is never created: if its volume is unmounted, a new directory would mask that.
+pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), MetadataError> {
     if let Some(directory) = path.parent()
         && !directory.is_dir()
     {
-        let is_copy =
-            |above: &&Path| above.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with(COPY));
-        disk::make_directory_below(directory.ancestors().find(is_copy).and_then(Path::parent), directory)
-            .map_err(|source| LakeError::Io { action: "create", path: directory.to_owned(), source })?;
+        let is_copy = |above: &&Path| {
+            above.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with(COPY_DIR_PREFIX))
+        };
+        disk::create_dir_durable_below(directory.ancestors().find(is_copy).and_then(Path::parent), directory)
+            .map_err(|source| MetadataError::Io { action: "create", path: directory.to_owned(), source })?;
     }
     let mut temporary = path.as_os_str().to_owned();
-    temporary.push(TEMPORARY);
+    temporary.push(TEMP_SUFFIX);
     let temporary = PathBuf::from(temporary);
     let fill = || -> std::io::Result<()> {
-        let mut file = no_link().write(true).create(true).truncate(true).open(&temporary)?;
-        hand_over(&temporary);
+        let mut file = nofollow_options().write(true).create(true).truncate(true).open(&temporary)?;
+        chown_to_parent_owner(&temporary);
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
     if let Err(source) = fill() {
-        // Why it could not be written is what matters.
+        // Report the write error, not a failure to clean up.
         let _ = fs::remove_file(&temporary);
-        return Err(LakeError::Io { action: "write", path: path.to_owned(), source });
+        return Err(MetadataError::Io { action: "write", path: path.to_owned(), source });
     }
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-/// Deletes a file if it is there.
-pub(super) fn delete(path: &Path) -> Result<(), LakeError> {
-    remove_for_good(path, fs::remove_file).map_err(|source| LakeError::Io {
+/// Durably deletes a file. A missing file is not an error.
+pub(super) fn delete(path: &Path) -> Result<(), MetadataError> {
+    remove_durable(path, fs::remove_file).map_err(|source| MetadataError::Io {
         action: "delete",
         path: path.to_owned(),
         source,
     })
 }
 
-/// The names in a directory, but not of what is no UTF-8.
-pub(super) fn names(directory: &Path) -> Result<Vec<String>, LakeError> {
-    let fail = |source| LakeError::Io { action: "list", path: directory.to_owned(), source };
+/// Lists the names in a directory, skipping names that are not UTF-8. A missing directory is empty.
+pub(super) fn list_names(directory: &Path) -> Result<Vec<String>, MetadataError> {
+    let fail = |source| MetadataError::Io { action: "list", path: directory.to_owned(), source };
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -186,52 +187,57 @@ pub(super) fn names(directory: &Path) -> Result<Vec<String>, LakeError> {
     Ok(names)
 }
 
-/// Makes a directory and those above it.
-pub(super) fn make_directory(path: &Path) -> Result<(), LakeError> {
-    disk::make_directory(path).map_err(|source| LakeError::Io { action: "create", path: path.to_owned(), source })
+/// Creates a directory and its missing ancestors.
+pub(super) fn make_directory(path: &Path) -> Result<(), MetadataError> {
+    disk::create_dir_durable(path).map_err(|source| MetadataError::Io {
+        action: "create",
+        path: path.to_owned(),
+        source,
+    })
 }
 
-/// Waits for the lock of a stream's documents. It is released when the file is closed.
+/// Acquires the file lock of a stream's metadata. Dropping the returned file releases it.
 ///
-/// Whoever has it may wait for a bucket and need this thread for that, so it is not waited for in the kernel. Needs a runtime only
-/// if it is not free; without one, see [`at_home`].
-pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
+/// Polls instead of blocking, because the holder may need this thread to finish a bucket request. A runtime is needed
+/// only under contention; see [`block_on_local`].
+pub(super) async fn lock(versions: &Path) -> Result<File, MetadataError> {
     if !versions.is_dir() {
         make_directory(versions)?;
     }
     lock_in(versions).await
 }
 
-/// The same without making the directory; `None` if that is missing. Its disk may be away, and the mount point has to look so.
-pub(super) async fn lock_if_there(versions: &Path) -> Result<Option<File>, LakeError> {
+/// Like [`lock`], but returns `None` instead of creating the directory, so that the mount point of an unmounted volume
+/// stays empty.
+pub(super) async fn lock_if_exists(versions: &Path) -> Result<Option<File>, MetadataError> {
     match lock_in(versions).await {
-        Err(LakeError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        Err(MetadataError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
         lock => lock.map(Some),
     }
 }
 
-async fn lock_in(versions: &Path) -> Result<File, LakeError> {
+async fn lock_in(versions: &Path) -> Result<File, MetadataError> {
     let path = versions.join(".lock");
-    let opened = no_link().write(true).create(true).truncate(false).open(&path);
-    hand_over(&path);
-    let failed = |source| LakeError::Io { action: "lock", path: path.clone(), source };
+    let opened = nofollow_options().write(true).create(true).truncate(false).open(&path);
+    chown_to_parent_owner(&path);
+    let failed = |source| MetadataError::Io { action: "lock", path: path.clone(), source };
     let file = opened.map_err(failed)?;
-    let mut asked = false;
+    let mut has_yielded = false;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if !asked => {
-                asked = true;
-                give_up_turn().await;
+            Err(TryLockError::WouldBlock) if !has_yielded => {
+                has_yielded = true;
+                yield_once().await;
             }
-            Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_AGAIN).await,
+            Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
     }
 }
 
-pub(super) fn sync_directory(path: &Path) -> Result<(), LakeError> {
-    disk::sync_directory(path).map_err(|source| LakeError::Io { action: "sync", path: path.to_owned(), source })
+pub(super) fn sync_directory(path: &Path) -> Result<(), MetadataError> {
+    disk::sync_directory(path).map_err(|source| MetadataError::Io { action: "sync", path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -239,15 +245,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_fails_leaves_no_file() {
+    fn failed_write_leaves_no_temp_file() {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir(directory.path().join("taken")).expect("made");
         write(&directory.path().join("taken"), b"1").expect_err("a directory is in the way");
-        assert_eq!(names(directory.path()).expect("listed"), ["taken"]);
+        assert_eq!(list_names(directory.path()).expect("listed"), ["taken"]);
     }
 
     #[test]
-    fn only_names_of_versions_have_a_number() {
+    fn version_number_parses_only_version_names() {
         let tag = "064c4fa9037e4d19bba4e06189ccb04a";
         assert_eq!(version_number(&format!("00002-{tag}.metadata.json")), Some(2));
         assert_eq!(version_number(&format!("100000-{tag}.metadata.json")), Some(100_000));
@@ -267,14 +273,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_waited_for_on_a_thread_without_a_runtime() {
+    fn lock_can_be_awaited_without_a_runtime() {
         let dir = tempfile::tempdir().expect("a directory");
-        let held = at_home(lock(dir.path())).expect("a thread").expect("free");
+        let held = block_on_local(lock(dir.path())).expect("a thread").expect("free");
         let (begun, waits) = std::sync::mpsc::channel();
         let path = dir.path().to_owned();
         let other = std::thread::spawn(move || {
             begun.send(()).expect("somebody listens");
-            at_home(lock(&path)).expect("a thread").map(drop)
+            block_on_local(lock(&path)).expect("a thread").map(drop)
         });
         waits.recv().expect("it runs");
         std::thread::sleep(Duration::from_millis(50));
@@ -284,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_does_not_bring_back_the_directory_that_it_is_in() {
+    fn writing_a_copy_does_not_recreate_its_parent() {
         let dir = tempfile::tempdir().expect("a directory");
         let (tables, path) = (dir.path().join("t"), dir.path().join("t/.documents-id/t.metadata/file"));
         write(&path, b"1").expect_err("its disk is away");
@@ -293,15 +299,15 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_made_as_they_are_needed() {
+    fn write_creates_missing_directories() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("a/b/c.json");
         assert_eq!(read(&path).expect("nothing there"), None);
         write(&path, b"1").expect("written");
         write(&path, b"2").expect("written again");
         assert_eq!(read(&path).expect("there"), Some(b"2".to_vec()));
-        assert_eq!(names(&dir.path().join("a/b")).expect("listed"), ["c.json"]);
-        assert!(names(&dir.path().join("x")).expect("listed").is_empty());
+        assert_eq!(list_names(&dir.path().join("a/b")).expect("listed"), ["c.json"]);
+        assert!(list_names(&dir.path().join("x")).expect("listed").is_empty());
         delete(&path).expect("deleted");
         delete(&path).expect("deleted already");
     }

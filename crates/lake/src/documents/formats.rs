@@ -1,4 +1,4 @@
-//! Telling a document of a later version from a damaged one (docs/operations.md, "Upgrading").
+//! Distinguishes metadata written by a newer release from corrupt metadata.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -6,21 +6,21 @@ use std::path::PathBuf;
 use serde_json::value::RawValue;
 use streamcast_proto::schema::json;
 
-use crate::error::LakeError;
+use crate::error::MetadataError;
 
-/// How one kind of document says its format.
-pub(super) struct Formats {
-    /// The member with the number.
+/// The JSON field in which a kind of metadata file stores its format version.
+pub(super) struct FormatVersionField {
+    /// Name of the top-level JSON field.
     pub key: &'static str,
-    /// The highest that this program knows.
+    /// Highest format version this build supports.
     pub latest: u32,
 }
 
-impl Formats {
-    /// The refusal of the document at `uri`, if it says that it is of a later format. Nothing else of it has to make sense.
-    pub fn later(&self, uri: &str, bytes: &[u8]) -> Option<LakeError> {
+impl FormatVersionField {
+    /// Returns an error if `bytes` declares a newer format version. The other fields are not validated.
+    pub(crate) fn newer_format_error(&self, uri: &str, bytes: &[u8]) -> Option<MetadataError> {
         let members: HashMap<String, &RawValue> = json::deserialize(bytes).ok()?;
         let found = members.get(self.key)?.get().parse().ok().filter(|found| *found > u64::from(self.latest))?;
-        Some(LakeError::Later { path: PathBuf::from(uri), found, known: self.latest })
+        Some(MetadataError::UnsupportedFormat { path: PathBuf::from(uri), found, known: self.latest })
     }
 }

@@ -1,68 +1,70 @@
-//! The document of holes: which offsets of a stream hold no rows, and which erasures took some (docs/storage.md, "Holes").
+//! `holes.json`: the offsets of a stream that hold no rows, and the erasures that caused them
+//! (docs/internals/storage-format.md#holes).
 //!
-//! It lies beside the versions, in each place that has these, and is replaced as a whole.
+//! The file is stored in the versions directory of each metadata location and is replaced atomically.
 
 use serde::{Deserialize, Serialize};
-use streamcast_proto::stream::holes::{Erasure, Hole};
-use streamcast_sys::steps::step;
+use streamcast_proto::stream::holes::{ErasureRecord, OffsetHole};
+use streamcast_sys::steps::failpoint;
 
-use super::commit::{Current, Documents, Shelf};
-use super::formats::Formats;
-use super::model::Document;
-use crate::error::LakeError;
+use super::commit::{MetadataLocation, MetadataStore, MetadataVersion};
+use super::formats::FormatVersionField;
+use super::model::StreamMetadata;
+use crate::error::MetadataError;
 
-/// The file beside the hint.
-pub(super) const NAME: &str = "holes.json";
+/// File name within the versions directory.
+pub(super) const HOLES_FILE: &str = "holes.json";
 
-/// The format that is written, and the only one that is known.
+/// The only supported format version of `holes.json`.
 const FORMAT: u32 = 1;
-const FORMATS: Formats = Formats { key: "streamcast_holes", latest: FORMAT };
+const FORMAT_FIELD: FormatVersionField = FormatVersionField { key: "streamcast_holes", latest: FORMAT };
 
-/// The holes and erasures of a stream, each in ascending order.
+/// Contents of `holes.json`: the holes and erasures of a stream, each in ascending offset order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Holes {
-    /// The stream's UUID.
+pub struct HolesFile {
+    /// UUID of the stream.
     pub stream_id: String,
-    /// Offsets that hold no rows. They do not overlap.
-    pub holes: Vec<Hole>,
-    /// The erasures.
-    pub erasures: Vec<Erasure>,
+    /// Non-overlapping offset ranges that hold no rows.
+    pub holes: Vec<OffsetHole>,
+    /// Erasures, ordered by the offset of their marker.
+    pub erasures: Vec<ErasureRecord>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct HolesFileJson {
     streamcast_holes: u32,
     stream_id: String,
     holes: Vec<(i64, i64, Option<i64>)>,
     erasures: Vec<(i64, u32, i64)>,
 }
 
-impl Holes {
-    /// The offset after the last hole. Every erasure and every loss adds one behind all others, so the later document has the higher.
+impl HolesFile {
+    /// Returns the offset after the last hole. Each erasure or data loss appends a hole, so of two files the newer has
+    /// the higher end.
     #[must_use]
-    pub fn end(&self) -> Option<i64> {
+    pub(crate) fn end(&self) -> Option<i64> {
         self.holes.last().map(|last| last.end)
     }
 
-    /// The document as it is written.
+    /// Serializes the holes to the on-disk JSON format.
     #[must_use]
-    pub fn text(&self) -> String {
-        let written = Written {
+    pub(crate) fn to_json(&self) -> String {
+        let written = HolesFileJson {
             streamcast_holes: FORMAT,
             stream_id: self.stream_id.clone(),
             holes: self.holes.iter().map(|hole| (hole.first, hole.end, hole.marker)).collect(),
             erasures: self.erasures.iter().map(|it| (it.marker, it.records, it.ts_us)).collect(),
         };
-        // A value of plain numbers and strings always has a text.
+        // Serializing numbers and strings cannot fail.
         serde_json::to_string(&written).unwrap_or_default()
     }
 
-    /// Reads a document; the text of the error says what is wrong with it.
+    /// Parses and validates `holes.json`.
     ///
     /// # Errors
-    /// When it is no JSON, of another format, or its holes are not in order.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let written: Written = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    /// Fails if the JSON is invalid, the format version is unsupported, or the holes are out of order.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let written: HolesFileJson = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if written.streamcast_holes != FORMAT {
             return Err(format!("its format is {}, and only {FORMAT} is known", written.streamcast_holes));
         }
@@ -73,8 +75,8 @@ impl Holes {
             }
             end = *next;
         }
-        let hole = |(first, end, marker)| Hole { first, end, marker };
-        let erasure = |(marker, records, ts_us)| Erasure { marker, records, ts_us };
+        let hole = |(first, end, marker)| OffsetHole { first, end, marker };
+        let erasure = |(marker, records, ts_us)| ErasureRecord { marker, records, ts_us };
         Ok(Self {
             stream_id: written.stream_id,
             holes: written.holes.into_iter().map(hole).collect(),
@@ -83,63 +85,73 @@ impl Holes {
     }
 }
 
-impl Documents {
-    /// Writes the holes of the stream whose document is `document` to the data root and its bucket, if they are not
-    /// there. A copy on disk gets them from [`Documents::complete_current`].
+impl MetadataStore {
+    /// Writes `holes.json` to the data root and the bucket if it has changed. A local metadata copy is updated by
+    /// [`MetadataStore::sync_copies`].
     ///
     /// # Errors
-    /// When a place cannot be written, or belongs to another data root that restored the stream.
-    pub async fn write_holes(&self, document: &Document, holes: &Holes) -> Result<(), LakeError> {
-        let bytes = holes.text().into_bytes();
-        let bucket = document.bucket_prefix().map(|prefix| self.shelf_below(prefix)).transpose()?;
-        for shelf in [self.shelf_at_home()?].into_iter().chain(bucket) {
-            let was = shelf.beside(NAME).await?;
-            if shelf.needs_holes(was.as_deref(), &bytes)? {
-                shelf.check_owner(document).await?;
-                // A data root that has restored the stream since may have written its own.
-                if !shelf.objects.swap(&shelf.places.beside_hint(NAME), was.as_deref(), bytes.clone()).await? {
-                    return Err(LakeError::Changed { stream: document.stream.clone() });
+    /// Fails if a location cannot be written or another data root has restored the stream.
+    pub(crate) async fn write_holes(&self, metadata: &StreamMetadata, holes: &HolesFile) -> Result<(), MetadataError> {
+        let bytes = holes.to_json().into_bytes();
+        let bucket = metadata.bucket_prefix().map(|prefix| self.location_at_prefix(prefix)).transpose()?;
+        for location in [self.local_location()?].into_iter().chain(bucket) {
+            let previous = location.read_file(HOLES_FILE).await?;
+            if location.needs_holes_update(previous.as_deref(), &bytes)? {
+                location.check_owner(metadata).await?;
+                // Compare-and-swap, because a data root that has since restored the stream may have written its own
+                // file.
+                if !location
+                    .backend
+                    .compare_and_swap(&location.paths.in_versions_dir(HOLES_FILE), previous.as_deref(), bytes.clone())
+                    .await?
+                {
+                    return Err(MetadataError::Conflict { stream: metadata.stream.clone() });
                 }
-                step("holes written");
+                failpoint("holes written");
             }
         }
         Ok(())
     }
 
-    /// The holes that were written beside `current`; `None` if there never were any.
+    /// Reads the `holes.json` stored with `current`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// When they cannot be read, make no sense, or are another stream's.
-    pub async fn holes(&self, current: &Current) -> Result<Option<Holes>, LakeError> {
-        let (uri, bytes) = self.beside(current, NAME).await?;
+    /// Fails if the file is unreadable, corrupt or belongs to another stream.
+    pub(crate) async fn read_holes(&self, current: &MetadataVersion) -> Result<Option<HolesFile>, MetadataError> {
+        let (uri, bytes) = self.read_sidecar(current, HOLES_FILE).await?;
         let Some(bytes) = bytes else { return Ok(None) };
         let path = std::path::PathBuf::from(&uri);
-        let holes = Holes::parse(&bytes).map_err(|what| {
-            FORMATS.later(&uri, &bytes).unwrap_or_else(|| LakeError::Damaged { path: path.clone(), what })
+        let holes = HolesFile::parse(&bytes).map_err(|what| {
+            FORMAT_FIELD
+                .newer_format_error(&uri, &bytes)
+                .unwrap_or_else(|| MetadataError::Corrupt { path: path.clone(), reason: what })
         })?;
-        let (found, recorded) = (&holes.stream_id, &current.document.stream_id);
+        let (found, recorded) = (&holes.stream_id, &current.metadata.stream_id);
         if found != recorded {
             let (found, recorded) = (format!("{found:?}"), format!("{recorded:?}"));
-            return Err(LakeError::Foreign { path, what: "stream_id", found, recorded });
+            return Err(MetadataError::StreamMismatch { path, field: "stream_id", found, recorded });
         }
         Ok(Some(holes))
     }
 }
 
-impl Shelf<'_> {
-    /// Whether the holes that are `here` are others than `bytes`; an error if these may not replace them.
-    fn needs_holes(&self, here: Option<&[u8]>, bytes: &[u8]) -> Result<bool, LakeError> {
-        match here {
-            Some(here) if here == bytes => Ok(false),
-            here => here.and_then(|here| FORMATS.later(&self.places.beside_hint(NAME), here)).map_or(Ok(true), Err),
+impl MetadataLocation<'_> {
+    /// Whether the `existing` holes file differs from `bytes`. Fails if it has a newer format, which must not be
+    /// overwritten.
+    fn needs_holes_update(&self, existing: Option<&[u8]>, bytes: &[u8]) -> Result<bool, MetadataError> {
+        match existing {
+            Some(existing) if existing == bytes => Ok(false),
+            existing => existing
+                .and_then(|existing| FORMAT_FIELD.newer_format_error(&self.paths.in_versions_dir(HOLES_FILE), existing))
+                .map_or(Ok(true), Err),
         }
     }
 
-    /// Gives `copy` the holes that are here.
-    pub(super) async fn copy_holes(&self, copy: &Shelf<'_>) -> Result<(), LakeError> {
-        match self.beside(NAME).await? {
-            Some(bytes) if copy.needs_holes(copy.beside(NAME).await?.as_deref(), &bytes)? => {
-                copy.objects.put(&copy.places.beside_hint(NAME), bytes).await
+    /// Copies this location's `holes.json` to `copy` if they differ.
+    pub(super) async fn copy_holes(&self, copy: &MetadataLocation<'_>) -> Result<(), MetadataError> {
+        match self.read_file(HOLES_FILE).await? {
+            Some(bytes) if copy.needs_holes_update(copy.read_file(HOLES_FILE).await?.as_deref(), &bytes)? => {
+                copy.backend.put(&copy.paths.in_versions_dir(HOLES_FILE), bytes).await
             }
             _ => Ok(()),
         }
@@ -151,21 +163,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_survive_being_written_and_read() {
-        let holes = Holes {
+    fn holes_file_round_trips_and_rejects_invalid_input() {
+        let holes = HolesFile {
             stream_id: "x".to_owned(),
             holes: vec![
-                Hole { first: 3, end: 5, marker: Some(9) },
-                Hole { first: 9, end: 10, marker: Some(9) },
-                Hole { first: 12, end: 1 << 40, marker: None },
+                OffsetHole { first: 3, end: 5, marker: Some(9) },
+                OffsetHole { first: 9, end: 10, marker: Some(9) },
+                OffsetHole { first: 12, end: 1 << 40, marker: None },
             ],
-            erasures: vec![Erasure { marker: 9, records: 2, ts_us: 7 }],
+            erasures: vec![ErasureRecord { marker: 9, records: 2, ts_us: 7 }],
         };
-        assert_eq!(Holes::parse(holes.text().as_bytes()), Ok(holes.clone()));
-        let newer = holes.text().replace("\"streamcast_holes\":1", "\"streamcast_holes\":2");
-        assert!(Holes::parse(newer.as_bytes()).expect_err("newer").contains("its format is 2"));
-        let across = holes.text().replace("[9,10,9]", "[4,10,9]");
-        assert!(Holes::parse(across.as_bytes()).expect_err("overlap").contains("from 4 to 10"));
-        assert!(Holes::parse(b"{}").is_err());
+        assert_eq!(HolesFile::parse(holes.to_json().as_bytes()), Ok(holes.clone()));
+        let newer = holes.to_json().replace("\"streamcast_holes\":1", "\"streamcast_holes\":2");
+        assert!(HolesFile::parse(newer.as_bytes()).expect_err("newer").contains("its format is 2"));
+        let across = holes.to_json().replace("[9,10,9]", "[4,10,9]");
+        assert!(HolesFile::parse(across.as_bytes()).expect_err("overlap").contains("from 4 to 10"));
+        assert!(HolesFile::parse(b"{}").is_err());
     }
 }

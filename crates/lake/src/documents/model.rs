@@ -1,174 +1,175 @@
-//! What a stream's metadata document says.
+//! JSON data model of stream metadata, compatible with the Python implementation.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use streamcast_proto::schema::json;
-use streamcast_proto::stream::place::is_in_bucket;
-use streamcast_table::owner::Owner;
+use streamcast_proto::stream::place::is_s3_uri;
+use streamcast_table::owner::StreamOwner;
 
-use super::ensure::below;
-use super::formats::Formats;
-use crate::error::LakeError;
+use super::ensure::join_uri;
+use super::formats::FormatVersionField;
+use crate::error::MetadataError;
 
-/// The format of a document without a retirement.
+/// Format version of the metadata of an active stream.
 const FORMAT: u32 = 2;
-/// The format of a document with one, which readers that know no retired streams refuse.
+/// Format version of the metadata of a retired stream. Readers that predate retirement reject it.
 const FORMAT_RETIRED: u32 = 3;
 
-/// The list of a stream's logs, and what is decided about them.
+/// Persistent description of a stream: its logs, retention, retirement and owner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Document {
-    /// The format, 1 to 3; 3 exactly when `retirement` is there.
+pub struct StreamMetadata {
+    /// Format version, 1 to 3. Version 3 is written exactly when `retirement` is set.
     pub streamcast_metadata: u32,
-    /// The stream's name.
+    /// Name of the stream.
     pub stream: String,
-    /// The UUID minted when it was created.
+    /// UUID assigned when the stream was created.
     pub stream_id: String,
     /// Finished logs, oldest first.
     pub sealed_logs: Vec<SealedLog>,
-    /// The log that is written, or the last one of a retired stream.
+    /// Log that accepts rows, or the last log of a retired stream.
     pub live_log: LiveLog,
-    /// The file with statistics of the finished logs, in the directory of the version.
+    /// File name of the Parquet manifest with the statistics of finished logs, relative to this version.
     #[serde(default)]
     pub manifest: Option<String>,
-    /// How long rows are kept, in microseconds of `streamcast_ts`; for ever if absent.
+    /// Retention period in microseconds, measured against `streamcast_ts`. Unlimited if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<i64>,
-    /// What a retention pass has cut off and not deleted yet.
+    /// Rows that retention has expired but not deleted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pending: Option<Pending>,
-    /// How the stream ended, if it did.
+    pub pending: Option<PendingDeletion>,
+    /// Final state of the stream, if it is retired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retirement: Option<Retirement>,
-    /// The absolute path of the data root that writes the stream; older documents lack it.
+    pub retirement: Option<StreamRetirement>,
+    /// Absolute path of the data root that writes the stream. Absent in older metadata.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_root: Option<String>,
-    /// Whether a directory that was chosen for its tables is known to have been there, so that it is missed when it is not.
+    /// Whether the configured table directory has existed. If set, a missing directory means an unmounted volume and is
+    /// not recreated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_directory: bool,
-    /// Who writes the stream since it was restored.
+    /// Fencing token of the data root that last restored the stream. Absent if the stream was never restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<Owner>,
-    /// Keys of other programs, which are kept.
+    pub owner: Option<StreamOwner>,
+    /// Unknown JSON fields written by other programs, preserved across commits.
     #[serde(flatten)]
     pub others: Map<String, Value>,
 }
 
-/// A log that gets no more rows.
+/// Metadata of a finished log, which accepts no more rows.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SealedLog {
-    /// Its name; its table is at `<published>/<name>`.
+    /// Name of the log. Its Iceberg table is at `<published>/<name>`.
     pub name: String,
-    /// The URI below which its table is.
+    /// URI prefix of the log's Iceberg table.
     #[serde(default)]
     pub published: Option<String>,
-    /// The first offset that the stream has in this log.
+    /// First offset of the log that retention has not expired.
     pub start_offset: i64,
-    /// The offset after its last row: where the next log starts.
+    /// Offset after the log's last row, where the next log starts.
     pub end_offset: i64,
-    /// The lowest stamp in it, in microseconds; `None` if unknown or empty.
+    /// Minimum row timestamp in Unix microseconds, or `None` if unknown or the log is empty.
     #[serde(default)]
     pub start_ts: Option<i64>,
-    /// The highest stamp in it, in microseconds; `None` if unknown or empty.
+    /// Maximum row timestamp in Unix microseconds, or `None` if unknown or the log is empty.
     #[serde(default)]
     pub end_ts: Option<i64>,
-    /// Its columns in the canonical form of wire.md section 12.4.
+    /// User columns as a canonical JSON schema (docs/reference/column-types.md#canonical-schema).
     pub schema: Value,
-    /// The columns that the broker adds.
+    /// JSON schema of the columns that the broker adds.
     pub system_schema: Value,
-    /// Columns its files are sorted by; `None` if unknown.
+    /// Sort columns of the log's Parquet files, or `None` if unknown.
     #[serde(default)]
     pub sort_by: Option<Vec<String>>,
 }
 
 impl SealedLog {
-    /// Where its table is.
+    /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub fn table(&self) -> String {
-        below(self.published.as_deref().unwrap_or_default(), &self.name)
+    pub(crate) fn table(&self) -> String {
+        join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 }
 
-/// The log at the end of the list.
+/// Metadata of a stream's newest log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LiveLog {
-    /// Its name; its table is at `<published>/<name>`.
+    /// Name of the log. Its Iceberg table is at `<published>/<name>`.
     pub name: String,
-    /// The URI below which its table is.
+    /// URI prefix of the log's Iceberg table.
     #[serde(default)]
     pub published: Option<String>,
-    /// The first offset that the stream has in this log.
+    /// First offset of the log that retention has not expired.
     pub start_offset: i64,
-    /// The lowest stamp in it, in microseconds, once a start found rows.
+    /// Minimum row timestamp in Unix microseconds. Recorded at the first startup that finds rows.
     #[serde(default)]
     pub start_ts: Option<i64>,
-    /// Its columns in the canonical form of wire.md section 12.4.
+    /// User columns as a canonical JSON schema (docs/reference/column-types.md#canonical-schema).
     pub schema: Value,
-    /// The columns that the broker adds.
+    /// JSON schema of the columns that the broker adds.
     pub system_schema: Value,
-    /// Columns its files are sorted by; `None` if unknown.
+    /// Sort columns of the log's Parquet files, or `None` if unknown.
     #[serde(default)]
     pub sort_by: Option<Vec<String>>,
 }
 
-/// What a retention pass has cut off, to be deleted an hour later.
+/// Rows that retention has expired and whose files are deleted after a one-hour grace period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
-    /// The first offset that is kept.
+pub struct PendingDeletion {
+    /// Retention floor: the first offset that is kept.
     pub floor: i64,
-    /// When it was cut off, in microseconds.
+    /// Time at which the floor was committed, in Unix microseconds.
     pub at: i64,
-    /// The logs that are not in the document any more.
-    pub dropped: Vec<Dropped>,
+    /// Logs that expired completely and were removed from `sealed_logs`.
+    pub dropped: Vec<DroppedLog>,
 }
 
-impl Pending {
-    /// How long files outlive the floor that cuts them off, in microseconds.
+impl PendingDeletion {
+    /// Delay between committing a retention floor and deleting the files below it, in microseconds.
     const GRACE_US: i64 = 3_600_000_000;
 
-    /// Whether its files may be deleted at that moment.
+    /// Whether the grace period has ended at `now_us`, so the expired files may be deleted.
     #[must_use]
-    pub fn is_due(&self, now_us: i64) -> bool {
+    pub(crate) fn is_due(&self, now_us: i64) -> bool {
         now_us >= self.at.saturating_add(Self::GRACE_US)
     }
 }
 
-/// A log that is not in the document any more and whose files are still there.
+/// A log that retention has expired completely but whose files still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dropped {
-    /// Its name.
+pub struct DroppedLog {
+    /// Name of the log.
     pub name: String,
-    /// The URI below which its table is.
+    /// URI prefix of the log's Iceberg table.
     pub published: Option<String>,
 }
 
-impl Dropped {
-    /// Where its table is.
+impl DroppedLog {
+    /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub fn table(&self) -> String {
-        below(self.published.as_deref().unwrap_or_default(), &self.name)
+    pub(crate) fn table(&self) -> String {
+        join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 }
 
-/// How a stream ended.
+/// Final state of a retired stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retirement {
-    /// When, in microseconds.
+pub struct StreamRetirement {
+    /// Time of the retirement, in Unix microseconds.
     pub at: i64,
-    /// The offset after its last row.
+    /// Offset after the stream's last row.
     pub end_offset: i64,
-    /// Columns its last log is sorted by; `None` if it is not.
+    /// Sort columns of the last log, or `None` if it is unsorted.
     pub sort_by: Option<Vec<String>>,
-    /// The lowest stamp of its last log, in microseconds.
+    /// Minimum row timestamp of the last log, in Unix microseconds.
     pub start_ts: Option<i64>,
-    /// The highest stamp of its last log, in microseconds.
+    /// Maximum row timestamp of the last log, in Unix microseconds.
     pub end_ts: Option<i64>,
 }
 
-impl Document {
-    /// The first document of a stream: one log, nothing finished.
+impl StreamMetadata {
+    /// Creates the metadata of a new stream with a single log.
     #[must_use]
-    pub fn new(stream: &str, stream_id: &str, live_log: LiveLog) -> Self {
+    pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLog) -> Self {
         Self {
             streamcast_metadata: FORMAT,
             stream: stream.to_owned(),
@@ -186,65 +187,66 @@ impl Document {
         }
     }
 
-    pub(super) const FORMATS: Formats = Formats { key: "streamcast_metadata", latest: FORMAT_RETIRED };
+    pub(super) const FORMAT_FIELD: FormatVersionField =
+        FormatVersionField { key: "streamcast_metadata", latest: FORMAT_RETIRED };
 
-    /// Reads a document; the text of the error says what is wrong with it.
+    /// Parses and validates stream metadata.
     ///
     /// # Errors
-    /// When it is no JSON, of a format that is not known, or lacks a key.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let document: Self = json::deserialize(text).map_err(|error| error.to_string())?;
-        if !(1..=FORMAT_RETIRED).contains(&document.streamcast_metadata) {
-            return Err(format!("its format is {}, and only 1 to 3 are known", document.streamcast_metadata));
+    /// Fails on invalid JSON, an unsupported format version, inconsistent offsets, or an unsafe log or file name.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let metadata: Self = json::deserialize(text).map_err(|error| error.to_string())?;
+        if !(1..=FORMAT_RETIRED).contains(&metadata.streamcast_metadata) {
+            return Err(format!("its format is {}, and only 1 to 3 are known", metadata.streamcast_metadata));
         }
         let mut end = None;
-        for log in &document.sealed_logs {
+        for log in &metadata.sealed_logs {
             if log.start_offset > log.end_offset || end.is_some_and(|end| end > log.start_offset) {
                 return Err(format!("the offsets of the log {:?} do not follow those before it", log.name));
             }
             end = Some(log.end_offset);
         }
-        if end.is_some_and(|end| end > document.live_log.start_offset) {
-            return Err(format!("the log {:?} starts before the one in front of it ends", document.live_log.name));
+        if end.is_some_and(|end| end > metadata.live_log.start_offset) {
+            return Err(format!("the log {:?} starts before the one in front of it ends", metadata.live_log.name));
         }
-        let starts = document.sealed_logs.iter().map(|log| log.start_offset).chain([document.live_log.start_offset]);
-        let retired_at = document.retirement.as_ref().map(|retirement| retirement.end_offset);
+        let starts = metadata.sealed_logs.iter().map(|log| log.start_offset).chain([metadata.live_log.start_offset]);
+        let retired_at = metadata.retirement.as_ref().map(|retirement| retirement.end_offset);
         if starts.chain(retired_at).any(i64::is_negative) {
             return Err("it has a negative offset".to_owned());
         }
-        // They are joined to paths of this host, and the document may come from a bucket.
-        let dropped = document.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| log.name.as_str()));
-        let mut names = document.schemas().map(|(log, _)| log).chain(dropped).chain(document.manifest.as_deref());
+        // Prevent path traversal: these names are joined to local paths, and the metadata may come from a bucket.
+        let dropped = metadata.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| log.name.as_str()));
+        let mut names = metadata.schemas().map(|(log, _)| log).chain(dropped).chain(metadata.manifest.as_deref());
         if let Some(name) = names.find(|name| name.contains('/') || matches!(*name, "" | "." | "..")) {
             return Err(format!("{name:?} is no name of a log or a file"));
         }
         drop(names);
-        Ok(document)
+        Ok(metadata)
     }
 
-    /// The document as it is written, in the format that its content needs.
+    /// Serializes the metadata, with format version 3 if the stream is retired and 2 otherwise.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         let format = if self.retirement.is_some() { FORMAT_RETIRED } else { FORMAT };
-        let document = Self { streamcast_metadata: format, ..self.clone() };
-        // panics: never, every key is text and every value is JSON already
-        serde_json::to_string_pretty(&document).expect("a document is JSON")
+        let metadata = Self { streamcast_metadata: format, ..self.clone() };
+        // panics: never, all map keys are strings and all values are valid JSON
+        serde_json::to_string_pretty(&metadata).expect("a document is JSON")
     }
 
-    /// The plain copy's text: it names the plain copy of the manifest, which lies beside it.
+    /// Serializes the plain (unversioned) copy, which references the plain copy of the manifest.
     #[must_use]
-    pub fn plain_text(&self) -> String {
+    pub(crate) fn to_plain_json(&self) -> String {
         let manifest = self.manifest.as_ref().map(|_| format!("{}.manifest.parquet", self.stream));
-        Self { manifest, ..self.clone() }.text()
+        Self { manifest, ..self.clone() }.to_json()
     }
 
-    /// The columns of every log, oldest first, with the log's name.
-    pub fn schemas(&self) -> impl Iterator<Item = (&str, &Value)> {
+    /// Iterates over the name and schema of each log, oldest first.
+    pub(crate) fn schemas(&self) -> impl Iterator<Item = (&str, &Value)> {
         let sealed = self.sealed_logs.iter().map(|log| (log.name.as_str(), &log.schema));
         sealed.chain(std::iter::once((self.live_log.name.as_str(), &self.live_log.schema)))
     }
 
-    /// Where the tables of its logs are, and the names of the logs: those that are dropped first, the live one last.
+    /// Iterates over the table prefix and name of each log: dropped logs, then finished logs, then the live log.
     pub fn tables(&self) -> impl Iterator<Item = (&str, &str)> {
         let dropped = self.pending.iter().flat_map(|pending| &pending.dropped);
         let dropped = dropped.map(|log| (log.published.as_deref(), log.name.as_str()));
@@ -254,48 +256,49 @@ impl Document {
         all.filter_map(|(prefix, log)| Some((prefix?.trim_end_matches('/'), log)))
     }
 
-    /// The name of the next log: the stream's with a number one above the highest ever used. The first log counts
-    /// as 1, and logs that retention has dropped but not deleted count, too.
+    /// Returns `<stream>-vN`, where `N` is one above the highest log number in use. The first log is number 1, and logs
+    /// awaiting deletion count too.
     ///
     /// # Errors
-    /// [`LakeError::LastLog`] if there is no such number.
-    pub fn next_log_name(&self) -> Result<String, LakeError> {
+    /// [`MetadataError::LogNumberOverflow`] if the number would overflow.
+    pub(crate) fn next_log_name(&self) -> Result<String, MetadataError> {
         let names = self.sealed_logs.iter().map(|log| &log.name).chain([&self.live_log.name]);
         let dropped = self.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| &log.name));
         let highest = names.chain(dropped).filter_map(|name| log_number(&self.stream, name)).max().unwrap_or(1);
-        let next = highest.checked_add(1).ok_or_else(|| LakeError::LastLog { stream: self.stream.clone() })?;
+        let next =
+            highest.checked_add(1).ok_or_else(|| MetadataError::LogNumberOverflow { stream: self.stream.clone() })?;
         Ok(format!("{}-v{next}", self.stream))
     }
 
-    /// Whether it is from before the log called `log` was begun.
+    /// Whether this metadata was written before the log named `log` was created.
     #[must_use]
-    pub fn is_older_than(&self, log: &str) -> bool {
+    pub(crate) fn is_older_than(&self, log: &str) -> bool {
         let numbers = log_number(&self.stream, &self.live_log.name).zip(log_number(&self.stream, log));
         numbers.is_some_and(|(live, other)| live < other)
     }
 
-    /// Whether `other` knows of a later log than this one, or of a retirement that this one does not know of.
+    /// Whether `other` shows that this version's live log has since been succeeded by another log or retired.
     #[must_use]
-    pub fn has_ended_in(&self, other: &Self) -> bool {
+    pub(crate) fn live_log_ended_in(&self, other: &Self) -> bool {
         let is_retired = other.live_log.name == self.live_log.name && other.retirement.is_some();
         (is_retired && self.retirement.is_none()) || self.is_older_than(&other.live_log.name)
     }
 
-    /// The prefix of its tables, if they are in a bucket.
+    /// Returns the table prefix if the tables are in a bucket.
     #[must_use]
-    pub fn bucket_prefix(&self) -> Option<&str> {
-        self.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix))
+    pub(crate) fn bucket_prefix(&self) -> Option<&str> {
+        self.live_log.published.as_deref().filter(|prefix| is_s3_uri(prefix))
     }
 
-    /// The lowest offset a replay may start from: where the current log of a stream that was migrated starts
-    /// (wire.md section 7.2); `None` if it has its first log.
+    /// Returns the lowest offset a replay may start from, which is the start of the live log
+    /// (docs/reference/protocol.md#replay). `None` if the stream is still in its first log.
     #[must_use]
-    pub fn floor(&self) -> Option<i64> {
+    pub(crate) fn floor(&self) -> Option<i64> {
         (self.live_log.name != self.stream).then_some(self.live_log.start_offset)
     }
 }
 
-/// The number of a log: 1 for the first, `N` for `<stream>-vN`.
+/// Parses a log name: 1 for `<stream>`, `N` for `<stream>-vN`, otherwise `None`.
 pub(crate) fn log_number(stream: &str, name: &str) -> Option<u64> {
     let rest = name.strip_prefix(stream)?;
     if rest.is_empty() {
@@ -306,15 +309,15 @@ pub(crate) fn log_number(stream: &str, name: &str) -> Option<u64> {
 }
 
 impl LiveLog {
-    /// Where its table is.
+    /// Returns the URI of the log's Iceberg table.
     #[must_use]
-    pub fn table(&self) -> String {
-        below(self.published.as_deref().unwrap_or_default(), &self.name)
+    pub(crate) fn table(&self) -> String {
+        join_uri(self.published.as_deref().unwrap_or_default(), &self.name)
     }
 
-    /// The log as a finished one.
+    /// Converts the live log into a finished log that ends at `end_offset`.
     #[must_use]
-    pub fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> SealedLog {
+    pub(crate) fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> SealedLog {
         SealedLog {
             name: self.name,
             published: self.published,
@@ -329,7 +332,7 @@ impl LiveLog {
     }
 }
 
-/// The columns that the broker adds to every log.
+/// Returns the JSON schema of the columns that the broker adds to every log.
 #[must_use]
 pub fn system_schema() -> Value {
     json!({
@@ -356,15 +359,15 @@ mod tests {
     }
 
     #[test]
-    fn a_document_survives_being_written_and_read() {
-        let mut document = Document::new("t", "fe0a68ae-5f92-4e01-82e8-427adb08b71d", live("t-v2", 21));
-        document.sealed_logs.push(live("t", 1).seal(21, None, None));
-        document.retention = Some(7);
-        document.pending =
-            Some(Pending { floor: 3, at: 9, dropped: vec![Dropped { name: "t".into(), published: None }] });
-        document.others.insert("of_others".to_owned(), json!([1]));
-        assert_eq!(Document::parse(&document.text()), Ok(document.clone()));
-        let value: Value = serde_json::from_str(&document.text()).expect("JSON");
+    fn metadata_round_trips() {
+        let mut metadata = StreamMetadata::new("t", "fe0a68ae-5f92-4e01-82e8-427adb08b71d", live("t-v2", 21));
+        metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
+        metadata.retention = Some(7);
+        metadata.pending =
+            Some(PendingDeletion { floor: 3, at: 9, dropped: vec![DroppedLog { name: "t".into(), published: None }] });
+        metadata.others.insert("of_others".to_owned(), json!([1]));
+        assert_eq!(StreamMetadata::parse(&metadata.to_json()), Ok(metadata.clone()));
+        let value: Value = serde_json::from_str(&metadata.to_json()).expect("JSON");
         assert_eq!(value["sealed_logs"][0]["end_ts"], Value::Null);
         assert!(value["live_log"].get("end_offset").is_none() && value.get("retirement").is_none());
         assert_eq!(
@@ -372,45 +375,49 @@ mod tests {
             r#"{"z":{"type":"string"},"a":{"type":"string"}}"#
         );
         assert_eq!(value["streamcast_metadata"], 2);
-        document.retirement = Some(Retirement { at: 1, end_offset: 21, sort_by: None, start_ts: None, end_ts: None });
-        let value: Value = serde_json::from_str(&document.text()).expect("JSON");
+        metadata.retirement =
+            Some(StreamRetirement { at: 1, end_offset: 21, sort_by: None, start_ts: None, end_ts: None });
+        let value: Value = serde_json::from_str(&metadata.to_json()).expect("JSON");
         assert_eq!(value["streamcast_metadata"], 3);
         assert_eq!(value["retirement"]["sort_by"], Value::Null);
     }
 
     #[test]
-    fn the_next_log_is_called_by_the_highest_number_ever() {
-        let mut document = Document::new("t", "id", live("t", 1));
-        assert_eq!(document.next_log_name().expect("a name"), "t-v2");
-        document.sealed_logs.push(live("t", 1).seal(2, None, None));
-        document.live_log = live("t-v2", 2);
-        assert_eq!(document.next_log_name().expect("a name"), "t-v3");
-        // Retention dropped the first: counting what is left would give a name that is in use.
-        document.sealed_logs.clear();
-        document.live_log = live("t-v3", 2);
-        assert_eq!(document.next_log_name().expect("a name"), "t-v4");
-        document.pending =
-            Some(Pending { floor: 3, at: 9, dropped: vec![Dropped { name: "t-v9".into(), published: None }] });
-        assert_eq!(document.next_log_name().expect("a name"), "t-v10");
-        assert_eq!(document.floor(), Some(2));
-        document.live_log = live(&format!("t-v{}", u64::MAX), 2);
-        assert!(matches!(document.next_log_name(), Err(LakeError::LastLog { .. })));
+    fn next_log_name_never_reuses_a_number() {
+        let mut metadata = StreamMetadata::new("t", "id", live("t", 1));
+        assert_eq!(metadata.next_log_name().expect("a name"), "t-v2");
+        metadata.sealed_logs.push(live("t", 1).seal(2, None, None));
+        metadata.live_log = live("t-v2", 2);
+        assert_eq!(metadata.next_log_name().expect("a name"), "t-v3");
+        // After retention drops the first log, counting the remaining logs would produce a name that is in use.
+        metadata.sealed_logs.clear();
+        metadata.live_log = live("t-v3", 2);
+        assert_eq!(metadata.next_log_name().expect("a name"), "t-v4");
+        metadata.pending = Some(PendingDeletion {
+            floor: 3,
+            at: 9,
+            dropped: vec![DroppedLog { name: "t-v9".into(), published: None }],
+        });
+        assert_eq!(metadata.next_log_name().expect("a name"), "t-v10");
+        assert_eq!(metadata.floor(), Some(2));
+        metadata.live_log = live(&format!("t-v{}", u64::MAX), 2);
+        assert!(matches!(metadata.next_log_name(), Err(MetadataError::LogNumberOverflow { .. })));
     }
 
     #[test]
-    fn what_does_not_fit_is_told() {
-        let mut document = Document::new("t", "id", live("t-v2", 20));
-        document.sealed_logs.push(live("t", 1).seal(21, None, None));
-        assert!(Document::parse(&document.text()).expect_err("overlap").contains("t-v2"));
-        let newer = document.text().replace("\"streamcast_metadata\": 2", "\"streamcast_metadata\": 4");
-        assert!(Document::parse(&newer).expect_err("newer").contains("its format is 4"));
-        let without = document.text().replace("\"stream_id\"", "\"stream_ix\"");
-        assert!(Document::parse(&without).expect_err("a key").contains("stream_id"));
-        let below = Document::new("t", "id", live("t", i64::MIN));
-        assert!(Document::parse(&below.text()).expect_err("no offset").contains("negative"));
+    fn parse_rejects_invalid_metadata() {
+        let mut metadata = StreamMetadata::new("t", "id", live("t-v2", 20));
+        metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
+        assert!(StreamMetadata::parse(&metadata.to_json()).expect_err("overlap").contains("t-v2"));
+        let newer = metadata.to_json().replace("\"streamcast_metadata\": 2", "\"streamcast_metadata\": 4");
+        assert!(StreamMetadata::parse(&newer).expect_err("newer").contains("its format is 4"));
+        let without = metadata.to_json().replace("\"stream_id\"", "\"stream_ix\"");
+        assert!(StreamMetadata::parse(&without).expect_err("a key").contains("stream_id"));
+        let below = StreamMetadata::new("t", "id", live("t", i64::MIN));
+        assert!(StreamMetadata::parse(&below.to_json()).expect_err("no offset").contains("negative"));
         for name in ["/etc", "..", "t/../../u"] {
-            let abroad = Document::new("t", "id", live(name, 1));
-            assert!(Document::parse(&abroad.text()).expect_err(name).contains("is no name"));
+            let escaping = StreamMetadata::new("t", "id", live(name, 1));
+            assert!(StreamMetadata::parse(&escaping.to_json()).expect_err(name).contains("is no name"));
         }
     }
 }

@@ -1,76 +1,81 @@
-//! Deleting the documents of a stream that is no more from the bucket that has a copy of them.
+//! Removes the metadata copy of a deleted stream from its bucket.
 
-use streamcast_proto::stream::place::is_in_bucket;
-use streamcast_sys::steps::step;
-use streamcast_table::owner::Owner;
+use streamcast_proto::stream::place::is_s3_uri;
+use streamcast_sys::steps::failpoint;
+use streamcast_table::owner::StreamOwner;
 
-use super::commit::{Current, Documents};
-use super::model::Document;
+use super::commit::{MetadataStore, MetadataVersion};
+use super::model::StreamMetadata;
 use super::{files, holes};
-use crate::error::LakeError;
+use crate::error::MetadataError;
 
-impl Documents {
-    /// Deletes the stream's documents below `prefix`, if that is in a bucket: what names the current version goes after
-    /// everything else, so that a call that was cut off can be made again. Documents that are not those of the stream of
-    /// `document` stay. Nothing but files of documents is deleted.
+impl MetadataStore {
+    /// Deletes the stream's metadata files under a bucket `prefix`, unless they belong to another stream or owner. The
+    /// hint and the current version go last, so an interrupted call can be repeated.
     ///
     /// # Errors
-    /// When the bucket cannot be read or written.
-    pub async fn remove_below(&self, prefix: &str, document: &Document) -> Result<(), LakeError> {
-        if !is_in_bucket(prefix) || !self.is_owned_below(prefix, document).await? {
+    /// Fails on an object store error.
+    pub(crate) async fn remove_bucket_copy(
+        &self,
+        prefix: &str,
+        metadata: &StreamMetadata,
+    ) -> Result<(), MetadataError> {
+        if !is_s3_uri(prefix) || !self.owns_prefix(prefix, metadata).await? {
             return Ok(());
         }
-        let shelf = self.shelf_below(prefix)?;
-        let current = match self.current_below(prefix).await {
-            // A hint that came late names a version that an earlier call has deleted.
-            Err(LakeError::Damaged { .. }) => None,
+        let location = self.location_at_prefix(prefix)?;
+        let current = match self.current_at_prefix(prefix).await {
+            // A delayed hint write can name a version that an earlier attempt already deleted.
+            Err(MetadataError::Corrupt { .. }) => None,
             current => current?.and_then(|current| current.version),
         };
-        let names = shelf.names().await?;
-        let is_document = |name: &&String| {
-            files::version_number(name).is_some() || files::manifest_number(name).is_some() || *name == holes::NAME
+        let names = location.list_files().await?;
+        let is_metadata_file = |name: &&String| {
+            files::version_number(name).is_some()
+                || files::manifest_number(name).is_some()
+                || *name == holes::HOLES_FILE
         };
-        for name in names.iter().filter(is_document).filter(|name| Some(*name) != current.as_ref()) {
-            shelf.delete_beside(name).await?;
+        for name in names.iter().filter(is_metadata_file).filter(|name| Some(*name) != current.as_ref()) {
+            location.delete_file(name).await?;
         }
-        step("remove: older documents are deleted");
-        shelf.delete_plain().await?;
-        step("remove: plain documents are deleted");
-        shelf.delete_beside(files::HINT).await?;
-        step("remove: the hint of documents is deleted");
+        failpoint("remove: older documents are deleted");
+        location.delete_plain().await?;
+        failpoint("remove: plain documents are deleted");
+        location.delete_file(files::VERSION_HINT_FILE).await?;
+        failpoint("remove: the hint of documents is deleted");
         if let Some(version) = current {
-            shelf.delete_beside(&version).await?;
+            location.delete_file(&version).await?;
         }
         Ok(())
     }
 
-    /// Whether what is below `prefix` is the stream's that `document` describes, and was not restored by another data root
-    /// since, as far as documents there tell: nobody else's are there.
+    /// Whether the metadata under `prefix` is absent or belongs to this stream and owner.
     ///
     /// # Errors
-    /// When they cannot be read.
-    pub async fn is_owned_below(&self, prefix: &str, document: &Document) -> Result<bool, LakeError> {
-        let there = match self.shelf_below(prefix)?.current_or_plain(&self.stream).await {
-            Ok(None) if !is_in_bucket(prefix) => self.copy_in_directory(document).await,
+    /// Fails if the metadata cannot be read.
+    pub(crate) async fn owns_prefix(&self, prefix: &str, metadata: &StreamMetadata) -> Result<bool, MetadataError> {
+        let there = match self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await {
+            Ok(None) if !is_s3_uri(prefix) => self.read_local_copy(metadata).await,
             there => there,
         };
-        // A plain copy may be that of a former data root which came late.
-        if matches!(there, Err(LakeError::Damaged { .. }) | Ok(Some(Current { version: None, .. })))
-            || document.has_damaged_claim()?
+        // A plain copy without a version may be a delayed write by a former owner, so it does not prove ownership.
+        if matches!(there, Err(MetadataError::Corrupt { .. }) | Ok(Some(MetadataVersion { version: None, .. })))
+            || metadata.has_corrupt_claim()?
         {
-            // Once another data root has deleted it, what is there is the next stream's, whether that can be told or not.
-            match self.check_not_deleted(document).await {
-                Err(LakeError::Deleted { .. }) => return Ok(false),
-                outcome => outcome?,
+            // If a new owner has deleted the stream, anything at this prefix belongs to a later stream.
+            match self.check_not_deleted(metadata).await {
+                Err(MetadataError::DeletedByNewOwner { .. }) => return Ok(false),
+                result => result?,
             }
         }
         match there {
-            Ok(there) => Ok(there.is_none_or(|Current { document: there, .. }| {
-                there.stream_id == document.stream_id && Owner::admits(there.owner.as_ref(), document.owner.as_ref())
+            Ok(there) => Ok(there.is_none_or(|MetadataVersion { metadata: there, .. }| {
+                there.stream_id == metadata.stream_id
+                    && StreamOwner::permits_write(there.owner.as_ref(), metadata.owner.as_ref())
             })),
-            Err(LakeError::Foreign { .. }) => Ok(false),
-            // A deletion that was cut off may leave a hint that names nothing.
-            Err(LakeError::Damaged { .. }) => Ok(true),
+            Err(MetadataError::StreamMismatch { .. }) => Ok(false),
+            // An interrupted deletion can leave a hint that names a missing version.
+            Err(MetadataError::Corrupt { .. }) => Ok(true),
             Err(error) => Err(error),
         }
     }

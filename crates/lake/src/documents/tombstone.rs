@@ -1,53 +1,57 @@
-//! What stays of a stream that was restored, once it is deleted. The data root from which it was taken may still have it, and only the
-//! owner in its tables and documents has kept that one from writing there.
+//! The tombstone `.deleted-<UUID>`, written when a restored stream is deleted.
+//!
+//! The former data root may still have the stream. Deleting the tables and the metadata removes the fencing token that
+//! kept that root from writing, so the tombstone preserves the token.
 
 use streamcast_proto::schema::json;
-use streamcast_table::owner::Owner;
+use streamcast_table::owner::StreamOwner;
 
-use super::commit::Documents;
-use super::model::Document;
-use super::remote::Objects;
-use crate::error::LakeError;
+use super::commit::MetadataStore;
+use super::model::StreamMetadata;
+use super::remote::MetadataBackend;
+use crate::error::MetadataError;
 
-/// How the name of the file in `PREFIX/NAME` begins; the stream's UUID follows. No log is called like it.
-const FILE: &str = ".deleted-";
+/// Name prefix of the tombstone in `<prefix>/<stream>`; the stream's UUID follows. It cannot collide with a log name.
+const TOMBSTONE_PREFIX: &str = ".deleted-";
 
-impl Documents {
-    /// Leaves the owner of `document`, if it has one, beside the tables that the data root has deleted. A former owner that deletes
-    /// the stream as well changes nothing.
+impl MetadataStore {
+    /// Writes a tombstone with the stream's fencing token, if it has one. An existing tombstone is kept, so a former
+    /// owner cannot overwrite it.
     ///
     /// # Errors
-    /// When the file cannot be written.
-    pub(crate) async fn leave_tombstone(&self, document: &Document) -> Result<(), LakeError> {
-        let Some(owner) = &document.owner else { return Ok(()) };
-        let (objects, path) = self.tombstone(document)?;
-        objects.swap(&path, None, serde_json::json!(owner).to_string().into_bytes()).await.map(drop)
+    /// Fails if the file cannot be written.
+    pub(crate) async fn write_tombstone(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        let Some(owner) = &metadata.owner else { return Ok(()) };
+        let (backend, path) = self.tombstone_path(metadata)?;
+        backend.compare_and_swap(&path, None, serde_json::json!(owner).to_string().into_bytes()).await.map(drop)
     }
 
-    /// For a stream that was deleted and is restored all the same, from a backup or from what was left: it has an owner again.
-    pub(super) async fn remove_tombstone(&self, document: &Document) -> Result<(), LakeError> {
-        let (objects, path) = self.tombstone(document)?;
-        objects.delete(&path).await
+    /// Removes the tombstone when a deleted stream is restored and so has an owner again.
+    pub(super) async fn remove_tombstone(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        let (backend, path) = self.tombstone_path(metadata)?;
+        backend.delete(&path).await
     }
 
-    /// Refuses a stream that another data root has restored and deleted. While its copy has a version, that tells.
+    /// Fails if another data root has restored and then deleted the stream. Needed only when the metadata copy has no
+    /// current version.
     ///
     /// # Errors
-    /// [`LakeError::Deleted`], and when the file cannot be read.
-    pub(super) async fn check_not_deleted(&self, ours: &Document) -> Result<(), LakeError> {
-        let (objects, path) = self.tombstone(ours)?;
-        let Some(bytes) = objects.get(&path).await? else { return Ok(()) };
-        // Its name says what matters.
-        let by = json::deserialize::<Owner>(&bytes).ok();
-        if by.is_some() && Owner::admits(by.as_ref(), ours.owner.as_ref()) {
+    /// [`MetadataError::DeletedByNewOwner`], or a read error.
+    pub(super) async fn check_not_deleted(&self, ours: &StreamMetadata) -> Result<(), MetadataError> {
+        let (backend, path) = self.tombstone_path(ours)?;
+        let Some(bytes) = backend.get(&path).await? else { return Ok(()) };
+        // A corrupt tombstone still counts: its file name identifies the deleted stream.
+        let by = json::deserialize::<StreamOwner>(&bytes).ok();
+        if by.is_some() && StreamOwner::permits_write(by.as_ref(), ours.owner.as_ref()) {
             return Ok(());
         }
         let by = by.map_or_else(|| "a data root that had restored it".to_owned(), |owner| owner.to_string());
-        Err(LakeError::Deleted { stream: ours.stream.clone(), by, path })
+        Err(MetadataError::DeletedByNewOwner { stream: ours.stream.clone(), by, path })
     }
 
-    fn tombstone(&self, document: &Document) -> Result<(&dyn Objects, String), LakeError> {
-        let (objects, directory) = self.objects_below(document.live_log.published.as_deref().unwrap_or_default())?;
-        Ok((objects, format!("{directory}/{FILE}{}", document.stream_id.replace('/', "-"))))
+    fn tombstone_path(&self, metadata: &StreamMetadata) -> Result<(&dyn MetadataBackend, String), MetadataError> {
+        let (backend, directory) =
+            self.backend_for_prefix(metadata.live_log.published.as_deref().unwrap_or_default())?;
+        Ok((backend, format!("{directory}/{TOMBSTONE_PREFIX}{}", metadata.stream_id.replace('/', "-"))))
     }
 }

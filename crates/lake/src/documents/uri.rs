@@ -1,54 +1,55 @@
-//! Where a stream's metadata documents are, as URIs for the greeting.
+//! Metadata URIs for the greeting, and conversions between `file://` URIs and paths.
 
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_proto::stream::place::is_s3_uri;
 
-use super::files::Places;
-use super::model::Document;
+use super::files::MetadataPaths;
+use super::model::StreamMetadata;
 
-/// The URIs of the plain copy and of the version hint of a stream: what the greeting calls `metadata` and
-/// `metadata_hint` (wire.md section 2.1). They are beside the published tables if these are in a bucket, else below
-/// the absolute path `root`.
+/// Returns the greeting's `metadata` and `metadata_hint` URIs (docs/reference/protocol.md#greeting): the plain copy and
+/// the version hint. They point into the bucket if the tables are in one, else into the data root `root`.
 #[must_use]
-pub fn uris(root: &Path, document: &Document) -> (String, String) {
-    match document.live_log.published.as_deref() {
-        Some(prefix) if is_in_bucket(prefix) => {
-            let places = Places::new(prefix.trim_end_matches('/'), &document.stream);
-            (places.plain, places.hint)
+pub fn metadata_uris(root: &Path, metadata: &StreamMetadata) -> (String, String) {
+    match metadata.live_log.published.as_deref() {
+        Some(prefix) if is_s3_uri(prefix) => {
+            let paths = MetadataPaths::new(prefix.trim_end_matches('/'), &metadata.stream);
+            (paths.plain, paths.hint)
         }
         _ => {
-            let home = file_uri(&root.join(&document.stream));
-            let places = Places::new(&home, &encode(document.stream.as_bytes()));
-            (places.plain, places.hint)
+            let base = file_uri(&root.join(&metadata.stream));
+            let paths = MetadataPaths::new(&base, &percent_encode(metadata.stream.as_bytes()));
+            (paths.plain, paths.hint)
         }
     }
 }
 
-/// The path of a `file://` URI whose path is not percent-encoded, as documents and tables have them.
+/// Returns the path of an absolute `file://` URI. The path is not percent-decoded, because metadata and tables store it
+/// verbatim.
 #[must_use]
-pub fn local_path(uri: &str) -> Option<PathBuf> {
+pub fn file_uri_to_path(uri: &str) -> Option<PathBuf> {
     uri.strip_prefix("file://").filter(|path| path.starts_with('/')).map(PathBuf::from)
 }
 
-/// Where the files of a log are on this machine: in its table at `location`, unless that is in a bucket.
+/// Returns the local directory of a log's Parquet files: inside the table at `location` if that is local, else inside
+/// the data root.
 pub(crate) fn data_directory(root: &Path, stream: &str, log: &str, location: &str) -> PathBuf {
-    local_path(location).unwrap_or_else(|| root.join(stream).join(log)).join("data")
+    file_uri_to_path(location).unwrap_or_else(|| root.join(stream).join(log)).join("data")
 }
 
-/// `path` as a `file://` URI; every byte but unreserved characters and slashes is percent-encoded.
+/// Converts `path` to a `file://` URI, percent-encoding all bytes except unreserved characters and slashes.
 fn file_uri(path: &Path) -> String {
-    format!("file://{}", encode(path.as_os_str().as_bytes()))
+    format!("file://{}", percent_encode(path.as_os_str().as_bytes()))
 }
 
-fn encode(bytes: &[u8]) -> String {
+fn percent_encode(bytes: &[u8]) -> String {
     let mut text = String::new();
     for byte in bytes {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => text.push(char::from(*byte)),
-            // Writing to a string cannot fail.
+            // Writing to a `String` cannot fail.
             _ => write!(text, "%{byte:02X}").unwrap_or_default(),
         }
     }
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
     use crate::documents::model::LiveLog;
 
-    fn document(name: &str, published: &str) -> Document {
+    fn document(name: &str, published: &str) -> StreamMetadata {
         let live = LiveLog {
             name: name.to_owned(),
             published: Some(published.to_owned()),
@@ -70,21 +71,21 @@ mod tests {
             system_schema: serde_json::Value::Null,
             sort_by: None,
         };
-        Document::new(name, "id", live)
+        StreamMetadata::new(name, "id", live)
     }
 
     #[test]
     fn uris_are_absolute_and_percent_encoded() {
-        let (metadata, hint) = uris(Path::new("/srv/data"), &document("trades", "file:///pub/trades"));
+        let (metadata, hint) = metadata_uris(Path::new("/srv/data"), &document("trades", "file:///pub/trades"));
         assert_eq!(metadata, "file:///srv/data/trades/trades.metadata.json");
         assert_eq!(hint, "file:///srv/data/trades/trades.metadata/version-hint.text");
-        let (metadata, _) = uris(Path::new("/srv/a b"), &document("é#?", "file:///pub/é#?"));
+        let (metadata, _) = metadata_uris(Path::new("/srv/a b"), &document("é#?", "file:///pub/é#?"));
         assert_eq!(metadata, "file:///srv/a%20b/%C3%A9%23%3F/%C3%A9%23%3F.metadata.json");
     }
 
     #[test]
-    fn documents_in_a_bucket_are_beside_the_tables() {
-        let (metadata, hint) = uris(Path::new("/srv"), &document("t", "s3://b/pre/t/"));
+    fn bucket_uris_are_next_to_the_tables() {
+        let (metadata, hint) = metadata_uris(Path::new("/srv"), &document("t", "s3://b/pre/t/"));
         assert_eq!(metadata, "s3://b/pre/t/t.metadata.json");
         assert_eq!(hint, "s3://b/pre/t/t.metadata/version-hint.text");
     }

@@ -1,21 +1,21 @@
-//! Work on a document that others commit to as well: retention, a purge and a request.
+//! Optimistic concurrency for metadata commits. Retention, purging and API requests can commit concurrently.
 
-use super::error::LifeError;
-use crate::LakeError;
+use super::error::LifecycleError;
+use crate::MetadataError;
 
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
-/// Does `work`, which reads the current document and commits another, once more when somebody has committed in between.
+/// Runs `work`, a read-modify-commit of the metadata, and retries it after a commit conflict.
 ///
 /// # Errors
-/// Those of its last attempt.
-pub(super) async fn again_if_changed<T, F: Future<Output = Result<T, LifeError>>>(
+/// Returns the error of the last attempt.
+pub(super) async fn retry_on_conflict<T, F: Future<Output = Result<T, LifecycleError>>>(
     work: impl Fn() -> F,
-) -> Result<T, LifeError> {
-    for _ in 1..ATTEMPTS {
+) -> Result<T, LifecycleError> {
+    for _ in 1..MAX_ATTEMPTS {
         match work().await {
-            Err(LifeError::Lake(LakeError::Changed { .. })) => {}
-            done => return done,
+            Err(LifecycleError::Metadata(MetadataError::Conflict { .. })) => {}
+            result => return result,
         }
     }
     work().await
@@ -30,19 +30,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lost_race_is_tried_again_and_not_for_ever() {
-        let attempts = |lost: usize| {
-            let made = Cell::new(0);
+    fn only_conflicts_are_retried_up_to_the_limit() {
+        let attempts = |conflicts: usize| {
+            let calls = Cell::new(0);
             let work = || async {
                 let stream = "t".to_owned();
-                Err::<(), _>(match made.replace(made.get() + 1) < lost {
-                    true => LakeError::Changed { stream }.into(),
-                    false => LifeError::NoStream { stream },
+                Err::<(), _>(match calls.replace(calls.get() + 1) < conflicts {
+                    true => MetadataError::Conflict { stream }.into(),
+                    false => LifecycleError::StreamNotFound { stream },
                 })
             };
-            assert!(again_if_changed(work).now_or_never().is_some());
-            made.get()
+            assert!(retry_on_conflict(work).now_or_never().is_some());
+            calls.get()
         };
-        assert_eq!([0, 2, usize::MAX].map(attempts), [1, 3, ATTEMPTS]);
+        assert_eq!([0, 2, usize::MAX].map(attempts), [1, 3, MAX_ATTEMPTS]);
     }
 }

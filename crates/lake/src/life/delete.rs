@@ -1,186 +1,215 @@
-//! What a stream that was deleted has published goes: the tables of its logs, and the documents beside them.
+//! Deletes the Iceberg tables and the metadata copy of a deleted stream.
 
 use std::path::Path;
 
 use streamcast_sys::disk::may_exist;
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::Owner;
-use streamcast_table::store::{Store, absent, local_uri};
-use streamcast_table::table::{Table, delete_all, delete_unnamed};
+use streamcast_table::StreamOwner;
+use streamcast_table::store::{ObjectStoreClient, is_missing_path, local_uri};
+use streamcast_table::table::{IcebergTable, delete_stray_data_files, delete_table};
 
-use super::error::LifeError;
-use super::finish::mark;
-use crate::LakeError;
-use crate::documents::{Document, Documents, below, lies_in, lies_in_log, local_path, log_number};
+use super::error::LifecycleError;
+use super::finish::mark_table_retired;
+use crate::MetadataError;
+use crate::documents::{
+    MetadataStore, StreamMetadata, file_uri_to_path, is_inside, is_inside_log_dir, join_uri, log_number,
+};
 
-/// A stream that was deleted.
+/// Identifies a deleted stream whose published data is still to be removed.
 #[derive(Debug, Clone, Copy)]
-pub struct Gone<'a> {
-    /// Its name, which may be another stream's by now.
+pub struct DeletionTarget<'a> {
+    /// Name of the stream. A new stream may be using it already.
     pub stream: &'a str,
-    /// Its UUID.
+    /// UUID of the deleted stream.
     pub stream_id: &'a str,
-    /// Where its directory is now: `<home>/<stream>`.
-    pub home: &'a Path,
-    /// The data root that had its directory, with the tables that were in it.
+    /// Directory that now holds the stream's metadata, in `<trash_dir>/<stream>`.
+    pub trash_dir: &'a Path,
+    /// Data root that contained the stream.
     pub root: &'a Path,
 }
 
-/// Refuses to begin the deletion of a stream unless a document tells where its tables are, and none in its directory is another's.
+/// Checks that a stream can be deleted: its metadata is readable, and no table in its directory has another owner.
 ///
 /// # Errors
-/// Those of [`check_own_directory`], and when no document makes sense.
-pub async fn check_deletable(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
-    let documents = Documents::new(root, stream, None);
-    let current = documents.current_or_plain().await?.ok_or_else(|| LakeError::Missing { path: root.join(stream) })?;
-    check_own_tables(store, root, stream, &current.document).await
+/// Those of [`check_stream_directory_owner`], or missing or corrupt metadata.
+pub async fn check_stream_deletable(
+    store: &ObjectStoreClient,
+    root: &Path,
+    stream: &str,
+) -> Result<(), LifecycleError> {
+    let metadata_store = MetadataStore::new(root, stream, None);
+    let current =
+        metadata_store.current_or_plain().await?.ok_or_else(|| MetadataError::Missing { path: root.join(stream) })?;
+    check_own_tables(store, root, stream, &current.metadata).await
 }
 
-/// Refuses a stream whose directory has tables of a data root that has restored the stream from this one.
-/// Where no document makes sense, nothing is refused.
+/// Fails if the stream's directory contains a table that another data root took over by restoring the stream. Passes if
+/// the metadata is missing or corrupt.
 ///
 /// # Errors
-/// Those of [`Table::check_owner_at`], and when the disk does not tell what there is.
-pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
-    let Some(document) = Documents::sound_at_home(root, stream)? else { return Ok(()) };
-    check_own_tables(store, root, stream, &document).await
+/// Those of [`Table::check_owner_at`], or an I/O error.
+pub async fn check_stream_directory_owner(
+    store: &ObjectStoreClient,
+    root: &Path,
+    stream: &str,
+) -> Result<(), LifecycleError> {
+    let Some(metadata) = MetadataStore::read_local_if_valid(root, stream)? else { return Ok(()) };
+    check_own_tables(store, root, stream, &metadata).await
 }
 
-async fn check_own_tables(store: &Store, root: &Path, stream: &str, document: &Document) -> Result<(), LifeError> {
-    let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
-    // Not only those that the document names: the other one may have begun logs beside them.
-    for path in inside.filter_map(|(prefix, _)| local_path(prefix)) {
+async fn check_own_tables(
+    store: &ObjectStoreClient,
+    root: &Path,
+    stream: &str,
+    metadata: &StreamMetadata,
+) -> Result<(), LifecycleError> {
+    let inside = metadata.tables().filter(|(prefix, _)| is_inside(prefix, root, stream));
+    // Also check tables that the metadata does not list: the new owner may have created further logs here.
+    for path in inside.filter_map(|(prefix, _)| file_uri_to_path(prefix)) {
         let entries = match path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-            Err(error) if absent(&error) => continue,
-            entries => entries.map_err(|source| LakeError::Io { action: "list", path, source })?,
+            Err(error) if is_missing_path(&error) => continue,
+            entries => entries.map_err(|source| MetadataError::Io { action: "list", path, source })?,
         };
-        // What else is there, `lost+found` say, need not be readable.
+        // Only look at log directories; other entries, such as `lost+found`, may be unreadable.
         for entry in entries.iter().filter(|entry| log_number(stream, &entry.file_name().to_string_lossy()).is_some()) {
-            Table::check_owner_at(store, &local_uri(&entry.path()), document.owner.as_ref()).await?;
+            IcebergTable::check_owner_at(store, &local_uri(&entry.path()), metadata.owner.as_ref()).await?;
         }
     }
     Ok(())
 }
 
-/// Deletes everything that the stream has published outside of the directories of its logs, as its documents tell: tables first, each
-/// as [`delete_all`] does, documents last. A call that was cut off is made again. Nothing outside of the directories of
-/// its tables is touched, and nothing that belongs to a stream with another `stream_id`, or to a data root that has
-/// restored this one.
+/// Deletes the stream's tables outside its log directories, then its metadata copy. An interrupted call can be
+/// repeated.
+///
+/// Data that belongs to another `stream_id`, or to a data root that has restored the stream, is left untouched.
 ///
 /// # Errors
-/// When documents or a store cannot be read or written; what is deleted by then stays so.
-pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), LifeError> {
-    let documents = Documents::new(gone.home, gone.stream, Some(std::sync::Arc::new(store.clone())));
-    let Some(current) = documents.current_or_plain().await? else { return Ok(()) };
-    let document = &current.document;
-    if document.stream_id != gone.stream_id {
+/// Fails on an I/O or object store error. Completed deletions are not undone.
+pub async fn delete_published_data(
+    store: &ObjectStoreClient,
+    deleted: &DeletionTarget<'_>,
+) -> Result<(), LifecycleError> {
+    let metadata_store =
+        MetadataStore::new(deleted.trash_dir, deleted.stream, Some(std::sync::Arc::new(store.clone())));
+    let Some(current) = metadata_store.current_or_plain().await? else { return Ok(()) };
+    let metadata = &current.metadata;
+    if metadata.stream_id != deleted.stream_id {
         return Ok(());
     }
-    document.require_directory(store);
-    let _claim = document.lock_claim(gone.root).await?;
-    let has_lost_directory = document.has_lost_directory(gone.root)?;
-    let (mut own, mut is_whole) = (Vec::new(), true);
-    for (prefix, log) in document.tables() {
-        // What was among its logs has gone with them, and another stream may be there by now.
-        let is_missing = || local_path(prefix).is_some_and(|path| !may_exist(&path));
-        let moved = lies_in_log(&format!("{prefix}/{log}"), gone.root, gone.stream)
-            || lies_in(prefix, gone.root, gone.stream) && is_missing();
-        if moved || has_lost_directory || document.is_anothers(prefix, gone.root) {
+    metadata.require_directory(store);
+    let _claim = metadata.lock_claim(deleted.root).await?;
+    let is_claimed_by_other = metadata.is_claimed_by_other(deleted.root)?;
+    let (mut owned, mut owns_all) = (Vec::new(), true);
+    for (prefix, log) in metadata.tables() {
+        // Tables inside the log directories were removed with them, and a new stream may use those paths by now.
+        let is_missing = || file_uri_to_path(prefix).is_some_and(|path| !may_exist(&path));
+        let moved = is_inside_log_dir(&format!("{prefix}/{log}"), deleted.root, deleted.stream)
+            || is_inside(prefix, deleted.root, deleted.stream) && is_missing();
+        if moved || is_claimed_by_other || metadata.is_in_other_data_root(prefix, deleted.root) {
             continue;
         }
-        if is_of_successor(store, document, prefix, log).await? {
+        if belongs_to_successor_stream(store, metadata, prefix, log).await? {
             continue;
         }
-        if documents.is_owned_below(prefix, document).await? {
-            own.push(below(prefix, log));
+        if metadata_store.owns_prefix(prefix, metadata).await? {
+            owned.push(join_uri(prefix, log));
         } else {
-            is_whole = false;
+            owns_all = false;
         }
     }
-    if document.has_copy(gone.root)
-        && own.contains(&document.live_log.table())
-        && !forestall_restores(store, document).await?
+    if metadata.has_copy(deleted.root)
+        && owned.contains(&metadata.live_log.table())
+        && !block_restores(store, metadata).await?
     {
-        let published = document.live_log.published.as_deref();
+        let published = metadata.live_log.published.as_deref();
         tracing::warn!(
-            stream = gone.stream,
+            stream = deleted.stream,
             published,
             "a restore has begun to take its tables, which stay; finish that, and delete it there"
         );
         return Ok(());
     }
-    for location in own {
-        is_whole &= delete_if_own(store, &location, document.owner.as_ref()).await?;
-        step("delete: a table is deleted");
+    for location in owned {
+        owns_all &= delete_table_if_owned(store, &location, metadata.owner.as_ref()).await?;
+        failpoint("delete: a table is deleted");
     }
-    // Until here the copy of the documents has told whose the place is.
-    if is_whole && !has_lost_directory && document.has_copy(gone.root) {
-        documents.leave_tombstone(document).await?;
+    // Write the tombstone before removing the metadata copy, which has fenced former owners until now.
+    if owns_all && !is_claimed_by_other && metadata.has_copy(deleted.root) {
+        metadata_store.write_tombstone(metadata).await?;
     }
-    for (prefix, _) in document.tables() {
-        documents.remove_below(prefix, document).await?;
+    for (prefix, _) in metadata.tables() {
+        metadata_store.remove_bucket_copy(prefix, metadata).await?;
     }
-    if is_whole {
-        document.release_directory(|claimant| claimant == document.stream_id)?;
+    if owns_all {
+        metadata.release_claim(|claimant| claimant == metadata.stream_id)?;
     }
     Ok(())
 }
 
-/// Whether an earlier attempt has deleted the table of `log` from the data root that the stream was restored from, and the next stream
-/// of the name there has its place. A table that was restored alone has two UUIDs as well, but it has an owner.
-pub(super) async fn is_of_successor(
-    store: &Store,
-    document: &Document,
+/// Whether the location of the table of `log`, in the data root the stream was restored from, now belongs to a newer
+/// stream with the same name. A `--table-only` restore also changes the UUID, but its table has an owner.
+pub(super) async fn belongs_to_successor_stream(
+    store: &ObjectStoreClient,
+    metadata: &StreamMetadata,
     prefix: &str,
     log: &str,
-) -> Result<bool, LifeError> {
-    if !document.is_named_by_another(prefix, log)? {
+) -> Result<bool, LifecycleError> {
+    if !metadata.is_referenced_by_other_stream(prefix, log)? {
         return Ok(false);
     }
     let location = format!("{prefix}/{log}");
-    Ok(Table::remains(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
+    Ok(IcebergTable::open_partial(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
 }
 
-/// Marks the last table of `document` before any is deleted: a restore takes that first, and refuses one that is marked. False if one
-/// has taken it, or the next where it revives the stream, and needs the others and the documents. A next one that nobody has taken goes.
-async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, LifeError> {
-    let (live, owner) = (&document.live_log, document.owner.as_ref());
-    let name = document.next_log_name().ok().filter(|_| document.retirement.is_some());
+/// Marks the last table as retired before any table is deleted; a restore takes over that table first and rejects a
+/// marked one. Returns false if a restore already owns that table, or its successor for a revived stream.
+async fn block_restores(store: &ObjectStoreClient, metadata: &StreamMetadata) -> Result<bool, LifecycleError> {
+    let (live, owner) = (&metadata.live_log, metadata.owner.as_ref());
+    let name = metadata.next_log_name().ok().filter(|_| metadata.retirement.is_some());
     let next = match live.published.as_deref().zip(name) {
-        Some((published, name)) => Table::remains(store, &below(published, &name)).await?,
+        Some((published, name)) => IcebergTable::open_partial(store, &join_uri(published, &name)).await?,
         None => None,
     };
     let is_revived = next.as_ref().is_some_and(|next| next.check_owner(owner).is_err());
-    if is_revived || !mark_if_own(store, &live.table(), owner).await? {
+    if is_revived || !mark_table_if_owned(store, &live.table(), owner).await? {
         return Ok(false);
     }
-    // A restore has made it and not taken it. The next stream of the name would meet it when it is migrated.
+    // An interrupted restore created this empty table. Delete it, or it would block a migration of the next stream with
+    // this name.
     let Some(next) = next.filter(|next| next.snapshot_count() == 0) else { return Ok(true) };
-    delete_if_own(store, next.location(), owner).await
+    delete_table_if_owned(store, next.location(), owner).await
 }
 
-/// Deletes a table. False if it has another owner, and stays.
-pub(super) async fn delete_if_own(store: &Store, location: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
-    let is_own = mark_if_own(store, location, owner).await?;
+/// Deletes a table. Returns false, and keeps the table, if it has another owner.
+pub(super) async fn delete_table_if_owned(
+    store: &ObjectStoreClient,
+    location: &str,
+    owner: Option<&StreamOwner>,
+) -> Result<bool, LifecycleError> {
+    let is_own = mark_table_if_owned(store, location, owner).await?;
     if is_own {
-        delete_all(store, location, false).await?;
+        delete_table(store, location, false).await?;
     }
     Ok(is_own)
 }
 
-/// Makes a table ready to be deleted, for which it needs the mark. False if it has another owner.
-async fn mark_if_own(store: &Store, location: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
-    match Table::remains(store, location).await? {
+/// Sets the retired mark, which table deletion requires. Returns false if the table has another owner.
+async fn mark_table_if_owned(
+    store: &ObjectStoreClient,
+    location: &str,
+    owner: Option<&StreamOwner>,
+) -> Result<bool, LifecycleError> {
+    match IcebergTable::open_partial(store, location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(false),
-        // Without a hint none is marked.
+        // Marking a table requires its version hint, which an interrupted deletion may have removed.
         Some(table) if table.retired().is_none() => {
-            table.put_hint_back().await?;
-            mark(store, location, owner, 0, now_us()).await?;
+            table.restore_hint().await?;
+            mark_table_retired(store, location, owner, 0, now_us()).await?;
         }
         Some(_) => {}
-        // Files that were uploaded before there was a table to name them.
-        None => delete_unnamed(store, location).await?,
+        // No table exists, but data files may have been uploaded for one.
+        None => delete_stray_data_files(store, location).await?,
     }
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! What the steps of a stream's life work on.
+//! Handles that lifecycle operations need: storage, the journal and a flusher.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -6,64 +6,68 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use streamcast_proto::stream::record::StreamRecord;
-use streamcast_table::store::Store;
+use streamcast_table::store::ObjectStoreClient;
 
-use super::error::LifeError;
-use super::ledger::Ledger;
-use crate::catalog::Catalog;
-use crate::documents::{Current, Documents};
+use super::error::LifecycleError;
+use super::ledger::JournalAdmin;
+use crate::catalog::FileCatalog;
+use crate::documents::{MetadataStore, MetadataVersion};
 
-/// Who moves the rows of a stream into its table.
-pub trait Moving: Debug + Send + Sync {
-    /// Seals and publishes every row of a stream. When it returns they are all in the table.
-    fn flush<'a>(&'a self, stream: &'a str) -> BoxFuture<'a, Result<(), LifeError>>;
+/// Flushes a stream's journal rows to its Iceberg table on behalf of a lifecycle operation.
+pub trait StreamFlusher: Debug + Send + Sync {
+    /// Seals and publishes all rows of `stream`. On success every row is in the table.
+    fn flush<'a>(&'a self, stream: &'a str) -> BoxFuture<'a, Result<(), LifecycleError>>;
 }
 
-/// Where documents, files and tables are.
+/// Borrowed handles to the data root, the object store and the catalog.
 #[derive(Debug, Clone, Copy)]
-pub struct Grounds<'a> {
-    /// The data root, an absolute path.
+pub struct LakeStorage<'a> {
+    /// Absolute path of the data root.
     pub root: &'a Path,
-    /// Where tables are.
-    pub store: &'a Store,
-    /// The files of every log.
-    pub catalog: &'a Catalog,
-    /// The streams of which nothing is cut off, whatever retention was set before they were guarded.
-    pub guarded: &'a [String],
+    /// Store that holds the Iceberg tables.
+    pub store: &'a ObjectStoreClient,
+    /// Catalog of each log's Parquet files.
+    pub catalog: &'a FileCatalog,
+    /// Names of streams that are exempt from retention, even if a retention period was set earlier.
+    pub guarded_streams: &'a [String],
 }
 
-/// A data root, as the steps need it. The stream that a step is about takes no rows meanwhile.
-pub struct Estate<'a> {
-    /// Where documents, files and tables are.
-    pub grounds: Grounds<'a>,
-    /// The journal.
-    pub ledger: &'a mut dyn Ledger,
-    /// Moves rows.
-    pub moving: &'a dyn Moving,
+/// Dependencies of a lifecycle operation. The caller must keep the affected stream from accepting rows while the
+/// operation runs.
+pub struct LifecycleContext<'a> {
+    /// Data root, object store and catalog.
+    pub storage: LakeStorage<'a>,
+    /// Administrative access to the journal.
+    pub journal: &'a mut dyn JournalAdmin,
+    /// Seals and publishes a stream's pending rows.
+    pub flusher: &'a dyn StreamFlusher,
 }
 
-impl Debug for Estate<'_> {
+impl Debug for LifecycleContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Estate").field("grounds", &self.grounds).finish_non_exhaustive()
+        f.debug_struct("Estate").field("grounds", &self.storage).finish_non_exhaustive()
     }
 }
 
-impl Grounds<'_> {
-    /// The documents of a stream.
+impl LakeStorage<'_> {
+    /// Returns the metadata store of `stream`.
     #[must_use]
-    pub fn documents(&self, stream: &str) -> Documents {
-        Documents::new(self.root, stream, Some(Arc::new(self.store.clone())))
+    pub fn metadata_store(&self, stream: &str) -> MetadataStore {
+        MetadataStore::new(self.root, stream, Some(Arc::new(self.store.clone())))
     }
 }
 
-impl Estate<'_> {
-    /// A stream's record and its current document.
-    pub(super) async fn find(&mut self, stream: &str) -> Result<(StreamRecord, Documents, Current), LifeError> {
-        let missing = || LifeError::NoStream { stream: stream.to_owned() };
-        let record = self.ledger.record(stream)?.ok_or_else(missing)?;
-        let documents = self.grounds.documents(stream);
-        let current = documents.current().await?.ok_or_else(missing)?;
-        current.document.require_directory(self.grounds.store);
-        Ok((record, documents, current))
+impl LifecycleContext<'_> {
+    /// Returns the stream's journal record, metadata store and current metadata version.
+    pub(super) async fn load_stream(
+        &mut self,
+        stream: &str,
+    ) -> Result<(StreamRecord, MetadataStore, MetadataVersion), LifecycleError> {
+        let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+        let record = self.journal.record(stream)?.ok_or_else(missing)?;
+        let metadata_store = self.storage.metadata_store(stream);
+        let current = metadata_store.current().await?.ok_or_else(missing)?;
+        current.metadata.require_directory(self.storage.store);
+        Ok((record, metadata_store, current))
     }
 }

@@ -1,31 +1,30 @@
-//! The first row that came after a moment.
+//! Finds the retention floor: the first offset whose timestamp is after a cutoff.
 
 use streamcast_table::DataFile;
-use streamcast_table::columns::{Layout, first_offset_after};
-use streamcast_table::store::Store;
-use streamcast_table::table::Table;
+use streamcast_table::columns::{TableLayout, first_offset_after};
+use streamcast_table::store::ObjectStoreClient;
+use streamcast_table::table::IcebergTable;
 
-use super::error::LifeError;
-use super::estate::Grounds;
+use super::error::LifecycleError;
+use super::estate::LakeStorage;
 use super::finish::layout;
-use super::read::read_file;
-use crate::documents::{Document, LiveLog};
+use super::read::read_data_file;
+use crate::documents::{LiveLog, StreamMetadata};
 
-/// The lowest offset in `files`, which are a log's in order, whose stamp is above `cutoff_us`; `None` if there is none.
-/// Files follow each other in offsets, so the first that has such a row has the lowest. One file is read at most, but where a
-/// table does not say which stamps its files have: there all are, up to that one.
-pub(super) async fn first_newer(
-    store: &Store,
-    layout: &Layout,
+/// Returns the lowest offset in `files` (in offset order) whose timestamp is above `cutoff_us`. Normally reads at most
+/// one file; files without timestamp bounds are all read until a match is found.
+pub(super) async fn first_offset_newer_than(
+    store: &ObjectStoreClient,
+    layout: &TableLayout,
     files: &[DataFile],
     cutoff_us: i64,
-) -> Result<Option<i64>, LifeError> {
+) -> Result<Option<i64>, LifecycleError> {
     for file in files.iter().filter(|file| file.ts_us.1 > cutoff_us) {
         if file.ts_us.0 > cutoff_us {
             return Ok(Some(file.start));
         }
         let layout = layout.clone();
-        let found = read_file(store, file, move |source| first_offset_after(source, &layout, cutoff_us)).await?;
+        let found = read_data_file(store, file, move |source| first_offset_after(source, &layout, cutoff_us)).await?;
         if found.is_some() {
             return Ok(found);
         }
@@ -33,26 +32,26 @@ pub(super) async fn first_newer(
     Ok(None)
 }
 
-/// The same of the log that is written; where it ends if nothing in it is newer.
-pub(super) async fn first_newer_in_live(
-    grounds: Grounds<'_>,
-    document: &Document,
+/// Returns the retention floor of the live log, or its published offset if no published row is newer than the cutoff.
+pub(super) async fn live_log_floor(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
     cutoff_us: i64,
-) -> Result<i64, LifeError> {
-    let (stream, live): (&str, &LiveLog) = (&document.stream, &document.live_log);
+) -> Result<i64, LifecycleError> {
+    let (stream, live): (&str, &LiveLog) = (&metadata.stream, &metadata.live_log);
     let layout = layout(stream, live)?;
-    // Rows that are not published yet are there to be published: the floor stays at or below them. So it does where the table has
-    // them and the catalog has not heard of that: they would be offered to it again after they have left it.
-    let known = grounds.catalog.find(stream, &live.name).ok();
-    let files = match Table::look(grounds.store, &live.table()).await? {
+    // Never expire rows that the catalog considers unpublished, even if the table has them: they would be published
+    // again after deletion.
+    let known = storage.catalog.find(stream, &live.name).ok();
+    let files = match IcebergTable::open_for_read(storage.store, &live.table()).await? {
         Some(mut table) => table.files().await?,
         None => Vec::new(),
     };
-    let first = first_newer(grounds.store, &layout, &files, cutoff_us).await?;
-    // A table that is gone, or was set back, lacks rows that are no older for that.
+    let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
+    // Rows that a deleted or rolled-back table lacks must not be treated as expired.
     let end = files.last().map_or(i64::MIN, |file| file.end);
     let mut sealed = known.iter().flat_map(|known| known.files.iter());
-    let lacking = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
-    let floor = [first, lacking, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
+    let first_missing = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
+    let floor = [first, first_missing, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
     Ok(floor.map_or(live.start_offset, |floor| floor.max(live.start_offset)))
 }

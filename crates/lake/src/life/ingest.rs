@@ -1,176 +1,183 @@
-//! Loading files into a stream: their rows get the next offsets and go straight into files of the log.
+//! Bulk load: input rows get the next offsets and are written directly to Parquet files, bypassing the journal.
 //!
-//! A file of the log becomes part of the stream when the catalog has it; the journal follows. So there is never an
-//! offset that was given out and has no row. What fails leaves the files before it in place.
+//! A file becomes part of the stream when the catalog records it; the journal's end offset is advanced afterwards, so
+//! every assigned offset has a row. A failure keeps the files committed before it.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::columns::ingest::{ChunkWriter, Format, ReadAhead, Source};
-use streamcast_table::columns::{ColumnsError, FileName, Layout, WriteOptions};
-use streamcast_table::store::Store;
+use streamcast_table::columns::ingest::{IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
+use streamcast_table::columns::{FileNameFormat, ParquetCodecError, ParquetWriteOptions, TableLayout};
+use streamcast_table::store::ObjectStoreClient;
 
-use super::error::LifeError;
-use crate::catalog::{Catalog, LogView, NewFile, Tier};
+use super::error::LifecycleError;
+use crate::catalog::{FileCatalog, FileOrigin, LogView, NewCatalogFile};
 use crate::documents::{LiveLog, data_directory};
 
-/// What is to be loaded.
+/// Input files and options of a bulk load.
 #[derive(Debug, Clone)]
-pub struct Load<'a> {
-    /// The stream.
+pub struct BulkLoadRequest<'a> {
+    /// Name of the target stream.
     pub stream: &'a str,
-    /// The files, in order.
+    /// Input files, loaded in this order.
     pub sources: &'a [PathBuf],
-    /// Their format; `None` to recognise it.
-    pub format: Option<Format>,
-    /// Rows that are passed over, from the first file on, because they are loaded already.
+    /// Format of the input files, or `None` to detect it.
+    pub format: Option<IngestFormat>,
+    /// Number of leading rows to skip, counted from the first file, to resume an earlier load.
     pub skip_rows: u64,
 }
 
-/// How far a load has come.
+/// Progress report of a bulk load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Loading {
-    /// Rows that were read.
+pub struct BulkLoadProgress {
+    /// Rows loaded so far, excluding skipped rows.
     pub rows: u64,
-    /// Bytes of the sources that were read.
+    /// Input bytes read so far.
     pub bytes: u64,
-    /// Bytes of all sources.
+    /// Total size of the input files, in bytes.
     pub bytes_total: u64,
-    /// What stays if it ends here.
-    pub loaded: Option<Loaded>,
+    /// The part that is already durable and would survive a failure.
+    pub loaded: Option<CommittedLoadRange>,
 }
 
-/// What is loaded for good.
+/// The durably committed part of a bulk load, and the input position at which to resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Loaded {
-    /// The offset of the first row.
+pub struct CommittedLoadRange {
+    /// Offset of the first loaded row.
     pub start: i64,
-    /// The offset after the last row; `start` if there is none.
+    /// Offset after the last loaded row. Equals `start` if no row was loaded.
     pub end: i64,
-    /// The source that is not loaded to its end, by its place; the number of sources if all are.
+    /// Index of the first input file that is not fully loaded, or the number of files if all are.
     pub source: usize,
-    /// Rows of that source which are loaded, those that were passed over included.
+    /// Rows of that input file that are loaded or skipped.
     pub source_rows: u64,
 }
 
-/// A load that ended early. What is loaded stays.
+/// Failure of a bulk load. Rows committed before the failure remain in the stream.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
-pub struct LoadError {
-    /// What is loaded; `None` if the load had not begun.
-    pub loaded: Option<Loaded>,
-    /// Why it ended.
-    pub cause: Box<LifeError>,
+pub struct BulkLoadError {
+    /// The committed part, or `None` if the load failed before it started.
+    pub loaded: Option<CommittedLoadRange>,
+    /// Error that stopped the load.
+    pub cause: Box<LifecycleError>,
 }
 
-impl<E: Into<LifeError>> From<E> for LoadError {
+impl<E: Into<LifecycleError>> From<E> for BulkLoadError {
     fn from(cause: E) -> Self {
         Self { loaded: None, cause: Box::new(cause.into()) }
     }
 }
 
-/// Where loaded rows go.
-pub(super) struct Target<'a> {
+/// The log that a bulk load writes to, with its file size limits.
+pub(super) struct BulkLoadTarget<'a> {
     pub root: &'a Path,
-    pub catalog: &'a Catalog,
-    pub store: &'a Store,
+    pub catalog: &'a FileCatalog,
+    pub store: &'a ObjectStoreClient,
     pub log: &'a LogView,
     pub live: &'a LiveLog,
-    pub layout: &'a Layout,
+    pub layout: &'a TableLayout,
     pub max_row_group_bytes: u64,
-    /// A file of the log is ended at this size on disk.
+    /// Size on disk at which an output file is closed.
     pub file_bytes: u64,
-    /// The offset of the next row.
+    /// Offset to assign to the first loaded row.
     pub end: i64,
-    /// The stamp of the last row there is, in microseconds.
+    /// Timestamp of the stream's last row, in Unix microseconds. Loaded rows never get an earlier one.
     pub last_ts_us: i64,
 }
 
-/// Looks into every source, so that one whose columns do not fit is refused before anything is loaded. Returns the bytes of all.
-/// None stays open: there may be more of them than descriptors.
-pub(super) fn check(load: &Load<'_>, layout: &Layout) -> Result<u64, LifeError> {
-    load.sources.iter().map(|path| Ok(Source::open(path, load.format, layout)?.bytes_total())).sum()
+/// Validates the columns of every input file before loading starts, and returns their total size in bytes. Each file is
+/// closed again, since there may be more files than descriptors.
+pub(super) fn validate_sources(load: &BulkLoadRequest<'_>, layout: &TableLayout) -> Result<u64, LifecycleError> {
+    load.sources.iter().map(|path| Ok(IngestSource::open(path, load.format, layout)?.bytes_total())).sum()
 }
 
-/// Loads the sources and calls `committed` with the end and the stamp of each file of the log that became part of it.
-pub(super) fn run(
-    target: &Target<'_>,
-    load: &Load<'_>,
+/// Loads the input files. Calls `committed` with the end offset and timestamp of each Parquet file recorded in the
+/// catalog.
+pub(super) fn run_load(
+    target: &BulkLoadTarget<'_>,
+    load: &BulkLoadRequest<'_>,
     bytes_total: u64,
-    committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
-    progress: &mut dyn FnMut(Loading),
-) -> Result<Loaded, LoadError> {
+    committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+    progress: &mut dyn FnMut(BulkLoadProgress),
+) -> Result<CommittedLoadRange, BulkLoadError> {
     let data = data_directory(target.root, &target.log.stream, &target.live.name, &target.log.location);
-    let directory = data.join(Tier::Ingested.as_str());
-    let mut loader = Loader {
+    let directory = data.join(FileOrigin::Ingested.as_str());
+    let mut loader = BulkLoader {
         target,
         options: options(target, &directory),
         directory,
         writer: None,
         next: target.end,
-        stamp_us: 0,
-        loaded: Loaded { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
+        file_ts_us: 0,
+        loaded: CommittedLoadRange { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
     };
-    let outcome = loader.all(load, bytes_total, committed, progress);
+    let result = loader.load_all(load, bytes_total, committed, progress);
     let loaded = loader.loaded;
-    outcome.map(|()| loaded).map_err(|cause| LoadError { loaded: Some(loaded), cause: Box::new(cause) })
+    result.map(|()| loaded).map_err(|cause| BulkLoadError { loaded: Some(loaded), cause: Box::new(cause) })
 }
 
-fn options(target: &Target<'_>, directory: &Path) -> WriteOptions {
+fn options(target: &BulkLoadTarget<'_>, directory: &Path) -> ParquetWriteOptions {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let required = target.store.required_above(directory);
-    let usual = WriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
-    WriteOptions { threads, required, ..usual.within(target.max_row_group_bytes) }
+    let required = target.store.required_ancestor(directory);
+    let defaults = ParquetWriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
+    ParquetWriteOptions {
+        threads,
+        required_directory: required,
+        ..defaults.with_max_row_group_bytes(target.max_row_group_bytes)
+    }
 }
 
-struct Loader<'a> {
-    target: &'a Target<'a>,
-    options: WriteOptions,
+struct BulkLoader<'a> {
+    target: &'a BulkLoadTarget<'a>,
+    options: ParquetWriteOptions,
     directory: PathBuf,
-    /// The file that is being written.
-    writer: Option<ChunkWriter>,
-    /// The offset of the next row.
+    /// Writer of the current output file.
+    writer: Option<IngestWriter>,
+    /// Offset to assign to the next row.
     next: i64,
-    /// The stamp of the file that is being written.
-    stamp_us: i64,
-    loaded: Loaded,
+    /// Timestamp shared by all rows of the current output file.
+    file_ts_us: i64,
+    loaded: CommittedLoadRange,
 }
 
-impl Loader<'_> {
-    fn all(
+impl BulkLoader<'_> {
+    fn load_all(
         &mut self,
-        load: &Load<'_>,
+        load: &BulkLoadRequest<'_>,
         bytes_total: u64,
-        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
-        progress: &mut dyn FnMut(Loading),
-    ) -> Result<(), LifeError> {
-        let mut loading = Loading { bytes_total, ..Loading::default() };
+        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+        progress: &mut dyn FnMut(BulkLoadProgress),
+    ) -> Result<(), LifecycleError> {
+        let mut loading = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
         let mut skip = load.skip_rows;
-        for (place, path) in load.sources.iter().enumerate() {
-            let source = Source::open(path, load.format, self.target.layout)?;
+        for (index, path) in load.sources.iter().enumerate() {
+            let source = IngestSource::open(path, load.format, self.target.layout)?;
             let (before, size, read) = (loading.bytes, source.bytes_total(), source.bytes_read());
             let mut rows = 0;
-            let reader = ReadAhead::start(source)
-                .map_err(|error| LifeError::Moving { stream: load.stream.to_owned(), why: error.to_string() })?;
+            let reader = IngestReadAhead::start(source).map_err(|error| LifecycleError::TaskFailed {
+                stream: load.stream.to_owned(),
+                reason: error.to_string(),
+            })?;
             for chunk in reader {
                 let mut chunk = chunk?;
-                let passed_over = usize::try_from(skip).unwrap_or(usize::MAX).min(chunk.rows);
+                let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(chunk.rows);
                 rows += chunk.rows as u64;
-                skip -= passed_over as u64;
-                if passed_over < chunk.rows {
+                skip -= skipped as u64;
+                if skipped < chunk.rows {
                     for column in &mut chunk.columns {
-                        *column = column.slice(passed_over, chunk.rows - passed_over);
+                        *column = column.slice(skipped, chunk.rows - skipped);
                     }
-                    chunk.rows -= passed_over;
-                    self.take(&chunk)?;
+                    chunk.rows -= skipped;
+                    self.append_chunk(&chunk)?;
                     loading.rows += chunk.rows as u64;
                 }
                 loading.bytes = before + read.load(Relaxed).min(size);
                 progress(loading);
                 if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= self.target.file_bytes) {
-                    self.commit((place, rows), committed)?;
+                    self.commit((index, rows), committed)?;
                     loading.loaded = Some(self.loaded);
                 }
             }
@@ -178,55 +185,56 @@ impl Loader<'_> {
             progress(loading);
         }
         if skip > 0 {
-            return Err(LifeError::SkipsAll { skipped: load.skip_rows, rows: load.skip_rows - skip });
+            return Err(LifecycleError::SkipExceedsInput { skipped: load.skip_rows, rows: load.skip_rows - skip });
         }
         self.commit((load.sources.len(), 0), committed)
     }
 
-    fn take(&mut self, chunk: &streamcast_table::columns::ingest::Chunk) -> Result<(), LifeError> {
+    fn append_chunk(&mut self, chunk: &streamcast_table::columns::ingest::IngestChunk) -> Result<(), LifecycleError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,
             None => {
-                self.stamp_us = now_us().max(self.target.last_ts_us).max(self.stamp_us);
-                self.writer.insert(ChunkWriter::create(self.target.layout, &self.directory, &self.options)?)
+                self.file_ts_us = now_us().max(self.target.last_ts_us).max(self.file_ts_us);
+                self.writer.insert(IngestWriter::create(self.target.layout, &self.directory, &self.options)?)
             }
         };
         let end = self.next.checked_add(chunk.rows as i64);
-        let end = end.ok_or_else(|| LifeError::Exhausted { stream: self.target.log.stream.clone() })?;
-        writer.push(chunk, self.next, self.stamp_us)?;
+        let end = end.ok_or_else(|| LifecycleError::OffsetsExhausted { stream: self.target.log.stream.clone() })?;
+        writer.push(chunk, self.next, self.file_ts_us)?;
         self.next = end;
         Ok(())
     }
 
-    /// Makes the file that is being written part of the log. `at` is the source and how many of its rows were taken.
+    /// Finishes the current output file and records it in the catalog. `at` is the input position: file index and rows
+    /// consumed.
     fn commit(
         &mut self,
         at: (usize, u64),
-        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
-    ) -> Result<(), LifeError> {
+        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+    ) -> Result<(), LifecycleError> {
         let Some(writer) = self.writer.take() else {
             (self.loaded.source, self.loaded.source_rows) = at;
             return Ok(());
         };
-        let Target { catalog, log, .. } = *self.target;
-        let unnamed = match writer.finish() {
-            Err(ColumnsError::Empty) => return Ok(()),
+        let BulkLoadTarget { catalog, log, .. } = *self.target;
+        let staged = match writer.finish() {
+            Err(ParquetCodecError::NoRows) => return Ok(()),
             finished => finished?,
         };
-        let (start, end) = (unnamed.file().start, unnamed.file().end);
-        let name = FileName::Start.new_name(start, end);
+        let (start, end) = (staged.file().start, staged.file().end);
+        let name = FileNameFormat::StartOnly.new_name(start, end);
         let path = self.directory.join(&name);
-        catalog.intend(log.id, Tier::Ingested, &path, (start, end))?;
-        let mut file = unnamed.place(&name)?;
-        step("loaded file written");
-        file.uri = format!("{}/data/{}/{name}", log.location, Tier::Ingested.as_str());
-        let new = NewFile { file, path: Some(path), tier: Tier::Ingested, local: true, published: false };
+        catalog.record_intent(log.id, FileOrigin::Ingested, &path, (start, end))?;
+        let mut file = staged.persist(&name)?;
+        failpoint("loaded file written");
+        file.uri = format!("{}/data/{}/{name}", log.location, FileOrigin::Ingested.as_str());
+        let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Ingested, local: true, published: false };
         catalog.append(log.id, &[new])?;
-        step("loaded file in the catalog");
+        failpoint("loaded file in the catalog");
         self.loaded.end = end;
         (self.loaded.source, self.loaded.source_rows) = at;
-        committed(end, self.stamp_us)?;
-        step("journal goes on behind it");
+        committed(end, self.file_ts_us)?;
+        failpoint("journal goes on behind it");
         Ok(())
     }
 }

@@ -1,27 +1,27 @@
-//! What the life of a stream asks of the journal. A journal without a writer answers at once; with a writer, somebody
-//! asks on the steps' behalf.
+//! The journal operations that lifecycle operations need. Offline, [`Journal`] implements them directly; in a running
+//! broker they are forwarded to the writer thread.
 
-use streamcast_journal::{Adopted, Journal, JournalError};
+use streamcast_journal::{AdoptedStream, Journal, JournalError};
 use streamcast_proto::stream::record::StreamRecord;
 
-/// The journal's side of a stream's life. Every change is on disk when it returns, and doing it again is right.
-pub trait Ledger: Send {
-    /// What is recorded of a stream.
+/// Administrative journal operations. Each change is idempotent, and durable when the call returns.
+pub trait JournalAdmin: Send {
+    /// Returns the journal record of the stream with this name.
     ///
     /// # Errors
-    /// When the journal cannot be read.
+    /// Fails if the journal cannot be read.
     fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError>;
 
-    /// Deletes the rows below `below`, which are safe in files.
+    /// Deletes the stream's rows below the offset `below`, which must already be sealed.
     ///
     /// # Errors
-    /// When the journal cannot be written.
+    /// Fails if the journal cannot be written.
     fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError>;
 
-    /// Goes on in a new log from the present end on; the rows of the one before have left.
+    /// Starts a new log at the stream's current end offset. The previous log's rows must be evicted first.
     ///
     /// # Errors
-    /// When rows are left or the journal cannot be written.
+    /// Fails if rows remain or the journal cannot be written.
     fn begin_log(
         &mut self,
         stream: u32,
@@ -31,20 +31,20 @@ pub trait Ledger: Send {
         floor: Option<i64>,
     ) -> Result<(), JournalError>;
 
-    /// Forgets how far publishers are: the next one begins at 1.
+    /// Deletes the stream's publisher marks, so that sequence numbers restart at 1.
     ///
     /// # Errors
-    /// When the journal cannot be written.
+    /// Fails if the journal cannot be written.
     fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError>;
 
-    /// Records a stream that comes from elsewhere.
+    /// Records a restored stream.
     ///
     /// # Errors
-    /// When a stream of that name has rows or the journal cannot be written.
-    fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError>;
+    /// Fails if a stream with that name has rows or the journal cannot be written.
+    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError>;
 }
 
-impl Ledger for Journal {
+impl JournalAdmin for Journal {
     fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
         Ok(self.streams().into_iter().find(|record| record.name == stream))
     }
@@ -65,10 +65,10 @@ impl Ledger for Journal {
     }
 
     fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        Journal::forget_marks(self, stream)
+        Journal::clear_marks(self, stream)
     }
 
-    fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError> {
+    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
         Journal::adopt(self, adopted).map(|_| ())
     }
 }

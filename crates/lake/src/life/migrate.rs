@@ -1,88 +1,96 @@
-//! A stream goes on under other columns: a new log behind the old one, without a hole between them.
+//! Schema migration: finishes the live log and starts a new one at the next offset.
 
 use std::path::Path;
 
 use streamcast_proto::schema::Schema;
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::columns::Layout;
-use streamcast_table::table::Table;
+use streamcast_table::columns::TableLayout;
+use streamcast_table::table::IcebergTable;
 
-use super::error::LifeError;
-use super::estate::Estate;
+use super::error::LifecycleError;
+use super::estate::LifecycleContext;
 use super::{finish, plan, reconcile};
-use crate::documents::{Document, Documents, Order};
+use crate::documents::{CommitOrder, MetadataStore, StreamMetadata};
 
-/// What a migration came to.
+/// Result of a schema migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Migrated {
-    /// The log that takes rows now.
+pub struct MigrationOutcome {
+    /// Name of the live log after the migration.
     pub log: String,
-    /// Its first offset.
+    /// First offset of the live log.
     pub start_offset: i64,
-    /// Whether it is a new one.
+    /// Whether a new log was started. False if the stream already had this schema and sort order.
     pub changed: bool,
 }
 
-/// Whether a stream may go on like that, as far as its document in the data root tells. One that has none may.
+/// Validates a migration against the metadata in the data root, without changing anything. For a stream without
+/// metadata only the schema is checked.
 ///
 /// # Errors
-/// Those of [`migrate`] that trying again does not mend.
-pub fn may_migrate(root: &Path, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<(), LifeError> {
-    let begins_log = match Documents::read_home(root, stream)? {
-        Some(current) => plan::migration(&current.document, schema, sort_by, 0)?.is_some(),
+/// Those errors of [`migrate_stream`] that a retry cannot resolve.
+pub fn check_migration(
+    root: &Path,
+    stream: &str,
+    schema: &Schema,
+    sort_by: Option<&[String]>,
+) -> Result<(), LifecycleError> {
+    let begins_log = match MetadataStore::read_local(root, stream)? {
+        Some(current) => plan::plan_migration(&current.metadata, schema, sort_by, 0)?.is_some(),
         None => true,
     };
     if begins_log {
-        Layout::of_new_log(schema)?;
+        TableLayout::for_new_log(schema)?;
     }
     Ok(())
 }
 
-/// Begins a new log with the columns `schema`, sorted by `sort_by` or as before. Nothing happens if the stream is like
-/// that already.
+/// Starts a new log with `schema`, sorted by `sort_by` (`None` keeps the sort order). Does nothing if both are
+/// unchanged.
 ///
-/// Done in this order: every row into the table; the document, which makes it true; the journal; the mark on the old
-/// table. After a crash the stream is as before until the document is there, and as after from then on.
+/// Steps: publish all rows, commit the metadata (the commit point), update the journal, mark the old table as retired.
 ///
 /// # Errors
-/// When the stream is not there, is retired, or may not become so, and when rows cannot be moved or documents written.
-pub async fn migrate(
-    estate: &mut Estate<'_>,
+/// Fails if the stream is missing or retired, the change is not allowed, or a step fails.
+pub async fn migrate_stream(
+    context: &mut LifecycleContext<'_>,
     stream: &str,
     schema: &Schema,
     sort_by: Option<&[String]>,
-) -> Result<Migrated, LifeError> {
-    let (record, documents, current) = estate.find(stream).await?;
-    let Some(plan) = plan::migration(&current.document, schema, sort_by, record.end_offset)? else {
-        // One that was cut off after the document, by a crash or a bucket, is completed.
-        documents.complete_current().await?;
-        reconcile::follow(estate.ledger, &record, &current.document)?;
-        finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
-        let live = current.document.live_log;
-        return Ok(Migrated { log: live.name, start_offset: live.start_offset, changed: false });
+) -> Result<MigrationOutcome, LifecycleError> {
+    let (record, metadata_store, current) = context.load_stream(stream).await?;
+    let Some(plan) = plan::plan_migration(&current.metadata, schema, sort_by, record.end_offset)? else {
+        // Complete an earlier migration that was interrupted after its metadata commit.
+        metadata_store.sync_copies().await?;
+        reconcile::apply_metadata(context.journal, &record, &current.metadata)?;
+        finish::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
+        let live = current.metadata.live_log;
+        return Ok(MigrationOutcome { log: live.name, start_offset: live.start_offset, changed: false });
     };
-    Layout::of_new_log(schema)?;
-    let live = current.document.live_log.clone();
-    let finished = finish::finish(estate, &record, &current.document).await?;
-    let manifest = finish::manifest_with(&documents, &current, finished.statistics.clone()).await?;
+    TableLayout::for_new_log(schema)?;
+    let live = current.metadata.live_log.clone();
+    let finished = finish::finish_live_log(context, &record, &current.metadata).await?;
+    let manifest = finish::manifest_with(&metadata_store, &current, finished.statistics.clone()).await?;
     let mut next = plan.live_log;
     next.start_offset = finished.end;
-    next.published = Some(current.document.next_prefix(estate.grounds.root, &next.name)?);
-    // Refuses the table of another program in that place, too.
-    if Table::remains(estate.grounds.store, &next.table()).await?.is_some_and(|table| table.snapshot_count() > 0) {
-        let why = "it has rows of a log that the stream does not know; move it away, and migrate again".to_owned();
-        return Err(LifeError::TableMisfit { location: next.table(), why });
+    next.published = Some(current.metadata.next_prefix(context.storage.root, &next.name)?);
+    // This also rejects a table that another program created at the new location.
+    if IcebergTable::open_partial(context.storage.store, &next.table())
+        .await?
+        .is_some_and(|table| table.snapshot_count() > 0)
+    {
+        let reason = "it has rows of a log that the stream does not know; move it away, and migrate again".to_owned();
+        return Err(LifecycleError::TableMismatch { location: next.table(), reason });
     }
-    let mut document: Document = current.document.clone();
-    let stamps = finished.ts_us;
-    document.sealed_logs.push(live.seal(finished.end, stamps.map(|ts| ts.0), stamps.map(|ts| ts.1)));
-    document.live_log = next;
-    let done = documents.commit(document, manifest, Some(&current), Order::HomeFirst).await?;
-    step("document committed");
-    reconcile::follow(estate.ledger, &record, &done.document)?;
-    step("journal follows");
-    finish::mark_finished(estate.grounds.store, &done.document, now_us()).await?;
-    let live = done.document.live_log;
-    Ok(Migrated { log: live.name, start_offset: live.start_offset, changed: true })
+    let mut metadata: StreamMetadata = current.metadata.clone();
+    let ts_range = finished.ts_us;
+    metadata.sealed_logs.push(live.seal(finished.end, ts_range.map(|ts| ts.0), ts_range.map(|ts| ts.1)));
+    metadata.live_log = next;
+    let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
+    failpoint("document committed");
+    reconcile::apply_metadata(context.journal, &record, &committed.metadata)?;
+    failpoint("journal follows");
+    finish::mark_finished_table(context.storage.store, &committed.metadata, now_us()).await?;
+    let live = committed.metadata.live_log;
+    Ok(MigrationOutcome { log: live.name, start_offset: live.start_offset, changed: true })
 }

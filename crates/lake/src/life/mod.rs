@@ -1,8 +1,9 @@
-//! The life of a stream (docs/storage.md, "The life of a stream"): migrated, retired, revived, trimmed, restored.
+//! Stream lifecycle operations: migrate, retire, revive, retain, restore, bulk load and delete
+//! (docs/internals/storage-format.md#lifecycle-operations).
 //!
-//! Each step has one moment at which it becomes true: the commit of the document, or, for a restore, the record in the
-//! journal. What a crash leaves before that is as if nothing had happened, and what is left to do after it is done by
-//! [`reconcile`] when the data root is opened, or by asking for the same step again.
+//! Each operation has a single commit point: the metadata commit or, for a restore, the journal record. A crash before
+//! that point has no visible effect. Steps after it are completed by [`reconcile_journal`] when the data root is
+//! opened, or by repeating the operation.
 
 mod again;
 mod buffer;
@@ -32,22 +33,28 @@ mod successors;
 mod take_over;
 mod time;
 
-pub use delete::{Gone, check_deletable, check_own_directory, delete_published};
-pub use error::LifeError;
-pub use estate::{Estate, Grounds, Moving};
-pub(crate) use finish::mark_finished;
-pub use ingest::{Load, LoadError, Loaded, Loading};
-pub use ledger::Ledger;
-pub use loss::GivenUp;
-pub use migrate::{Migrated, may_migrate, migrate};
-pub use moving::{LakeMoving, add};
-pub use reconcile::{catch_up, follow_files, is_behind, leave_finished, reconcile, reconcile_to_serve};
-pub use recount::{count_anew, forget_count};
-pub use report::{FilesReport, LogReport, StreamReport};
-pub use restore::{FENCE, Restored, Shape, Wanted, restore};
-pub use retain::{Passed, cutting_pass, deletion_pass, preview, retain, retention, retention_pass};
-pub use retire::{retire, revive};
-pub use root::{Chosen, Outstanding, Published, Root};
+pub use delete::{DeletionTarget, check_stream_deletable, check_stream_directory_owner, delete_published_data};
+pub use error::LifecycleError;
+pub use estate::{LakeStorage, LifecycleContext, StreamFlusher};
+pub(crate) use finish::mark_finished_table;
+pub use ingest::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedLoadRange};
+pub use ledger::JournalAdmin;
+pub use loss::DataLossReport;
+pub use migrate::{MigrationOutcome, check_migration, migrate_stream};
+pub use moving::{LakeFlusher, register_unserved_stream};
+pub use reconcile::{
+    evict_finished_logs, is_journal_behind, reconcile_journal, reconcile_journal_for_serving, reconcile_stream,
+    reconcile_with_catalog,
+};
+pub use recount::{clear_row_count, refresh_log_statistics};
+pub use report::{LogFilesReport, LogReport, StreamReport};
+pub use restore::{DeclaredLayout, RESTORE_OFFSET_GAP, RestoreOptions, RestoreOutcome, restore_stream};
+pub use retain::{
+    RetentionOutcome, delete_expired_files, expire_rows, preview_retention, read_retention, run_retention,
+    set_retention,
+};
+pub use retire::{retire_stream, revive_stream};
+pub use root::{OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary};
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Moving the rows of a stream that nobody publishes to: the lake of the data root does it when it is asked.
+//! On-demand flushing of streams that are not being served.
 
 use std::sync::Arc;
 
@@ -8,51 +8,51 @@ use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::runtime::spawn_blocking;
 use streamcast_sys::telemetry::StreamCounters;
 
-use super::error::LifeError;
-use super::estate::Moving;
+use super::error::LifecycleError;
+use super::estate::StreamFlusher;
 use crate::documents::LiveLog;
-use crate::mover::{Lake, LakeStream, MoverSettings};
+use crate::mover::{LakeService, MaintenanceSettings, StreamRegistration};
 
-/// A lake to which the stream was added.
+/// [`StreamFlusher`] backed by a [`LakeService`] with which the stream is registered.
 #[derive(Debug)]
-pub struct LakeMoving(pub Arc<Lake>);
+pub struct LakeFlusher(pub Arc<LakeService>);
 
-impl Moving for LakeMoving {
-    fn flush<'a>(&'a self, stream: &'a str) -> BoxFuture<'a, Result<(), LifeError>> {
+impl StreamFlusher for LakeFlusher {
+    fn flush<'a>(&'a self, stream: &'a str) -> BoxFuture<'a, Result<(), LifecycleError>> {
         let (lake, name) = (Arc::clone(&self.0), stream.to_owned());
         async move {
-            // The lake's calls wait, so they need a thread that may.
-            match spawn_blocking(move || lake.confirm(&name).and_then(|()| lake.flush(&name))).await {
+            // `LakeService` methods block, so run them on the blocking pool.
+            match spawn_blocking(move || lake.verify_published(&name).and_then(|()| lake.flush(&name))).await {
                 Ok(flushed) => Ok(flushed.map(|_| ())?),
-                Err(error) => Err(LifeError::Moving { stream: stream.to_owned(), why: error.to_string() }),
+                Err(error) => Err(LifecycleError::TaskFailed { stream: stream.to_owned(), reason: error.to_string() }),
             }
         }
         .boxed()
     }
 }
 
-/// Takes a stream that is not served into a lake, so that its rows can be moved as `settings` say, whenever that is asked, and
-/// read; with `replay_published` also those that only its table has.
+/// Registers a stream that is not being served, so that it can be flushed on demand and read. With `replay_published`,
+/// rows that exist only in the table are readable too.
 ///
 /// # Errors
-/// When its columns have no form as a table, or the catalog refuses.
-pub fn add(
-    lake: &Lake,
+/// Fails if the schema cannot be stored in a table or the registration fails.
+pub fn register_unserved_stream(
+    lake: &LakeService,
     record: &StreamRecord,
     live: &LiveLog,
-    settings: &MoverSettings,
+    settings: &MaintenanceSettings,
     replay_published: bool,
-) -> Result<(), LifeError> {
-    let refused = |why: String| LifeError::Schema { stream: record.name.clone(), why };
-    let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
-    Ok(lake.add(&LakeStream {
+) -> Result<(), LifecycleError> {
+    let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
+    let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
+    Ok(lake.register(&StreamRegistration {
         record,
         schema: &schema,
         published: live.published.as_deref().unwrap_or_default(),
         start_offset: live.start_offset,
         replay_published,
-        // Its rows move when they are asked to, and only then.
-        settings: MoverSettings { maintain: false, purge: false, ..settings.clone() },
+        // Disable background tasks: this stream is flushed only on request.
+        settings: MaintenanceSettings { maintain: false, purge: false, ..settings.clone() },
         counters: Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset))),
     })?)
 }

@@ -1,53 +1,55 @@
-//! The journal follows the document: what a crash between the two left is done when the data root is opened.
+//! Crash recovery for lifecycle operations: updates the journal to match the committed metadata and the catalog.
 
 use std::path::Path;
 
-use streamcast_journal::{Journal, RowReader};
+use streamcast_journal::{Journal, JournalRowReader};
 use streamcast_proto::schema::Schema;
 use streamcast_proto::stream::name::check_durable_name;
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::UNKNOWN_STAMPS;
+use streamcast_table::UNKNOWN_TIMESTAMPS;
 
-use super::error::LifeError;
-use super::ledger::Ledger;
-use super::restore::FENCE;
-use crate::catalog::{Catalog, LogView, Tier};
-use crate::documents::{Current, Document, Documents, at_home, check_same};
-use crate::error::LakeError;
+use super::error::LifecycleError;
+use super::ledger::JournalAdmin;
+use super::restore::RESTORE_OFFSET_GAP;
+use crate::catalog::{FileCatalog, FileOrigin, LogView};
+use crate::documents::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
+use crate::error::MetadataError;
 
-/// Brings the journal of a data root to what the documents of its streams say. To be called when it is opened, before
-/// streams are declared.
+/// Updates the journal to match each stream's metadata. Call this after opening the data root and before declaring
+/// streams.
 ///
 /// # Errors
-/// When documents cannot be read, the data root is a copy of one that is still there, or the journal cannot be written.
-pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
+/// Fails if metadata is unreadable, the data root is a copy of an existing one, or the journal cannot be written.
+pub fn reconcile_journal(root: &Path, journal: &mut Journal) -> Result<(), LifecycleError> {
     for record in journal.streams() {
-        if let Some(current) = document_of(root, &record)? {
-            catch_up(root, journal, &record, current)?;
+        if let Some(current) = metadata_of(root, &record)? {
+            reconcile_stream(root, journal, &record, current)?;
         }
     }
     Ok(())
 }
 
-/// As [`reconcile`], as far as the journal has room. Returns the names of the streams that it has in another log than their documents:
-/// they must not be served before [`catch_up`] has succeeded. A retired one may be: its document says so, and what the journal still
-/// has of it is in nobody's way until it is revived, which only a command does.
+/// Like [`reconcile_journal`], but tolerates a full disk.
+///
+/// Returns the names of streams whose journal record is still in an old log. They must not be served until
+/// [`reconcile_stream`] succeeds. Retired streams may be served, since their leftover journal rows matter only on
+/// revival.
 ///
 /// # Errors
-/// As there, but for a journal without room.
-pub fn reconcile_to_serve(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifeError> {
+/// As [`reconcile_journal`], except for a full disk.
+pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifecycleError> {
     let mut behind = Vec::new();
     for record in journal.streams() {
-        let Some(current) = document_of(root, &record)? else { continue };
-        let is_behind = is_behind(&record, &current.document);
-        let error = match catch_up(root, journal, &record, current) {
+        let Some(current) = metadata_of(root, &record)? else { continue };
+        let needs_new_log = is_journal_behind(&record, &current.metadata);
+        let error = match reconcile_stream(root, journal, &record, current) {
             Ok(_) => continue,
-            Err(LifeError::Journal(error)) if error.is_out_of_room() => error,
+            Err(LifecycleError::Journal(error)) if error.is_disk_full() => error,
             Err(error) => return Err(error),
         };
         let stream = record.name;
-        if is_behind {
+        if needs_new_log {
             tracing::warn!(%error, stream, "a stream is not served until the journal has room to begin its log");
             behind.push(stream);
         } else {
@@ -57,138 +59,148 @@ pub fn reconcile_to_serve(root: &Path, journal: &mut Journal) -> Result<Vec<Stri
     Ok(behind)
 }
 
-/// The document in the data root that belongs to a record.
-fn document_of(root: &Path, record: &StreamRecord) -> Result<Option<Current>, LifeError> {
-    // One that is called like a file of the broker is not served, and that file is none of its documents.
+/// Reads the stream's metadata from the data root, if its UUID matches `record`.
+fn metadata_of(root: &Path, record: &StreamRecord) -> Result<Option<MetadataVersion>, LifecycleError> {
+    // A stream named like one of the broker's own files is not served and has no metadata.
     if check_durable_name(&record.name).is_err() {
         return Ok(None);
     }
-    Ok(Documents::read_home(root, &record.name)?.filter(|current| current.document.stream_id == record.stream_id))
+    Ok(MetadataStore::read_local(root, &record.name)?.filter(|current| current.metadata.stream_id == record.stream_id))
 }
 
-/// As [`reconcile`] for one stream, whose document in the data root is `current`. Gives that back as it is afterwards.
+/// Updates the journal record of one stream to match its metadata `current`. Returns the metadata, which changes if the
+/// data root was moved.
 ///
 /// # Errors
-/// As [`reconcile`], and when the document is another stream's, or older than the journal.
-pub fn catch_up(
+/// As [`reconcile_journal`], or if the metadata belongs to another stream or predates the journal.
+pub fn reconcile_stream(
     root: &Path,
-    ledger: &mut dyn Ledger,
+    journal: &mut dyn JournalAdmin,
     record: &StreamRecord,
-    current: Current,
-) -> Result<Current, LifeError> {
-    check_same(&current, record)?;
-    let documents = Documents::new(root, &record.name, None);
-    // Before anything else is done: a copy must not touch what another data root has.
-    let current = at_home(documents.take_along(root, record, current)).map_err(|source| LakeError::Io {
-        action: "wait for the documents below",
-        path: root.to_owned(),
-        source,
+    current: MetadataVersion,
+) -> Result<MetadataVersion, LifecycleError> {
+    check_matches_journal(&current, record)?;
+    let metadata_store = MetadataStore::new(root, &record.name, None);
+    // Check ownership first: a copied data root must not modify the original's data.
+    let current = block_on_local(metadata_store.relocate(root, record, current)).map_err(|source| {
+        MetadataError::Io { action: "wait for the documents below", path: root.to_owned(), source }
     })??;
-    if is_behind(record, &current.document) || current.document.retirement.is_some() {
-        documents.sync_home()?;
+    if is_journal_behind(record, &current.metadata) || current.metadata.retirement.is_some() {
+        metadata_store.fsync_local()?;
     }
-    follow(ledger, record, &current.document)?;
+    apply_metadata(journal, record, &current.metadata)?;
     Ok(current)
 }
 
-/// Whether the journal has a stream in another log than its `document`.
+/// Whether the journal record names a different live log than the stream's metadata.
 #[must_use]
-pub fn is_behind(record: &StreamRecord, document: &Document) -> bool {
-    document.stream_id == record.stream_id && document.live_log.name != record.log
+pub fn is_journal_behind(record: &StreamRecord, metadata: &StreamMetadata) -> bool {
+    metadata.stream_id == record.stream_id && metadata.live_log.name != record.log
 }
 
-/// Moves the ends of streams behind their files: those of a bulk load were never in the journal.
+/// Advances each stream's end offset past its bulk-loaded files, whose rows never pass through the journal.
 ///
 /// # Errors
-/// When documents cannot be read or the journal cannot be written.
-pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Result<(), LifeError> {
+/// Fails if metadata is unreadable or the journal cannot be written.
+pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut Journal) -> Result<(), LifecycleError> {
     for record in journal.streams() {
-        leave_finished(root, catalog, &record)?;
+        evict_finished_logs(root, catalog, &record)?;
         let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
-        if !log.is_of(&record.stream_id) {
-            // It was another stream's, which had the name before.
+        if !log.belongs_to(&record.stream_id) {
+            // The log belongs to an earlier stream with the same name.
             continue;
         }
-        follow_fence(catalog, journal, &log, &record)?;
-        // Of the others the lake is going to tell.
-        let last = log.files.last().filter(|last| last.end > record.end_offset && !is_of_later_journal(&log, &record));
+        record_restore_gap(catalog, journal, &log, &record)?;
+        // Sealed files beyond the journal's end mean lost commits; that is reported when the stream is registered.
+        let last = log.files.last().filter(|last| last.end > record.end_offset && !is_catalog_ahead(&log, &record));
         let Some(last) = last else { continue };
-        if Documents::read_home(root, &record.name)?
-            .is_some_and(|current| current.document.stream_id == record.stream_id)
+        if MetadataStore::read_local(root, &record.name)?
+            .is_some_and(|current| current.metadata.stream_id == record.stream_id)
         {
             tracing::info!(stream = record.name, end = last.end, "the journal goes on behind files that were loaded");
-            let last_ts_us = if last.ts_us == UNKNOWN_STAMPS { 0 } else { last.ts_us.1 };
-            journal.advance(record.id, last.end, last_ts_us)?;
+            let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
+            journal.advance_end(record.id, last.end, last_ts_us)?;
         }
     }
     Ok(())
 }
 
-/// Takes the files of finished logs out of the local tier, for a stream that is not served.
+/// Evicts the files of a stream's finished logs from the local tier. For streams that are not being served.
 ///
 /// # Errors
-/// When documents cannot be read, or the catalog refuses for another reason than want of room.
-pub fn leave_finished(root: &Path, catalog: &Catalog, record: &StreamRecord) -> Result<(), LifeError> {
+/// Fails if metadata is unreadable, or on a catalog error other than a full disk.
+pub fn evict_finished_logs(root: &Path, catalog: &FileCatalog, record: &StreamRecord) -> Result<(), LifecycleError> {
     for log in catalog.logs_of(&record.name, &record.stream_id) {
         let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
-        // A finished log is read from its table, and so is the last one of a retired stream.
+        // Finished logs, and the last log of a retired stream, are read from their tables.
         if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
-            match catalog.leave_local(log.id, &starts, now_us()) {
-                Err(error) if error.is_out_of_room() => {
+            match catalog.evict_local(log.id, &starts, now_us()) {
+                Err(error) if error.is_disk_full() => {
                     tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
                 }
-                outcome => drop(outcome?),
+                result => drop(result?),
             }
         }
     }
     Ok(())
 }
 
-/// Tells the catalog of the offsets that a restore has left out, if that was cut off before it could.
-fn follow_fence(catalog: &Catalog, journal: &Journal, log: &LogView, record: &StreamRecord) -> Result<(), LifeError> {
+/// Records a restore's offset gap in the catalog, if the restore was interrupted before doing so.
+fn record_restore_gap(
+    catalog: &FileCatalog,
+    journal: &Journal,
+    log: &LogView,
+    record: &StreamRecord,
+) -> Result<(), LifecycleError> {
     let (from, end) = (log.sealed_end, record.end_offset);
-    // What counts as sealed leaves the journal, so there must be no row among them.
-    if end - from >= FENCE
+    // The range must contain no rows, because rows below the sealed offset are deleted from the journal.
+    if end - from >= RESTORE_OFFSET_GAP
         && log.files.iter().all(|file| file.published)
-        && RowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
-        && let Err(error) = catalog.leave_out(log.id, end)
+        && JournalRowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
+        && let Err(error) = catalog.skip_to_offset(log.id, end)
     {
         tracing::warn!(%error, stream = record.name, "the catalog does not know yet of the offsets that are left out");
     }
     Ok(())
 }
 
-/// Whether the log of a stream has files of rows that its journal never had, and that were not loaded.
-pub(super) fn is_of_later_journal(log: &LogView, record: &StreamRecord) -> bool {
+/// Whether the log has sealed (not bulk-loaded) files beyond the journal's end offset, which means the journal has lost
+/// commits.
+pub(super) fn is_catalog_ahead(log: &LogView, record: &StreamRecord) -> bool {
     let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
-    log.is_of(&record.stream_id) && beyond.any(|file| file.tier != Tier::Ingested)
+    log.belongs_to(&record.stream_id) && beyond.any(|file| file.tier != FileOrigin::Ingested)
 }
 
-/// Whether the document of a stream says that it has ended. One that is called like a file of the broker has none.
-fn is_retired(root: &Path, record: &StreamRecord) -> Result<bool, LifeError> {
-    let has_ended = |document: &Document| document.stream_id == record.stream_id && document.retirement.is_some();
+/// Whether the stream's metadata marks it as retired. A stream with a reserved name has no metadata.
+fn is_retired(root: &Path, record: &StreamRecord) -> Result<bool, LifecycleError> {
+    let has_ended = |metadata: &StreamMetadata| metadata.stream_id == record.stream_id && metadata.retirement.is_some();
     Ok(check_durable_name(&record.name).is_ok()
-        && Documents::read_home(root, &record.name)?.is_some_and(|current| has_ended(&current.document)))
+        && MetadataStore::read_local(root, &record.name)?.is_some_and(|current| has_ended(&current.metadata)))
 }
 
-/// Brings one stream's record to what its document says, which has passed `check_same`. Rows of a log that is finished are in its table.
+/// Applies a migration, revival or retirement from the metadata to the journal. The metadata must have passed
+/// `check_matches_journal`. Evicting rows is safe, because finished logs are fully published.
 ///
 /// # Errors
-/// When the journal cannot be written.
-pub(super) fn follow(ledger: &mut dyn Ledger, record: &StreamRecord, document: &Document) -> Result<(), LifeError> {
-    let live = &document.live_log;
-    if let Some(retirement) = &document.retirement {
-        ledger.evict(record.id, retirement.end_offset)?;
-        ledger.forget_marks(record.id)?;
+/// Fails if the journal cannot be written.
+pub(super) fn apply_metadata(
+    journal: &mut dyn JournalAdmin,
+    record: &StreamRecord,
+    metadata: &StreamMetadata,
+) -> Result<(), LifecycleError> {
+    let live = &metadata.live_log;
+    if let Some(retirement) = &metadata.retirement {
+        journal.evict(record.id, retirement.end_offset)?;
+        journal.forget_marks(record.id)?;
     }
     if record.log == live.name {
         return Ok(());
     }
-    let refused = |why: String| LifeError::Schema { stream: record.name.clone(), why };
-    let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
+    let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
+    let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
     tracing::info!(stream = record.name, log = live.name, "the journal goes on in another log");
-    ledger.evict(record.id, live.start_offset)?;
+    journal.evict(record.id, live.start_offset)?;
     let sort_by = live.sort_by.clone().unwrap_or_default();
-    ledger.begin_log(record.id, &live.name, schema.canonical(), &sort_by, document.floor())?;
+    journal.begin_log(record.id, &live.name, schema.canonical(), &sort_by, metadata.floor())?;
     Ok(())
 }

@@ -1,52 +1,53 @@
-//! What the manifest says of a log that is over follows its files when erased rows leave them.
+//! Keeps the statistics manifest of finished logs in sync when a purge removes rows.
 
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use streamcast_table::columns::{log_statistics, read_manifest_parquet};
-use streamcast_table::table::Table;
+use streamcast_table::table::IcebergTable;
 
-use super::again::again_if_changed;
-use super::error::LifeError;
-use super::estate::Grounds;
-use super::finish::{layout, manifest_rows, written};
-use crate::documents::{Change, Current, Documents, LiveLog, Order};
+use super::again::retry_on_conflict;
+use super::error::LifecycleError;
+use super::estate::LakeStorage;
+use super::finish::{layout, manifest_rows, manifest_update};
+use crate::documents::{CommitOrder, LiveLog, ManifestUpdate, MetadataStore, MetadataVersion};
 
-/// The manifest does not say any more how many rows a log has, if it did.
+/// Sets a log's row count in the statistics manifest to unknown, before a purge reduces it.
 ///
 /// # Errors
-/// When documents cannot be read or written.
-pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
-    let documents = grounds.documents(stream);
-    again_if_changed(|| async {
-        let Some(current) = documents.current().await? else { return Ok(()) };
-        let mut rows = manifest_rows(&documents, &current).await?;
-        // One that is lost is given up: if it were put back, it would have the count from before the purge.
-        let is_lost = rows.is_empty() && current.document.manifest.is_some();
+/// Fails if the metadata cannot be read or written.
+pub async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    retry_on_conflict(|| async {
+        let Some(current) = metadata_store.current().await? else { return Ok(()) };
+        let mut rows = manifest_rows(&metadata_store, &current).await?;
+        // Drop the reference to a missing manifest: if the file reappeared, it would have the count from before the
+        // purge.
+        let is_lost = rows.is_empty() && current.metadata.manifest.is_some();
         let count = rows.iter_mut().find(|row| row.log == log).and_then(|row| row.record_count.take());
         if is_lost || count.is_some() {
-            commit(&documents, &current, written(&current.document, rows)?).await?;
-            step("recount: the count is open");
+            commit_manifest(&metadata_store, &current, manifest_update(&current.metadata, rows)?).await?;
+            failpoint("recount: the count is open");
         }
         Ok(())
     })
     .await
 }
 
-/// The manifest says of a log what the files of its table say now. They are always looked at: whoever has changed them may not have
-/// got here.
+/// Recomputes a log's manifest statistics from its table. The table is always read, because an earlier purge may have
+/// crashed before this step.
 ///
 /// # Errors
-/// When documents or the table cannot be read or written.
-pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
-    again_if_changed(|| count(grounds, stream, log)).await
+/// Fails if the metadata or the table cannot be read or written.
+pub async fn refresh_log_statistics(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+    retry_on_conflict(|| refresh_once(storage, stream, log)).await
 }
 
-async fn count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
-    let documents = grounds.documents(stream);
-    let Some(current) = documents.current().await? else { return Ok(()) };
-    let mut rows = manifest_rows(&documents, &current).await?;
-    let Some(place) = rows.iter().position(|row| row.log == log) else { return Ok(()) };
-    let document = &current.document;
-    let sealed = document.sealed_logs.iter().find(|sealed| sealed.name == log);
+async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    let Some(current) = metadata_store.current().await? else { return Ok(()) };
+    let mut rows = manifest_rows(&metadata_store, &current).await?;
+    let Some(index) = rows.iter().position(|row| row.log == log) else { return Ok(()) };
+    let metadata = &current.metadata;
+    let sealed = metadata.sealed_logs.iter().find(|sealed| sealed.name == log);
     let found: LiveLog = match sealed {
         Some(sealed) => LiveLog {
             name: sealed.name.clone(),
@@ -57,32 +58,37 @@ async fn count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), Life
             system_schema: sealed.system_schema.clone(),
             sort_by: sealed.sort_by.clone(),
         },
-        None if document.live_log.name == log => document.live_log.clone(),
+        None if metadata.live_log.name == log => metadata.live_log.clone(),
         None => return Ok(()),
     };
-    let Some(mut table) = Table::look(grounds.store, &found.table()).await? else { return Ok(()) };
+    let Some(mut table) = IcebergTable::open_for_read(storage.store, &found.table()).await? else { return Ok(()) };
     let files = table.files_with_columns().await?;
-    let (start, end) = (rows[place].start_offset, rows[place].end_offset);
+    let (start, end) = (rows[index].start_offset, rows[index].end_offset);
     let counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
-    // A purge leaves the count open. One that is too high tells readers of rows that are lost.
-    if rows[place].record_count > counted.record_count {
+    // A purge clears the count first, so a higher recorded count means lost rows. Keep it, so readers can detect the
+    // loss.
+    if rows[index].record_count > counted.record_count {
         return Ok(());
     }
     let before = rows.clone();
-    rows[place] = counted;
-    let manifest = written(document, rows)?;
-    // A manifest has its own order of columns, and not all of them.
-    if let Change::Replace(bytes) = &manifest
+    rows[index] = counted;
+    let manifest = manifest_update(metadata, rows)?;
+    // Compare after a round trip, because the manifest reorders columns and omits some.
+    if let ManifestUpdate::Replace(bytes) = &manifest
         && read_manifest_parquet(log, bytes.clone().into())? != before
     {
-        commit(&documents, &current, manifest).await?;
-        step("recount: the log is counted");
+        commit_manifest(&metadata_store, &current, manifest).await?;
+        failpoint("recount: the log is counted");
     }
     Ok(())
 }
 
-async fn commit(documents: &Documents, current: &Current, manifest: Change) -> Result<(), LifeError> {
-    // Readers must not be promised rows that are about to go.
-    documents.commit(current.document.clone(), manifest, Some(current), Order::CopyFirst).await?;
+async fn commit_manifest(
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    manifest: ManifestUpdate,
+) -> Result<(), LifecycleError> {
+    // Write the copy first, so readers never see a row count that includes rows about to be deleted.
+    metadata_store.commit(current.metadata.clone(), manifest, Some(current), CommitOrder::CopyFirst).await?;
     Ok(())
 }

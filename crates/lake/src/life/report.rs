@@ -1,101 +1,101 @@
-//! What there is of a stream, for people and scripts.
+//! Stream status reports and one-shot maintenance for offline commands.
 
-use super::error::LifeError;
-use super::retain::Passed;
-use super::root::Root;
+use super::error::LifecycleError;
+use super::retain::RetentionOutcome;
+use super::root::OfflineDataRoot;
 use crate::catalog::LogView;
 
-/// What there is of a stream.
+/// Offsets, retention and logs of a stream in an offline data root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamReport {
-    /// Its name.
+    /// Name of the stream.
     pub name: String,
-    /// Its UUID.
+    /// UUID of the stream.
     pub stream_id: String,
-    /// The offset of its next row.
+    /// Offset that the next row will get.
     pub end_offset: i64,
-    /// When it was retired, in microseconds, if it was.
+    /// Time of the retirement in Unix microseconds, if the stream is retired.
     pub retired_us: Option<i64>,
-    /// How long rows are kept, in microseconds; for ever if absent.
+    /// Retention period in microseconds. Unlimited if `None`.
     pub retention_us: Option<i64>,
-    /// The floor below which files are going to be deleted, if there is something to delete.
+    /// Retention floor below which files await deletion, if any do.
     pub pending_floor: Option<i64>,
-    /// Offsets behind the last file; those that were left out for ever count, too.
+    /// Number of offsets between the sealed offset and the last row, including holes.
     pub unsealed_rows: u64,
-    /// The same behind the end of the table.
+    /// Number of offsets between the published offset and the last row, including holes.
     pub unpublished_rows: u64,
-    /// Its logs, oldest first.
+    /// The stream's logs, oldest first.
     pub logs: Vec<LogReport>,
 }
 
-/// One of its logs.
+/// Offsets, columns and files of one log in a [`StreamReport`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogReport {
-    /// Its name.
+    /// Name of the log.
     pub name: String,
-    /// Where its table is.
+    /// URI of the log's Iceberg table.
     pub table: String,
-    /// Its first offset.
+    /// First offset of the log.
     pub start_offset: i64,
-    /// The offset after its last row; `None` while it is written.
+    /// Offset after the log's last row, or `None` while the log accepts rows.
     pub end_offset: Option<i64>,
-    /// Its columns.
+    /// Column names in schema order.
     pub columns: Vec<String>,
-    /// What it is sorted by.
+    /// Sort columns of the log's Parquet files.
     pub sort_by: Vec<String>,
-    /// Its files, if this data root knows them.
-    pub files: Option<FilesReport>,
+    /// File totals, if the log is in this data root's catalog.
+    pub files: Option<LogFilesReport>,
 }
 
-/// The files of a log.
+/// Totals over a log's Parquet files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FilesReport {
-    /// How many.
+pub struct LogFilesReport {
+    /// Number of Parquet files.
     pub files: usize,
-    /// How many of them replays read as the local tier.
+    /// Number of files in the local tier.
     pub local_files: usize,
-    /// Their rows.
+    /// Total number of rows.
     pub rows: u64,
-    /// Their bytes.
+    /// Total file size in bytes.
     pub bytes: u64,
-    /// Everything before this offset is in files.
+    /// All rows below this offset are sealed.
     pub sealed_end: i64,
-    /// Everything before this offset is in the table.
+    /// All rows below this offset are published.
     pub published_end: i64,
 }
 
-impl Root {
-    /// The names of all streams.
+impl OfflineDataRoot {
+    /// Returns the names of all streams in the journal.
     #[must_use]
-    pub fn names(&self) -> Vec<String> {
+    pub fn stream_names(&self) -> Vec<String> {
         self.journal.streams().into_iter().map(|record| record.name).collect()
     }
 
-    /// The id of a stream, if this data root has restored it.
+    /// Returns the stream's UUID if the stream was restored into this data root.
     #[must_use]
     pub fn restored_id(&self, stream: &str) -> Option<String> {
         let record = self.journal.streams().into_iter().find(|record| record.name == stream)?;
-        let document = self.document(stream).ok()??.document;
-        (document.owner.is_some() && document.stream_id == record.stream_id).then_some(record.stream_id)
+        let metadata = self.read_metadata(stream).ok()??.metadata;
+        (metadata.owner.is_some() && metadata.stream_id == record.stream_id).then_some(record.stream_id)
     }
 
-    /// Whether publishers of a stream may number their rows.
+    /// Whether the stream accepts publisher sequence numbers (exactly-once publishing).
     #[must_use]
-    pub fn takes_numbers(&self, stream: &str) -> bool {
+    pub fn is_exactly_once(&self, stream: &str) -> bool {
         self.journal.streams().into_iter().any(|record| record.name == stream && record.exactly_once)
     }
 
-    /// What there is of a stream.
+    /// Builds the status report of a stream.
     ///
     /// # Errors
-    /// When there is no such stream, or its document cannot be read.
-    pub fn report(&self, stream: &str) -> Result<StreamReport, LifeError> {
-        let (record, document) = match self.untouched(stream)? {
-            Some(untouched) => untouched,
-            None => self.find(stream).map(|(record, current)| (record, current.document))?,
+    /// Fails if the stream does not exist or its metadata is unreadable.
+    pub fn report(&self, stream: &str) -> Result<StreamReport, LifecycleError> {
+        let (record, metadata) = match self.preview_unserved(stream)? {
+            Some(unserved) => unserved,
+            None => self.load_stream(stream).map(|(record, current)| (record, current.metadata))?,
         };
         let files = |log: &str| self.lake.catalog().find(stream, log).ok().map(|view| files_report(&view));
-        let mut logs: Vec<LogReport> = document
+        let mut logs: Vec<LogReport> = metadata
             .sealed_logs
             .iter()
             .map(|log| LogReport {
@@ -108,13 +108,13 @@ impl Root {
                 files: files(&log.name),
             })
             .collect();
-        let live = &document.live_log;
+        let live = &metadata.live_log;
         let known = files(&live.name);
         logs.push(LogReport {
             name: live.name.clone(),
             table: live.table(),
             start_offset: live.start_offset,
-            end_offset: document.retirement.as_ref().map(|retirement| retirement.end_offset),
+            end_offset: metadata.retirement.as_ref().map(|retirement| retirement.end_offset),
             columns: columns(&live.schema),
             sort_by: live.sort_by.clone().unwrap_or_default(),
             files: known,
@@ -128,87 +128,92 @@ impl Root {
             name: record.name.clone(),
             stream_id: record.stream_id.clone(),
             end_offset: record.end_offset,
-            retired_us: document.retirement.as_ref().map(|retirement| retirement.at),
-            retention_us: document.retention,
-            pending_floor: document.pending.as_ref().map(|pending| pending.floor),
+            retired_us: metadata.retirement.as_ref().map(|retirement| retirement.at),
+            retention_us: metadata.retention,
+            pending_floor: metadata.pending.as_ref().map(|pending| pending.floor),
             unsealed_rows: behind(known.map(|files| files.sealed_end)),
             unpublished_rows: behind(known.map(|files| files.published_end)),
             logs,
         })
     }
 
-    /// Does once what a broker does in the background; returns what there is to tell. With `dry_run` nothing is moved
-    /// or deleted.
+    /// Runs each background maintenance step once for a stream and returns messages for the operator. With `dry_run`,
+    /// only reports what would be deleted.
     ///
     /// # Errors
-    /// When the stream is not there, or something could not be done.
-    pub fn maintain(&mut self, stream: &str, dry_run: bool) -> Result<Vec<String>, LifeError> {
-        if dry_run && self.untouched(stream)?.is_some() {
+    /// Fails if the stream does not exist or a step fails.
+    pub fn maintain(&mut self, stream: &str, dry_run: bool) -> Result<Vec<String>, LifecycleError> {
+        if dry_run && self.preview_unserved(stream)?.is_some() {
             return Ok(Vec::new());
         }
-        let (record, current) = self.add(stream)?;
-        let retired = current.document.retirement.is_some();
-        let mut told = Vec::new();
+        let (record, current) = self.register(stream)?;
+        let retired = current.metadata.retirement.is_some();
+        let mut messages = Vec::new();
         if dry_run {
-            let passed = self.preview_retention(stream, None)?;
-            told.extend(tell(&passed, "would be"));
-            if matches!(passed, Passed::Deleted { .. }) && current.document.retention.is_some() && !retired {
-                told.push("rows that have become too old since would be cut off".to_owned());
+            let outcome = self.preview_retention(stream, None)?;
+            messages.extend(describe_outcome(&outcome, "would be"));
+            if matches!(outcome, RetentionOutcome::Deleted { .. }) && current.metadata.retention.is_some() && !retired {
+                messages.push("rows that have become too old since would be cut off".to_owned());
             }
-            let (swept, here) = self.lake.sweep(stream, true)?;
+            let (swept, local_orphans) = self.lake.sweep(stream, true)?;
             let orphans = swept.orphans.iter().map(|object| object.uri.clone());
-            let here = here.into_iter().map(|path| path.display().to_string());
-            told.extend(orphans.chain(here).map(|file| format!("{file} belongs to nothing and would be deleted")));
-            told.extend(swept.more.then(|| "so would more files of that kind".to_owned()));
-            return Ok(told);
+            let local_orphans = local_orphans.into_iter().map(|path| path.display().to_string());
+            messages.extend(
+                orphans.chain(local_orphans).map(|file| format!("{file} belongs to nothing and would be deleted")),
+            );
+            messages.extend(swept.is_truncated.then(|| "so would more files of that kind".to_owned()));
+            return Ok(messages);
         }
         if !retired {
-            self.lake.recall(stream)?;
+            self.lake.detect_lost_files(stream)?;
             let flushed = self.lake.flush(stream)?;
             self.journal.evict(record.id, flushed.sealed_end)?;
-            told.push(format!(
+            messages.push(format!(
                 "{} rows sealed; everything before offset {} published",
                 flushed.rows, flushed.published_end
             ));
             self.lake.compact(stream)?;
             self.lake.publish(stream)?;
         }
-        self.lake.complete_documents(stream)?;
-        let passed = self.retention_pass(stream)?;
-        told.extend(tell(&passed, "are"));
-        if matches!(passed, Passed::Deleted { .. }) {
-            // Meanwhile others have become too old.
-            told.extend(tell(&self.retention_pass(stream)?, "are"));
+        self.lake.sync_metadata(stream)?;
+        let outcome = self.retention_pass(stream)?;
+        messages.extend(describe_outcome(&outcome, "are"));
+        if matches!(outcome, RetentionOutcome::Deleted { .. }) {
+            // More rows may have expired while the previous deletion was pending.
+            messages.extend(describe_outcome(&self.retention_pass(stream)?, "are"));
         }
         self.lake.clean(stream)?;
         if self.lake.purge(stream)? {
-            told.push("files with erased rows wait until nobody reads them any more".to_owned());
+            messages.push("files with erased rows wait until nobody reads them any more".to_owned());
         }
         let (mut orphans, mut more) = (0, true);
         while more {
-            let (swept, here) = self.lake.sweep(stream, false)?;
-            (orphans, more) = (orphans + swept.orphans.len() + here.len(), swept.more);
+            let (swept, local_orphans) = self.lake.sweep(stream, false)?;
+            (orphans, more) = (orphans + swept.orphans.len() + local_orphans.len(), swept.is_truncated);
         }
         if orphans > 0 {
-            told.push(format!("{orphans} files belonged to nothing and are deleted"));
+            messages.push(format!("{orphans} files belonged to nothing and are deleted"));
         }
-        Ok(told)
+        Ok(messages)
     }
 
-    /// The files that were merged or have left this machine, and whose time is up. Maintaining any stream deletes those of all.
+    /// Returns the URIs of trashed files that are due for deletion. The trash is shared: maintaining any stream deletes
+    /// all of them.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
-    pub fn due_trash(&self) -> Result<Vec<String>, LifeError> {
+    /// Fails if the catalog cannot be read.
+    pub fn due_trash(&self) -> Result<Vec<String>, LifecycleError> {
         Ok(self.lake.due_trash()?)
     }
 }
 
-fn tell(passed: &Passed, verb: &str) -> Option<String> {
-    match passed {
-        Passed::Nothing => None,
-        Passed::CutOff { floor, .. } => Some(format!("rows below offset {floor} {verb} cut off")),
-        Passed::Deleted { floor, .. } => Some(format!("files below offset {floor} {verb} deleted from the table")),
+fn describe_outcome(outcome: &RetentionOutcome, verb: &str) -> Option<String> {
+    match outcome {
+        RetentionOutcome::Unchanged => None,
+        RetentionOutcome::Expired { floor, .. } => Some(format!("rows below offset {floor} {verb} cut off")),
+        RetentionOutcome::Deleted { floor, .. } => {
+            Some(format!("files below offset {floor} {verb} deleted from the table"))
+        }
     }
 }
 
@@ -216,8 +221,8 @@ fn columns(schema: &serde_json::Value) -> Vec<String> {
     schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
 }
 
-fn files_report(view: &LogView) -> FilesReport {
-    FilesReport {
+fn files_report(view: &LogView) -> LogFilesReport {
+    LogFilesReport {
         files: view.files.len(),
         local_files: view.files.iter().filter(|file| file.local).count(),
         rows: view.rows(),

@@ -1,351 +1,386 @@
-//! How long rows are kept: setting it, and cutting off what is older.
+//! Time-based retention.
 //!
-//! Cutting off takes two passes, an hour apart. The first moves the floor in the document, so that readers stop seeing
-//! what is below it; the second deletes the files, which by then nobody reads any more.
+//! Retention takes two passes, an hour apart. The first commits a new floor to the metadata, so readers stop seeing the
+//! rows below it. The second deletes the files, after running queries have had time to finish.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use streamcast_sys::disk::remove_for_good;
-use streamcast_sys::steps::step;
-use streamcast_sys::telemetry::{is_obstacle_news, now_us};
-use streamcast_table::columns::Layout;
-use streamcast_table::table::{Commit, Table, delete_all};
+use streamcast_sys::disk::remove_durable;
+use streamcast_sys::steps::failpoint;
+use streamcast_sys::telemetry::{now_us, should_log_blocker};
+use streamcast_table::columns::TableLayout;
+use streamcast_table::table::{CommitOptions, IcebergTable, delete_table};
 
-use super::again::again_if_changed;
-use super::delete::is_of_successor;
-use super::error::LifeError;
-use super::estate::Grounds;
-use super::finish::{cut_log, manifest_rows, mark, set_count, written};
-use super::first_newer::{first_newer, first_newer_in_live};
-use crate::LakeError;
-use crate::documents::{Change, Current, Document, Documents, Dropped, Order, Pending, SealedLog, lies_in, local_path};
+use super::again::retry_on_conflict;
+use super::delete::belongs_to_successor_stream;
+use super::error::LifecycleError;
+use super::estate::LakeStorage;
+use super::finish::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
+use super::first_newer::{first_offset_newer_than, live_log_floor};
+use crate::MetadataError;
+use crate::documents::{
+    CommitOrder, DroppedLog, ManifestUpdate, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
+    StreamMetadata, file_uri_to_path, is_inside,
+};
 
-/// What a pass did.
+/// Result of one retention pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passed {
-    /// Nothing is too old, or nothing is to be deleted yet.
-    Nothing,
-    /// Rows below the floor are not shown any more; these logs are not in the document any more.
-    CutOff {
-        /// The first offset that is kept.
+pub enum RetentionOutcome {
+    /// No rows expired and no deletion was due.
+    Unchanged,
+    /// The retention floor advanced. Rows below it are hidden from readers but not deleted yet.
+    Expired {
+        /// First offset that is kept.
         floor: i64,
-        /// The logs.
+        /// Names of the logs that expired completely.
         dropped: Vec<String>,
     },
-    /// The files of what was cut off are deleted.
+    /// The files of previously expired rows were deleted.
     Deleted {
-        /// The first offset that is kept.
+        /// First offset that is kept.
         floor: i64,
-        /// The logs whose files are gone.
+        /// Names of the logs that were deleted completely.
         dropped: Vec<String>,
     },
 }
 
-/// Sets how long the rows of a stream are kept, in microseconds; for ever with `None`. No file is touched.
+/// Sets the stream's retention period in microseconds (`None` is unlimited). Only the metadata changes.
 ///
 /// # Errors
-/// When the stream has no document, or it cannot be written.
-pub async fn retain(documents: &Documents, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
-    note(documents, stream, |document| document.retention = window_us).await
+/// Fails if the metadata is missing or cannot be written.
+pub async fn set_retention(
+    metadata_store: &MetadataStore,
+    stream: &str,
+    window_us: Option<i64>,
+) -> Result<(), LifecycleError> {
+    update_metadata(metadata_store, stream, |metadata| metadata.retention = window_us).await
 }
 
-/// Changes what a document says about its stream besides its logs.
-async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document)) -> Result<(), LifeError> {
-    again_if_changed(|| async {
-        let missing = || LifeError::NoStream { stream: stream.to_owned() };
-        let current = documents.current().await?.ok_or_else(missing)?;
-        let mut document = current.document.clone();
-        change(&mut document);
-        if document == current.document {
-            documents.sync_home()?;
-            // A change that failed may have reached the bucket all the same, and this takes it back.
-            return Ok(documents.complete_current().await?);
+/// Applies `change` to the stream metadata and commits the result, retrying on conflict.
+async fn update_metadata(
+    metadata_store: &MetadataStore,
+    stream: &str,
+    change: impl Fn(&mut StreamMetadata),
+) -> Result<(), LifecycleError> {
+    retry_on_conflict(|| async {
+        let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+        let current = metadata_store.current().await?.ok_or_else(missing)?;
+        let mut metadata = current.metadata.clone();
+        change(&mut metadata);
+        if metadata == current.metadata {
+            metadata_store.fsync_local()?;
+            // An earlier failed change may have reached the bucket; syncing the copy reverts it.
+            return Ok(metadata_store.sync_copies().await?);
         }
-        // The data root last: where the bucket cannot be written nothing has changed here, and the same may be asked for again.
-        documents.commit(document, Change::Keep, Some(&current), Order::CopyFirst).await?;
+        // Write the data root last, so a bucket failure changes nothing locally and the request can be retried.
+        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::CopyFirst).await?;
         Ok(())
     })
     .await
 }
 
-/// How long the rows of a stream are kept, in microseconds; for ever with `None`.
+/// Returns the stream's retention period in microseconds (`None` is unlimited).
 ///
 /// # Errors
-/// When its document cannot be read.
-pub async fn retention(grounds: Grounds<'_>, stream: &str) -> Result<Option<i64>, LifeError> {
-    Ok(grounds.documents(stream).current().await?.and_then(|current| current.document.retention))
+/// Fails if the metadata cannot be read.
+pub async fn read_retention(storage: LakeStorage<'_>, stream: &str) -> Result<Option<i64>, LifecycleError> {
+    Ok(storage.metadata_store(stream).current().await?.and_then(|current| current.metadata.retention))
 }
 
-/// One pass over a stream: cuts off what is older than its window at `now_us`, or deletes what an earlier pass has cut
-/// off an hour ago.
+/// Runs one retention pass: deletes the files of a pending expiry whose grace period has ended or, if none is pending,
+/// expires the rows older than the retention period at `now_us`.
 ///
 /// # Errors
-/// When documents, tables or files cannot be read or written. The next pass does the rest.
-pub async fn retention_pass(grounds: Grounds<'_>, stream: &str, now_us: i64) -> Result<Passed, LifeError> {
-    pass_if(grounds, stream, now_us, |_| true).await
-}
-
-/// The first half of [`retention_pass`] alone: cuts nothing off before what was cut off earlier is deleted.
-///
-/// # Errors
-/// As there.
-pub async fn cutting_pass(grounds: Grounds<'_>, stream: &str, now_us: i64) -> Result<Passed, LifeError> {
-    pass_if(grounds, stream, now_us, |document| document.pending.is_none()).await
-}
-
-/// The second half of [`retention_pass`] alone, also for streams of which nothing more is cut off.
-///
-/// # Errors
-/// As there.
-pub async fn deletion_pass(grounds: Grounds<'_>, stream: &str, now_us: i64) -> Result<Passed, LifeError> {
-    pass_if(grounds, stream, now_us, |document| document.pending.is_some()).await
-}
-
-/// A pass over a stream whose document is as `wanted`.
-async fn pass_if(
-    grounds: Grounds<'_>,
+/// Fails on a metadata, table or I/O error. The next pass continues the work.
+pub async fn run_retention(
+    storage: LakeStorage<'_>,
     stream: &str,
     now_us: i64,
-    wanted: impl Fn(&Document) -> bool,
-) -> Result<Passed, LifeError> {
-    let documents = grounds.documents(stream);
-    again_if_changed(|| async {
-        match documents.current().await? {
-            Some(current) if wanted(&current.document) => pass(grounds, &documents, &current, now_us, false).await,
-            _ => Ok(Passed::Nothing),
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |_| true).await
+}
+
+/// Runs only the expiry half of [`run_retention`]. Does nothing while a deletion is pending.
+///
+/// # Errors
+/// See [`run_retention`].
+pub async fn expire_rows(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_none()).await
+}
+
+/// Runs only the deletion half of [`run_retention`], also for retired and guarded streams.
+///
+/// # Errors
+/// See [`run_retention`].
+pub async fn delete_expired_files(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_some()).await
+}
+
+/// Runs a retention pass if the stream's metadata satisfies `condition`.
+async fn run_retention_if(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+    condition: impl Fn(&StreamMetadata) -> bool,
+) -> Result<RetentionOutcome, LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    retry_on_conflict(|| async {
+        match metadata_store.current().await? {
+            Some(current) if condition(&current.metadata) => {
+                run_pass(storage, &metadata_store, &current, now_us, false).await
+            }
+            _ => Ok(RetentionOutcome::Unchanged),
         }
     })
     .await
 }
 
-/// What a pass would do, under `window_us` or the window that is set.
+/// Returns what a retention pass would do, using `window_us` instead of the stored retention period if given.
 ///
 /// # Errors
-/// As [`retention_pass`], and when there is no such stream.
-pub async fn preview(
-    grounds: Grounds<'_>,
+/// As [`run_retention`], or if the stream does not exist.
+pub async fn preview_retention(
+    storage: LakeStorage<'_>,
     stream: &str,
     window_us: Option<Option<i64>>,
     now_us: i64,
-) -> Result<Passed, LifeError> {
-    let documents = grounds.documents(stream);
-    let missing = || LifeError::NoStream { stream: stream.to_owned() };
-    let mut current = documents.current().await?.ok_or_else(missing)?;
+) -> Result<RetentionOutcome, LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+    let mut current = metadata_store.current().await?.ok_or_else(missing)?;
     if let Some(window_us) = window_us {
-        current.document.retention = window_us;
+        current.metadata.retention = window_us;
     }
-    pass(grounds, &documents, &current, now_us, true).await
+    run_pass(storage, &metadata_store, &current, now_us, true).await
 }
 
-async fn pass(
-    grounds: Grounds<'_>,
-    documents: &Documents,
-    current: &Current,
+async fn run_pass(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
     now_us: i64,
     dry_run: bool,
-) -> Result<Passed, LifeError> {
-    current.document.require_directory(grounds.store);
-    if let Some(pending) = current.document.pending.clone() {
+) -> Result<RetentionOutcome, LifecycleError> {
+    current.metadata.require_directory(storage.store);
+    if let Some(pending) = current.metadata.pending.clone() {
         if pending.is_due(now_us) {
-            return delete(grounds, documents, current, pending, dry_run).await;
+            return delete_pending(storage, metadata_store, current, pending, dry_run).await;
         }
-        // A cut by a clock that was ahead would hold up all others until its time comes. What it has taken is older than now, and
-        // so has to go one window from now in any case.
-        let latest_us = now_us.saturating_add(current.document.retention.unwrap_or(i64::MAX));
-        let stream = current.document.stream.as_str();
-        if current.document.retention.is_none() && pending.at > now_us && is_obstacle_news("cut ahead", stream) {
+        // An expiry dated by a clock that ran ahead would block all later ones. Its rows are older than now, so cap its
+        // date at one retention period from now.
+        let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
+        let stream = current.metadata.stream.as_str();
+        if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("cut ahead", stream) {
             tracing::warn!(
                 stream,
-                until = super::time::iso(pending.at),
+                until = super::time::format_iso8601(pending.at),
                 "rows were cut off by a clock that was ahead: their files stay until then, and erasures may not count as purged; \
                  set a retention, and they go when that has passed"
             );
         }
         if pending.at > latest_us && !dry_run {
-            let document = Document { pending: Some(Pending { at: latest_us, ..pending }), ..current.document.clone() };
-            documents.commit(document, Change::Keep, Some(current), Order::HomeFirst).await?;
+            let metadata = StreamMetadata {
+                pending: Some(PendingDeletion { at: latest_us, ..pending }),
+                ..current.metadata.clone()
+            };
+            metadata_store.commit(metadata, ManifestUpdate::Keep, Some(current), CommitOrder::DataRootFirst).await?;
         }
-        return Ok(Passed::Nothing);
+        return Ok(RetentionOutcome::Unchanged);
     }
-    let is_cut = current.document.retirement.is_none() && !grounds.guarded.contains(&current.document.stream);
-    let Some(window_us) = current.document.retention.filter(|_| is_cut) else {
-        return Ok(Passed::Nothing);
+    let applies = current.metadata.retirement.is_none() && !storage.guarded_streams.contains(&current.metadata.stream);
+    let Some(window_us) = current.metadata.retention.filter(|_| applies) else {
+        return Ok(RetentionOutcome::Unchanged);
     };
-    cut_off(grounds, documents, current, now_us, now_us.saturating_sub(window_us), dry_run).await
+    advance_floor(storage, metadata_store, current, now_us, now_us.saturating_sub(window_us), dry_run).await
 }
 
-async fn cut_off(
-    grounds: Grounds<'_>,
-    documents: &Documents,
-    current: &Current,
+async fn advance_floor(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
     now_us: i64,
     cutoff_us: i64,
     dry_run: bool,
-) -> Result<Passed, LifeError> {
-    let before = &current.document;
-    let mut document = before.clone();
+) -> Result<RetentionOutcome, LifecycleError> {
+    let before = &current.metadata;
+    let mut metadata = before.clone();
     let mut floor = None;
     let mut dropped = Vec::new();
-    while floor.is_none() && !document.sealed_logs.is_empty() {
-        floor = first_kept(grounds, &document.sealed_logs[0], cutoff_us).await?;
+    while floor.is_none() && !metadata.sealed_logs.is_empty() {
+        floor = first_retained_offset(storage, &metadata.sealed_logs[0], cutoff_us).await?;
         if floor.is_none() {
-            let log = document.sealed_logs.remove(0);
-            dropped.push(Dropped { name: log.name, published: log.published });
+            let log = metadata.sealed_logs.remove(0);
+            dropped.push(DroppedLog { name: log.name, published: log.published });
         }
     }
     let floor = match floor {
         Some(floor) => floor,
-        None => first_newer_in_live(grounds, &document, cutoff_us).await?,
+        None => live_log_floor(storage, &metadata, cutoff_us).await?,
     };
-    let mut rows = manifest_rows(documents, current).await?;
+    let mut rows = manifest_rows(metadata_store, current).await?;
     rows.retain(|row| !dropped.iter().any(|log| log.name == row.log));
     let start =
-        document.sealed_logs.first_mut().map_or(&mut document.live_log.start_offset, |log| &mut log.start_offset);
+        metadata.sealed_logs.first_mut().map_or(&mut metadata.live_log.start_offset, |log| &mut log.start_offset);
     if dropped.is_empty() && floor <= *start {
-        return Ok(Passed::Nothing);
+        return Ok(RetentionOutcome::Unchanged);
     }
     *start = floor.max(*start);
     let floor = *start;
     let names: Vec<String> = dropped.iter().map(|log| log.name.clone()).collect();
     if dry_run {
-        return Ok(Passed::CutOff { floor, dropped: names });
+        return Ok(RetentionOutcome::Expired { floor, dropped: names });
     }
-    document.pending = Some(Pending { floor, at: now_us, dropped });
-    let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
-    step("floor committed");
-    Ok(Passed::CutOff { floor, dropped: names })
+    metadata.pending = Some(PendingDeletion { floor, at: now_us, dropped });
+    let manifest = manifest_update(&metadata, rows)?;
+    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    failpoint("floor committed");
+    Ok(RetentionOutcome::Expired { floor, dropped: names })
 }
 
-/// The first offset of a finished log that is kept; `None` if nothing of it is.
-async fn first_kept(grounds: Grounds<'_>, log: &SealedLog, cutoff_us: i64) -> Result<Option<i64>, LifeError> {
+/// Returns the first unexpired offset of a finished log, or `None` if the whole log has expired.
+async fn first_retained_offset(
+    storage: LakeStorage<'_>,
+    log: &SealedLog,
+    cutoff_us: i64,
+) -> Result<Option<i64>, LifecycleError> {
     if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| end_ts <= cutoff_us) {
         return Ok(None);
     }
-    if !is_stamped(log) {
+    if !has_timestamps(log) {
         return Ok(Some(log.start_offset));
     }
     let location = log.table();
-    let Some(mut table) = Table::look(grounds.store, &location).await? else {
-        return Err(LifeError::NoTable { location });
+    let Some(mut table) = IcebergTable::open_for_read(storage.store, &location).await? else {
+        return Err(LifecycleError::TableMissing { location });
     };
     let files = table.files().await?;
-    let layout = Layout::from_document(&log.schema, &log.system_schema)?;
-    let first = first_newer(grounds.store, &layout, &files, cutoff_us).await?;
-    // A table that was set back lacks rows that are no older for that.
+    let layout = TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?;
+    let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
+    // Rows that a rolled-back table lacks must not be treated as expired.
     let end = files.last().map_or(log.start_offset, |file| file.end);
-    let lacking = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
-    Ok(first.or(lacking).map(|offset| offset.max(log.start_offset)))
+    let first_missing = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
+    Ok(first.or(first_missing).map(|offset| offset.max(log.start_offset)))
 }
 
-/// Whether rows of a log have the moment they came.
-fn is_stamped(log: &SealedLog) -> bool {
+/// Whether the log has the `streamcast_ts` column.
+fn has_timestamps(log: &SealedLog) -> bool {
     log.system_schema["properties"].get("streamcast_ts").is_some()
 }
 
-async fn delete(
-    grounds: Grounds<'_>,
-    documents: &Documents,
-    current: &Current,
-    pending: Pending,
+async fn delete_pending(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    pending: PendingDeletion,
     dry_run: bool,
-) -> Result<Passed, LifeError> {
+) -> Result<RetentionOutcome, LifecycleError> {
     let names: Vec<String> = pending.dropped.iter().map(|log| log.name.clone()).collect();
     let floor = pending.floor;
     if dry_run {
-        return Ok(Passed::Deleted { floor, dropped: names });
+        return Ok(RetentionOutcome::Deleted { floor, dropped: names });
     }
-    // Since the cut another data root may have restored and deleted the stream.
-    documents.check_place(&current.document).await?;
-    let mut document = current.document.clone();
+    // Another data root may have restored and deleted the stream during the grace period.
+    metadata_store.check_location_owner(&current.metadata).await?;
+    let mut metadata = current.metadata.clone();
     for log in &pending.dropped {
-        drop_log(grounds, &document, log, floor, pending.at).await?;
-        step("log deleted");
+        drop_log(storage, &metadata, log, floor, pending.at).await?;
+        failpoint("log deleted");
     }
-    let mut rows = manifest_rows(documents, current).await?;
-    if let Some((cut, table)) = cut_log(&document) {
-        let count = cut_table(grounds, &document, &table, cut, floor).await?;
-        set_count(&mut rows, cut, count.and_then(|count| i64::try_from(count).ok()));
+    let mut rows = manifest_rows(metadata_store, current).await?;
+    if let Some((expired_log, table)) = partly_expired_log(&metadata) {
+        let count = truncate_table(storage, &metadata, &table, expired_log, floor).await?;
+        set_count(&mut rows, expired_log, count.and_then(|count| i64::try_from(count).ok()));
     }
-    step("table cut");
-    document.pending = None;
-    let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
-    Ok(Passed::Deleted { floor, dropped: names })
+    failpoint("table cut");
+    metadata.pending = None;
+    let manifest = manifest_update(&metadata, rows)?;
+    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    Ok(RetentionOutcome::Deleted { floor, dropped: names })
 }
 
-/// Deletes a log that no document names any more: its table, its directory and what the catalog knows.
+/// Deletes a fully expired log: its table, its directory and its catalog entries.
 async fn drop_log(
-    grounds: Grounds<'_>,
-    document: &Document,
-    log: &Dropped,
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
+    log: &DroppedLog,
     through: i64,
     at_us: i64,
-) -> Result<(), LifeError> {
-    let (stream, published) = (&document.stream, log.published.as_deref().unwrap_or_default());
-    if !is_of_successor(grounds.store, document, published, &log.name).await? {
-        // A log that was finished by a crashed process may lack the mark, without which no table is deleted.
-        mark(grounds.store, &log.table(), document.owner.as_ref(), through, at_us).await?;
-        delete_all(grounds.store, &log.table(), false).await?;
+) -> Result<(), LifecycleError> {
+    let (stream, published) = (&metadata.stream, log.published.as_deref().unwrap_or_default());
+    if !belongs_to_successor_stream(storage.store, metadata, published, &log.name).await? {
+        // Table deletion requires the retired mark, which a crash may have prevented.
+        mark_table_retired(storage.store, &log.table(), metadata.owner.as_ref(), through, at_us).await?;
+        delete_table(storage.store, &log.table(), false).await?;
     }
-    step("table deleted");
+    failpoint("table deleted");
     let own = format!("{stream}/{}", log.name);
-    let is_inside = |prefix: &str| lies_in(prefix, grounds.root, &own);
-    // The tables of later logs are in there if these were begun by another data root, or while this was another one.
-    let has_others = document.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
-        || may_have_more(&grounds.root.join(&own).join("published"), &log.name);
-    if log.name.starts_with(stream) && (local_path(published).is_none() || is_inside(published)) && !has_others {
-        let path = grounds.root.join(&own);
-        remove_for_good(&path, fs::remove_dir_all).map_err(|source| LakeError::Io {
+    let is_inside = |prefix: &str| is_inside(prefix, storage.root, &own);
+    // Keep the directory if it contains the tables of later logs, as it does after a restore or a move of the data
+    // root.
+    let has_others = metadata.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
+        || may_have_other_entries(&storage.root.join(&own).join("published"), &log.name);
+    if log.name.starts_with(stream) && (file_uri_to_path(published).is_none() || is_inside(published)) && !has_others {
+        let path = storage.root.join(&own);
+        remove_durable(&path, fs::remove_dir_all).map_err(|source| MetadataError::Io {
             action: "delete",
             path,
             source,
         })?;
     }
-    if let Ok(known) = grounds.catalog.find(stream, &log.name) {
-        grounds.catalog.remove_log(known.id)?;
+    if let Ok(known) = storage.catalog.find(stream, &log.name) {
+        storage.catalog.remove_log(known.id)?;
     }
     Ok(())
 }
 
-/// Whether a directory has anything but `name`, or cannot be read.
-fn may_have_more(directory: &Path, name: &str) -> bool {
+/// Whether `directory` contains an entry other than `name`, or cannot be read.
+fn may_have_other_entries(directory: &Path, name: &str) -> bool {
     match directory.read_dir() {
         Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == name)),
         Err(error) => error.kind() != ErrorKind::NotFound,
     }
 }
 
-/// Takes the files that lie wholly below `floor` out of a table and the catalog. Returns how many rows are left.
-async fn cut_table(
-    grounds: Grounds<'_>,
-    document: &Document,
+/// Removes the files that lie entirely below `floor` from the catalog and the table. Returns the remaining row count.
+async fn truncate_table(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
     location: &str,
     log: &str,
     floor: i64,
-) -> Result<Option<u64>, LifeError> {
-    let Some(mut table) = Table::open_own(grounds.store, location, document.owner.as_ref()).await? else {
+) -> Result<Option<u64>, LifecycleError> {
+    let Some(mut table) = IcebergTable::open_for_write(storage.store, location, metadata.owner.as_ref()).await? else {
         return Ok(None);
     };
-    table.check_owner(document.owner.as_ref())?;
-    // The catalog first: what it knows and the table lacks would be taken for lost, and published again.
-    if let Ok(known) = grounds.catalog.find(&document.stream, log) {
-        // After a purge that was cut off the table has the rest of a file, which may end sooner than the catalog knows.
-        let (named, mut purged) = (table.files().await?, grounds.catalog.intents()?);
-        let goes = |uri: &str| named.iter().any(|file| file.uri == uri && file.end <= floor);
-        purged.retain(|intent| intent.log == known.id && intent.file.as_ref().is_some_and(|rest| goes(&rest.uri)));
+    table.check_owner(metadata.owner.as_ref())?;
+    // Update the catalog first: a cataloged file missing from the table would be considered lost and published again.
+    if let Ok(known) = storage.catalog.find(&metadata.stream, log) {
+        // After an interrupted purge the table has a rewritten file, which may end at a lower offset than the catalog
+        // entry.
+        let (table_files, mut purged) = (table.files().await?, storage.catalog.intents()?);
+        let is_expired = |uri: &str| table_files.iter().any(|file| file.uri == uri && file.end <= floor);
+        purged
+            .retain(|intent| intent.log == known.id && intent.file.as_ref().is_some_and(|rest| is_expired(&rest.uri)));
         let is_below = |start: i64, end: i64| end <= floor || purged.iter().any(|intent| intent.range == (start, end));
         let below = known.files.iter().filter(|file| file.published && is_below(file.start, file.end));
         let starts: Vec<i64> = below.map(|file| file.start).collect();
         let now_us = now_us();
-        grounds.catalog.leave_local(known.id, &starts, now_us)?;
-        grounds.catalog.remove_files(known.id, &starts)?;
-        step("files left the catalog");
+        storage.catalog.evict_local(known.id, &starts, now_us)?;
+        storage.catalog.remove_files(known.id, &starts)?;
+        failpoint("files left the catalog");
     }
-    let (writer_epoch, owner) = (Some(grounds.catalog.writer_epoch()), document.owner.clone());
-    table.truncate(floor, &Commit { writer_epoch, owner, ..Commit::default() }).await?;
-    step("files left the table");
+    let (writer_epoch, owner) = (Some(storage.catalog.writer_epoch()), metadata.owner.clone());
+    table.truncate(floor, &CommitOptions { writer_epoch, owner, ..CommitOptions::default() }).await?;
+    failpoint("files left the table");
     Ok(Some(table.row_count().await?))
 }

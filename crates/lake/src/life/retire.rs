@@ -1,95 +1,107 @@
-//! A stream ends, and is taken up again.
+//! Retires and revives streams.
 
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::table::Table;
+use streamcast_table::table::IcebergTable;
 
-use super::delete::check_own_directory;
-use super::error::LifeError;
-use super::estate::{Estate, Grounds};
+use super::delete::check_stream_directory_owner;
+use super::error::LifecycleError;
+use super::estate::{LakeStorage, LifecycleContext};
 use super::{finish, reconcile};
-use crate::documents::{Change, Document, LiveLog, Order, Retirement, system_schema};
+use crate::documents::{CommitOrder, LiveLog, ManifestUpdate, StreamMetadata, StreamRetirement, system_schema};
 
-/// Ends a stream: no row follows. One that is retired already stays as it is.
+/// Retires a stream, so that it accepts no more rows. Idempotent.
 ///
-/// Done in this order: every row into the table; the document, which makes it true; the journal, which keeps no row
-/// and no mark; the mark on the table.
+/// Steps: publish all rows, commit the metadata (the commit point), delete the journal's rows and publisher marks, mark
+/// the table as retired.
 ///
 /// # Errors
-/// When the stream is not there, rows cannot be moved or documents written.
-pub async fn retire(estate: &mut Estate<'_>, stream: &str) -> Result<Retirement, LifeError> {
-    let (record, documents, current) = estate.find(stream).await?;
-    if let Some(retirement) = &current.document.retirement {
-        // One that was cut off after the document, by a crash or a bucket, is completed.
-        documents.complete_current().await?;
-        reconcile::follow(estate.ledger, &record, &current.document)?;
-        finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
+/// Fails if the stream does not exist or a step fails.
+pub async fn retire_stream(
+    context: &mut LifecycleContext<'_>,
+    stream: &str,
+) -> Result<StreamRetirement, LifecycleError> {
+    let (record, metadata_store, current) = context.load_stream(stream).await?;
+    if let Some(retirement) = &current.metadata.retirement {
+        // Complete an earlier retirement that was interrupted after its metadata commit.
+        metadata_store.sync_copies().await?;
+        reconcile::apply_metadata(context.journal, &record, &current.metadata)?;
+        finish::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
         return Ok(retirement.clone());
     }
-    let live = current.document.live_log.clone();
-    let finished = finish::finish(estate, &record, &current.document).await?;
-    let manifest = finish::manifest_with(&documents, &current, finished.statistics).await?;
-    let retirement = Retirement {
+    let live = current.metadata.live_log.clone();
+    let finished = finish::finish_live_log(context, &record, &current.metadata).await?;
+    let manifest = finish::manifest_with(&metadata_store, &current, finished.statistics).await?;
+    let retirement = StreamRetirement {
         at: now_us(),
         end_offset: finished.end,
         sort_by: live.sort_by.clone().filter(|columns| !columns.is_empty()),
         start_ts: live.start_ts.or(finished.ts_us.map(|ts| ts.0)),
         end_ts: finished.ts_us.map(|ts| ts.1),
     };
-    let document = Document { retirement: Some(retirement.clone()), ..current.document.clone() };
-    let done = documents.commit(document, manifest, Some(&current), Order::HomeFirst).await?;
-    step("document committed");
-    reconcile::follow(estate.ledger, &record, &done.document)?;
-    step("journal follows");
-    finish::mark_finished(estate.grounds.store, &done.document, now_us()).await?;
+    let metadata = StreamMetadata { retirement: Some(retirement.clone()), ..current.metadata.clone() };
+    let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
+    failpoint("document committed");
+    reconcile::apply_metadata(context.journal, &record, &committed.metadata)?;
+    failpoint("journal follows");
+    finish::mark_finished_table(context.storage.store, &committed.metadata, now_us()).await?;
     Ok(retirement)
 }
 
-/// Takes a retired stream up again: a new log of the same columns, at exactly the offset where it ended. Publishers
-/// begin at 1 again. Returns the new log.
+/// Revives a retired stream with a new log that has the same schema and starts where the stream ended. Publisher
+/// sequence numbers restart at 1. Returns the new log.
 ///
 /// # Errors
-/// When the stream is not there, not retired or another data root's by now, a table with rows is in the place of the new log, or
-/// documents cannot be written.
-pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, LifeError> {
-    let (record, documents, current) = estate.find(stream).await?;
-    // The table that says who has taken the stream over may be gone with its retention; those that he began beside it say so too.
-    check_own_directory(estate.grounds.store, estate.grounds.root, stream).await?;
-    // What a crash in the middle of the retirement left to do, or one of this; the new log must not be kept waiting by it later.
-    documents.complete_current().await?;
-    finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
-    let document = revived(estate.grounds, &current.document)?;
-    // A restore that was cut off may have taken this one alone.
-    if let Some(table) = Table::remains(estate.grounds.store, &document.live_log.table()).await? {
-        table.check_owner(document.owner.as_ref())?;
+/// Fails if the stream is missing, not retired or fenced, the new log's location has a table with rows, or the metadata
+/// cannot be written.
+pub async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &str) -> Result<LiveLog, LifecycleError> {
+    let (record, metadata_store, current) = context.load_stream(stream).await?;
+    // Check all tables in the directory: a new owner's retention may have deleted the one it took over, but its later
+    // tables carry the fencing token too.
+    check_stream_directory_owner(context.storage.store, context.storage.root, stream).await?;
+    // Complete any interrupted retirement or revival now, so that it cannot block the new log later.
+    metadata_store.sync_copies().await?;
+    finish::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
+    let metadata = revived_metadata(context.storage, &current.metadata)?;
+    // An interrupted restore may have taken over only the new log's table.
+    if let Some(table) = IcebergTable::open_partial(context.storage.store, &metadata.live_log.table()).await? {
+        table.check_owner(metadata.owner.as_ref())?;
         if table.snapshot_count() > 0 {
-            let why = "it has rows of a log that the stream does not know. If this data root was put back from a backup, \
+            let reason = "it has rows of a log that the stream does not know. If this data root was put back from a backup, \
                        `restore --revive` the stream into a new one; otherwise move the table away, and revive again";
-            return Err(LifeError::TableMisfit { location: document.live_log.table(), why: why.to_owned() });
+            return Err(LifecycleError::TableMismatch {
+                location: metadata.live_log.table(),
+                reason: reason.to_owned(),
+            });
         }
     }
-    if document.has_copy(estate.grounds.root) {
-        // The copy may never hear of the revival. Then only this tells a restore that offsets may have been given out.
-        let layout = finish::layout(stream, &document.live_log)?;
-        finish::live_table(estate.grounds, &document, &layout).await?;
+    if metadata.has_copy(context.storage.root) {
+        // Create the table before the commit. If the metadata copy is never updated, only the table shows a restore
+        // that offsets may have been assigned.
+        let layout = finish::layout(stream, &metadata.live_log)?;
+        finish::open_live_table(context.storage, &metadata, &layout).await?;
     }
-    let done = documents.commit(document, Change::Keep, Some(&current), Order::HomeFirst).await?;
-    step("document committed");
-    reconcile::follow(estate.ledger, &record, &done.document)?;
-    step("journal follows");
-    Ok(done.document.live_log)
+    let committed =
+        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst).await?;
+    failpoint("document committed");
+    reconcile::apply_metadata(context.journal, &record, &committed.metadata)?;
+    failpoint("journal follows");
+    Ok(committed.metadata.live_log)
 }
 
-/// The document of a retired stream that goes on.
-pub(super) fn revived(grounds: Grounds<'_>, document: &Document) -> Result<Document, LifeError> {
-    let stream = &document.stream;
-    let Some(retirement) = document.retirement.clone() else {
-        return Err(LifeError::NotRetired { stream: stream.clone() });
+/// Returns the metadata of a retired stream with a new live log appended.
+pub(super) fn revived_metadata(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
+) -> Result<StreamMetadata, LifecycleError> {
+    let stream = &metadata.stream;
+    let Some(retirement) = metadata.retirement.clone() else {
+        return Err(LifecycleError::NotRetired { stream: stream.clone() });
     };
-    let mut next = document.clone();
-    let old = document.live_log.clone();
-    let name = document.next_log_name()?;
-    let published = document.next_prefix(grounds.root, &name)?;
+    let mut next = metadata.clone();
+    let old = metadata.live_log.clone();
+    let name = metadata.next_log_name()?;
+    let published = metadata.next_prefix(storage.root, &name)?;
     next.live_log = LiveLog {
         name,
         published: Some(published),

@@ -1,4 +1,5 @@
-//! The end of a restored log, back on this machine: replays read it there as they did before the loss.
+//! Warms up the local tier after a restore by downloading the log's newest Parquet files, so replays can read them
+//! locally.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,104 +9,106 @@ use futures_util::stream::{self, StreamExt as _};
 use streamcast_table::DataFile;
 use streamcast_table::store::StoreError;
 
-use super::estate::Grounds;
-use crate::catalog::{NewFile, Tier};
-use crate::documents::{LiveLog, data_directory, local_path};
+use super::estate::LakeStorage;
+use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::documents::{LiveLog, data_directory, file_uri_to_path};
 
-/// A file of this size is full: it was never to be read again for a merge, and it and those before it stay where they are.
-const FULL_BYTES: u64 = 512 << 20;
+/// Files of this size are fully compacted. Such a file, and all older ones, are not downloaded.
+const FULL_FILE_BYTES: u64 = 512 << 20;
 
-/// The most that is copied for one stream, in bytes.
+/// Maximum bytes downloaded per stream.
 const MAX_COPIED_BYTES: u64 = 2 << 30;
 
-/// The most files that are copied for one stream: a table that nobody merged is restored as quickly as one that is kept.
+/// Maximum number of files downloaded per stream, so an uncompacted table does not slow the restore.
 const MAX_COPIED_FILES: usize = 256;
 
-/// Copies under way at once.
-const COPIES_AT_ONCE: usize = 16;
+/// Maximum number of concurrent downloads.
+const MAX_CONCURRENT_DOWNLOADS: usize = 16;
 
-/// The files of a table as the catalog gets them. Those after the last full one are copied into the stream's directories,
-/// the newest that the limits allow; a table in a local directory needs no copies and has no limits.
+/// Downloads the newest table files within the limits and returns catalog entries for all `files`. A local table needs
+/// no downloads and has no limits.
 ///
-/// Best effort: what is not copied is read where it is published, by those that read there. So is everything before the
-/// newest file that cannot be had.
-pub(super) async fn returned(
-    grounds: Grounds<'_>,
+/// Best effort: the first file that cannot be fetched, and all older ones, stay outside the local tier.
+pub(super) async fn warm_local_tier(
+    storage: LakeStorage<'_>,
     stream: &str,
     live: &LiveLog,
     location: &str,
     files: Vec<DataFile>,
-) -> Vec<NewFile> {
-    let data = data_directory(grounds.root, stream, &live.name, location);
-    let wanted = wanted(location, &files);
-    let copies = files.iter().rev().zip(&wanted).map(|(file, (tier, name))| {
-        let to = data.join(tier.as_str()).join(name);
+) -> Vec<NewCatalogFile> {
+    let data = data_directory(storage.root, stream, &live.name, location);
+    let selected = selected(location, &files);
+    let copies = files.iter().rev().zip(&selected).map(|(file, (origin, name))| {
+        let to = data.join(origin.as_str()).join(name);
         async move {
-            bring(grounds, file, to).await.unwrap_or_else(|error| {
+            fetch_file(storage, file, to).await.unwrap_or_else(|error| {
                 tracing::warn!(stream, uri = file.uri, %error, "a published file is not copied back");
                 None
             })
         }
     });
-    // Copies that were under way when one could not be had stay behind for the sweep of the directories.
+    // Downloads in flight when one fails are left for orphan file removal.
     let here: Vec<PathBuf> = stream::iter(copies)
-        .buffered(COPIES_AT_ONCE)
+        .buffered(MAX_CONCURRENT_DOWNLOADS)
         .take_while(|path| ready(path.is_some()))
         .filter_map(ready)
         .collect()
         .await;
-    let mut here = here.into_iter().zip(wanted.iter().map(|(tier, _)| *tier));
-    let mut new: Vec<NewFile> = Vec::with_capacity(files.len());
+    let mut here = here.into_iter().zip(selected.iter().map(|(origin, _)| *origin));
+    let mut new: Vec<NewCatalogFile> = Vec::with_capacity(files.len());
     for file in files.into_iter().rev() {
-        let (path, tier) = here.next().map_or((None, Tier::Ingested), |(path, tier)| (Some(path), tier));
-        new.push(NewFile { file, local: path.is_some(), path, tier, published: true });
+        let (path, origin) = here.next().map_or((None, FileOrigin::Ingested), |(path, origin)| (Some(path), origin));
+        new.push(NewCatalogFile { file, local: path.is_some(), path, tier: origin, published: true });
     }
     new.reverse();
     new
 }
 
-/// The newest files, the newest first, with the place of each in the log's directories: as many as are to be here.
-fn wanted(location: &str, files: &[DataFile]) -> Vec<(Tier, String)> {
+/// Returns the origin and name of each file that belongs in the local tier, newest first.
+fn selected(location: &str, files: &[DataFile]) -> Vec<(FileOrigin, String)> {
     let (mut copied, mut copied_bytes) = (0, 0);
-    let mut wanted = Vec::new();
+    let mut selected = Vec::new();
     for file in files.iter().rev() {
-        if local_path(&file.uri).is_none() {
+        if file_uri_to_path(&file.uri).is_none() {
             copied += 1;
             copied_bytes += file.size_bytes;
-            if file.size_bytes >= FULL_BYTES || copied > MAX_COPIED_FILES || copied_bytes > MAX_COPIED_BYTES {
+            if file.size_bytes >= FULL_FILE_BYTES || copied > MAX_COPIED_FILES || copied_bytes > MAX_COPIED_BYTES {
                 break;
             }
         }
-        let Some((tier, name)) = place(location, &file.uri) else { break };
-        wanted.push((tier, name.to_owned()));
+        let Some((origin, name)) = parse_file_uri(location, &file.uri) else { break };
+        selected.push((origin, name.to_owned()));
     }
-    wanted
+    selected
 }
 
-/// Which directory of the log a file is in, and its name; `None` for one that lies anywhere else.
-fn place<'a>(location: &str, uri: &'a str) -> Option<(Tier, &'a str)> {
+/// Splits a URI of the form `<location>/data/<origin>/<name>`. Returns `None` for any other URI.
+fn parse_file_uri<'a>(location: &str, uri: &'a str) -> Option<(FileOrigin, &'a str)> {
     let (directory, name) = uri.strip_prefix(location)?.strip_prefix("/data/")?.split_once('/')?;
-    let tier = [Tier::Sealed, Tier::Compacted, Tier::Ingested].into_iter().find(|tier| tier.as_str() == directory)?;
+    let origin = [FileOrigin::Sealed, FileOrigin::Compacted, FileOrigin::Ingested]
+        .into_iter()
+        .find(|origin| origin.as_str() == directory)?;
     let is_plain = !name.is_empty() && !name.contains('/') && !name.starts_with('.');
-    is_plain.then_some((tier, name))
+    is_plain.then_some((origin, name))
 }
 
-/// The file on this machine; `None` if what is there is not the one that the table has.
-async fn bring(grounds: Grounds<'_>, file: &DataFile, to: PathBuf) -> Result<Option<PathBuf>, StoreError> {
-    if let Some(path) = local_path(&file.uri) {
-        let is_there = has_size(&path, file.size_bytes);
-        if !is_there {
+/// Returns the local path of `file`, downloading it to `to` if needed. Returns `None` if the local file is missing or
+/// has the wrong size.
+async fn fetch_file(storage: LakeStorage<'_>, file: &DataFile, to: PathBuf) -> Result<Option<PathBuf>, StoreError> {
+    if let Some(path) = file_uri_to_path(&file.uri) {
+        let is_intact = has_size(&path, file.size_bytes);
+        if !is_intact {
             tracing::warn!(
                 uri = file.uri,
                 "a file of the table is missing or damaged: put it back; replays of rows up to its last need replay_published"
             );
         }
-        return Ok(is_there.then_some(path));
+        return Ok(is_intact.then_some(path));
     }
     if has_size(&to, file.size_bytes) {
         return Ok(Some(to));
     }
-    let size_bytes = grounds.store.download(&file.uri, &to).await?;
+    let size_bytes = storage.store.download(&file.uri, &to).await?;
     Ok((size_bytes == file.size_bytes).then_some(to))
 }
 
@@ -136,31 +139,41 @@ mod tests {
     }
 
     #[test]
-    fn as_many_of_the_newest_come_back_as_the_limits_allow() {
+    fn newest_files_are_selected_within_limits() {
         let s3 = "s3://b/p/r/r";
-        let count = |location: &str, sizes: &[u64]| wanted(location, &sealed(location, sizes.iter().copied())).len();
+        let count = |location: &str, sizes: &[u64]| selected(location, &sealed(location, sizes.iter().copied())).len();
         assert_eq!(count(s3, &[10; 1_000]), MAX_COPIED_FILES);
         assert_eq!(count(s3, &[MAX_COPIED_BYTES / 8; 20]), 8);
-        assert_eq!(count(s3, &[10, FULL_BYTES, 10, 10]), 2, "a full file stays where it is");
-        assert_eq!(wanted(s3, &sealed(s3, [10; 3]))[0], (Tier::Sealed, "2.parquet".to_owned()), "the newest first");
+        assert_eq!(count(s3, &[10, FULL_FILE_BYTES, 10, 10]), 2, "a full file stays where it is");
+        assert_eq!(
+            selected(s3, &sealed(s3, [10; 3]))[0],
+            (FileOrigin::Sealed, "2.parquet".to_owned()),
+            "the newest first"
+        );
         let here = "file:///root/r/r";
-        assert_eq!(count(here, &[FULL_BYTES; 1_000]), 1_000, "nothing is copied");
+        assert_eq!(count(here, &[FULL_FILE_BYTES; 1_000]), 1_000, "nothing is copied");
         let mut mixed = sealed(s3, [10; 3]);
         mixed[1].uri = "s3://b/p/r/r/data/1.parquet".to_owned();
-        assert_eq!(wanted(s3, &mixed).len(), 1, "what lies elsewhere ends it");
+        assert_eq!(selected(s3, &mixed).len(), 1, "what lies elsewhere ends it");
     }
 
     #[test]
-    fn only_files_of_the_log_itself_come_back() {
+    fn only_files_in_the_log_directories_are_selected() {
         let location = "s3://b/p/r/r";
         let uri = |rest: &str| format!("{location}{rest}");
-        assert_eq!(place(location, &uri("/data/sealed/1-2-a.parquet")), Some((Tier::Sealed, "1-2-a.parquet")));
-        assert_eq!(place(location, &uri("/data/compacted/1.parquet")), Some((Tier::Compacted, "1.parquet")));
+        assert_eq!(
+            parse_file_uri(location, &uri("/data/sealed/1-2-a.parquet")),
+            Some((FileOrigin::Sealed, "1-2-a.parquet"))
+        );
+        assert_eq!(
+            parse_file_uri(location, &uri("/data/compacted/1.parquet")),
+            Some((FileOrigin::Compacted, "1.parquet"))
+        );
         for rest in
             ["/data/1.parquet", "/data/other/1.parquet", "/data/sealed/", "/data/sealed/../x", "-v2/data/sealed/1"]
         {
-            assert_eq!(place(location, &uri(rest)), None, "{rest}");
+            assert_eq!(parse_file_uri(location, &uri(rest)), None, "{rest}");
         }
-        assert_eq!(place(location, "s3://c/p/r/r/data/sealed/1.parquet"), None);
+        assert_eq!(parse_file_uri(location, "s3://c/p/r/r/data/sealed/1.parquet"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A data root that no broker serves, as the commands work on it: one step at a time, each waited for.
+//! [`OfflineDataRoot`]: blocking lifecycle operations on a data root that no broker is serving.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -6,118 +6,130 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use streamcast_journal::{self, JOURNAL_FILE, Journal, JournalError, JournalSettings, LOCK_FILE, Lost, RowReader};
+use streamcast_journal::{
+    self, JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE,
+};
 use streamcast_proto::schema::Schema;
 use streamcast_proto::stream::name::check_durable_name;
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::columns::Layout;
+use streamcast_table::columns::TableLayout;
 
-use super::error::LifeError;
-use super::estate::Estate;
-use super::ingest::{self, Load, LoadError, Loaded, Loading, Target};
-use super::loss::{GivenUp, mend};
-use super::migrate::{Migrated, migrate};
-use super::moving::{LakeMoving, add};
-use super::restore::{Restored, Wanted, restore};
-use super::retain::{Passed, preview, retain, retention_pass};
-use super::retire::{retire, revive};
+use super::error::LifecycleError;
+use super::estate::LifecycleContext;
+use super::ingest::{self, BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedLoadRange};
+use super::loss::{DataLossReport, plan_repair};
+use super::migrate::{MigrationOutcome, migrate_stream};
+use super::moving::{LakeFlusher, register_unserved_stream};
+use super::restore::{RestoreOptions, RestoreOutcome, restore_stream};
+use super::retain::{RetentionOutcome, preview_retention, run_retention, set_retention};
+use super::retire::{retire_stream, revive_stream};
 use super::{finish, plan, reconcile};
 use crate::catalog::CATALOG_FILE;
 use crate::documents::{
-    Current, Declared, Document, Documents, LiveLog, Retirement, check_same, default_prefix, ensure, first_document,
+    LiveLog, MetadataInitOptions, MetadataStore, MetadataVersion, StreamMetadata, StreamRetirement,
+    check_matches_journal, default_table_prefix, ensure_metadata, initial_metadata,
 };
-use crate::mover::{Lake, LakeSettings, MoverSettings};
+use crate::mover::{LakeService, LakeSettings, MaintenanceSettings};
 
-/// What is in a published table.
+/// Row count and end offset of a published Iceberg table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Published {
-    /// Its rows.
+pub struct PublishedTableSummary {
+    /// Number of rows in the table.
     pub rows: u64,
-    /// The offset after the last of them.
+    /// Offset after the table's last row.
     pub end: i64,
 }
 
-/// What is chosen for a stream, as far as it is not recorded.
+/// Configured settings of a stream that the data root does not store.
 #[derive(Debug, Clone, Default)]
-pub struct Chosen {
-    /// Where its tables are to be, as in [`Declared::published`]. It counts for a stream that was made and never served.
+pub struct OfflineStreamSettings {
+    /// Table prefix, as in [`MetadataInitOptions::published`]. Used for a stream that was created but never served.
     pub published: Option<String>,
-    /// How its rows move.
-    pub moving: MoverSettings,
+    /// Seal, compaction and publishing settings.
+    pub maintenance: MaintenanceSettings,
 }
 
-/// What is to do so that a stream has the columns and the order that are declared.
+/// Work needed to give a stream its declared schema and sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outstanding {
-    /// It has them. What a crash may have left to do in its bucket is done when it is served.
-    Nothing,
-    /// It has them, and a crash may have cut off the migration that gave them to it.
-    Completion,
-    /// It has others.
+pub enum PendingMigration {
+    /// The stream matches. Any interrupted update of the metadata copy is completed once the stream is served.
+    UpToDate,
+    /// The stream matches, but the migration may have been interrupted and should be repeated.
+    MaybeInterrupted,
+    /// The stream differs, so a new log must be started.
     NewLog,
 }
 
-/// A data root, held for this process alone.
-pub struct Root {
+/// A data root opened exclusively for offline commands. All methods block.
+pub struct OfflineDataRoot {
     pub(super) root: PathBuf,
-    pub(super) lake: Arc<Lake>,
-    moving: LakeMoving,
-    /// Dropped after all that holds the lake: while that has a reader open, commits stay in the write-ahead log.
+    pub(super) lake: Arc<LakeService>,
+    flusher: LakeFlusher,
+    /// Declared after the fields that hold the lake, so it is dropped last: an open reader would prevent the final WAL
+    /// checkpoint.
     pub(super) journal: Journal,
-    streams: BTreeMap<String, Chosen>,
-    others: MoverSettings,
+    streams: BTreeMap<String, OfflineStreamSettings>,
+    default_settings: MaintenanceSettings,
 }
 
-impl std::fmt::Debug for Root {
+impl std::fmt::Debug for OfflineDataRoot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Root").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
-impl Root {
-    /// Takes the data root for this process, and does what a crash left to do.
+impl OfflineDataRoot {
+    /// Locks and opens the data root, and completes interrupted operations.
     ///
     /// # Errors
-    /// When a broker has it, or something in it cannot be read or written.
-    pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifeError> {
-        let mut opened = Self::over(streamcast_journal::open(root, JournalSettings::default())?, settings)?;
-        reconcile::follow_files(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
+    /// Fails if another process holds the data root, or on an I/O error.
+    pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+        let mut opened =
+            Self::with_journal(streamcast_journal::open_journal(root, JournalSettings::default())?, settings)?;
+        reconcile::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
         Ok(opened)
     }
 
-    /// Takes a data root whose journal may have lost commits, for [`Root::accept_loss`] and nothing else.
+    /// Opens a data root whose journal may have lost commits. Use the result only for [`OfflineDataRoot::accept_loss`].
     ///
     /// # Errors
-    /// As [`Root::open`], and when the journal is damaged besides.
-    pub fn open_as_it_is(root: &Path, settings: &LakeSettings) -> Result<Self, LifeError> {
-        let journal = streamcast_journal::open_as_it_is(root, JournalSettings::default())?;
-        journal.check_whole()?;
-        Self::over(journal, settings)
+    /// As [`OfflineDataRoot::open`], or if the journal is corrupt.
+    pub fn open_for_repair(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+        let journal = streamcast_journal::open_journal_for_repair(root, JournalSettings::default())?;
+        journal.check_integrity()?;
+        Self::with_journal(journal, settings)
     }
 
-    fn over(mut journal: Journal, settings: &LakeSettings) -> Result<Self, LifeError> {
+    fn with_journal(mut journal: Journal, settings: &LakeSettings) -> Result<Self, LifecycleError> {
         let root = journal.root().to_owned();
-        reconcile::reconcile(&root, &mut journal)?;
-        let lake = Arc::new(Lake::open(&root, journal.path(), settings)?);
-        let moving = LakeMoving(Arc::clone(&lake));
-        Ok(Self { root, lake, moving, journal, streams: BTreeMap::new(), others: MoverSettings::default() })
+        reconcile::reconcile_journal(&root, &mut journal)?;
+        let lake = Arc::new(LakeService::open(&root, journal.path(), settings)?);
+        let flusher = LakeFlusher(Arc::clone(&lake));
+        Ok(Self {
+            root,
+            lake,
+            flusher,
+            journal,
+            streams: BTreeMap::new(),
+            default_settings: MaintenanceSettings::default(),
+        })
     }
 
-    /// Goes on without what the journal has lost, one stream after the other, and tells of each. Doing it again changes nothing.
+    /// Accepts the loss of journal commits, stream by stream, and calls `report` for each. Idempotent.
     ///
     /// # Errors
-    /// When the catalog has lost commits, too, or something cannot be read or written.
-    pub fn accept_loss(mut self, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
-        for lost in self.lost()? {
-            let (record, current) = self.find(&lost.name)?;
-            let (holes, _) = RowReader::open(self.journal.path())?.holes(record.id)?;
-            let (mended, given_up) =
-                self.with(async |estate| mend(estate.grounds, (&record, &current), (&lost, holes)).await)?;
-            self.journal.mend(record.id, &mended)?;
-            tell(&given_up);
-            if current.document.retirement.is_none()
-                && let Err(error) = self.publish_through(&lost.name, given_up.next_offset)
+    /// Fails if the catalog has lost commits too, or on an I/O error.
+    pub fn accept_loss(mut self, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
+        for lost in self.streams_with_lost_commits()? {
+            let (record, current) = self.load_stream(&lost.name)?;
+            let (holes, _) = JournalRowReader::open(self.journal.path())?.holes(record.id)?;
+            let (repair, loss) =
+                self.run(async |context| plan_repair(context.storage, (&record, &current), (&lost, holes)).await)?;
+            self.journal.repair_loss(record.id, &repair)?;
+            report(&loss);
+            if current.metadata.retirement.is_none()
+                && let Err(error) = self.publish_through(&lost.name, loss.next_offset)
             {
                 tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served");
             }
@@ -125,15 +137,15 @@ impl Root {
         Ok(())
     }
 
-    /// The streams of which the journal knows that it has lost commits, and those of which only files tell.
-    fn lost(&self) -> Result<Vec<Lost>, LifeError> {
-        let mut lost = self.journal.lost()?;
+    /// Returns the streams with lost commits, whether the journal detected the loss or only the catalog shows it.
+    fn streams_with_lost_commits(&self) -> Result<Vec<LostOffsets>, LifecycleError> {
+        let mut lost = self.journal.lost_offsets()?;
         for record in self.journal.streams() {
             let log = self.lake.catalog().find(&record.name, &record.log);
-            if log.is_ok_and(|log| reconcile::is_of_later_journal(&log, &record))
+            if log.is_ok_and(|log| reconcile::is_catalog_ahead(&log, &record))
                 && lost.iter().all(|lost| lost.name != record.name)
             {
-                lost.push(Lost {
+                lost.push(LostOffsets {
                     stream: record.id,
                     name: record.name,
                     first: record.end_offset,
@@ -144,114 +156,122 @@ impl Root {
         Ok(lost)
     }
 
-    /// Publishes all rows of a stream, so that the hole behind them, up to `end`, is not counted as rows that wait.
-    fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifeError> {
+    /// Publishes all rows and advances the published offset to `end`, so the skipped offsets do not count as backlog.
+    fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifecycleError> {
         self.publish_all(stream)?;
-        self.lake.catalog().leave_out(self.lake.view(stream)?.id, end)?;
+        self.lake.catalog().skip_to_offset(self.lake.view(stream)?.id, end)?;
         Ok(())
     }
 
-    /// Its journal, to look at.
+    /// Returns the journal, for read access.
     #[must_use]
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// Its files and tables.
+    /// Returns the service that manages the data root's Parquet files and tables.
     #[must_use]
-    pub fn lake(&self) -> &Lake {
+    pub fn lake(&self) -> &LakeService {
         &self.lake
     }
 
-    /// Says what is chosen for streams by name, and how the rows of all others move.
+    /// Sets per-stream settings, and the maintenance settings for all other streams.
     #[must_use]
-    pub fn choosing(mut self, streams: BTreeMap<String, Chosen>, others: MoverSettings) -> Self {
-        (self.streams, self.others) = (streams, others);
+    pub fn with_settings(
+        mut self,
+        streams: BTreeMap<String, OfflineStreamSettings>,
+        others: MaintenanceSettings,
+    ) -> Self {
+        (self.streams, self.default_settings) = (streams, others);
         self
     }
 
-    /// As [`migrate`].
+    /// Migrates a stream; see [`migrate_stream`].
     ///
     /// # Errors
-    /// As there.
+    /// See [`migrate_stream`].
     pub fn migrate(
         &mut self,
         stream: &str,
         schema: &Schema,
         sort_by: Option<&[String]>,
-    ) -> Result<Migrated, LifeError> {
-        self.outstanding(stream, schema, sort_by)?;
-        self.change(stream, |root| root.with(async |estate| migrate(estate, stream, schema, sort_by).await))
+    ) -> Result<MigrationOutcome, LifecycleError> {
+        self.pending_migration(stream, schema, sort_by)?;
+        self.change_metadata(stream, |root| {
+            root.run(async |context| migrate_stream(context, stream, schema, sort_by).await)
+        })
     }
 
-    /// What [`Root::migrate`] has to do for a stream before that is served.
+    /// Determines whether [`OfflineDataRoot::migrate`] must run before the stream is served with this schema and sort
+    /// order.
     ///
     /// # Errors
-    /// As there, but for what a bucket may refuse.
-    pub fn outstanding(
+    /// Fails if the migration is not allowed or the metadata is unreadable.
+    pub fn pending_migration(
         &self,
         stream: &str,
         schema: &Schema,
         sort_by: Option<&[String]>,
-    ) -> Result<Outstanding, LifeError> {
-        let (record, document) = self.look(stream)?;
-        if plan::migration(&document, schema, sort_by, record.end_offset)?.is_some() {
-            Layout::of_new_log(schema)?;
-            return Ok(Outstanding::NewLog);
+    ) -> Result<PendingMigration, LifecycleError> {
+        let (record, metadata) = self.peek_stream(stream)?;
+        if plan::plan_migration(&metadata, schema, sort_by, record.end_offset)?.is_some() {
+            TableLayout::for_new_log(schema)?;
+            return Ok(PendingMigration::NewLog);
         }
-        let is_complete = document.has_copy(&self.root) || self.document(stream)?.is_none();
-        Ok(if is_complete { Outstanding::Nothing } else { Outstanding::Completion })
+        let is_complete = metadata.has_copy(&self.root) || self.read_metadata(stream)?.is_none();
+        Ok(if is_complete { PendingMigration::UpToDate } else { PendingMigration::MaybeInterrupted })
     }
 
-    /// As [`retire`].
+    /// Retires a stream and evicts its local files; see [`retire_stream`].
     ///
     /// # Errors
-    /// As there.
-    pub fn retire(&mut self, stream: &str) -> Result<Retirement, LifeError> {
-        self.change(stream, |root| {
-            let retirement = root.with(async |estate| retire(estate, stream).await)?;
-            // The table has everything, and replays read it from there.
+    /// See [`retire_stream`].
+    pub fn retire(&mut self, stream: &str) -> Result<StreamRetirement, LifecycleError> {
+        self.change_metadata(stream, |root| {
+            let retirement = root.run(async |context| retire_stream(context, stream).await)?;
+            // Replays of a retired stream read the table, so the local tier is no longer needed.
             root.lake.evict(stream)?;
             Ok(retirement)
         })
     }
 
-    /// As [`revive`].
+    /// Revives a retired stream; see [`revive_stream`].
     ///
     /// # Errors
-    /// As there.
-    pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifeError> {
-        if self.untouched(stream)?.is_some() {
-            return Err(LifeError::NotRetired { stream: stream.to_owned() });
+    /// See [`revive_stream`].
+    pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifecycleError> {
+        if self.preview_unserved(stream)?.is_some() {
+            return Err(LifecycleError::NotRetired { stream: stream.to_owned() });
         }
-        self.change(stream, |root| root.with(async |estate| revive(estate, stream).await))
+        self.change_metadata(stream, |root| root.run(async |context| revive_stream(context, stream).await))
     }
 
-    /// As [`restore`].
+    /// Restores a stream into this data root; see [`restore_stream`].
     ///
     /// # Errors
-    /// As there, for a name or a data root that no durable stream may have, and while a stream of that name is being deleted.
-    pub fn restore(&mut self, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
-        // The journal and the next start would tell, when the tables have been taken from their owner.
-        check_durable_name(wanted.stream).map_err(JournalError::from)?;
-        default_prefix(&self.root, wanted.stream, wanted.stream)?;
+    /// As [`restore_stream`], or if the stream name or data root path is invalid, or a deletion of that name is
+    /// pending.
+    pub fn restore(&mut self, options: &RestoreOptions<'_>) -> Result<RestoreOutcome, LifecycleError> {
+        // Validate up front: the journal would reject the name only after the previous owner was fenced.
+        check_durable_name(options.stream).map_err(JournalError::from)?;
+        default_table_prefix(&self.root, options.stream, options.stream)?;
         let deleted = self.journal.recorded()?.deleted;
-        if deleted.iter().any(|deleted| deleted.name == wanted.stream && deleted.purged_us.is_none()) {
-            return Err(LifeError::Deleting { stream: wanted.stream.to_owned() });
+        if deleted.iter().any(|deleted| deleted.name == options.stream && deleted.purged_us.is_none()) {
+            return Err(LifecycleError::DeletionPending { stream: options.stream.to_owned() });
         }
-        self.with(async |estate| restore(estate, wanted).await)
+        self.run(async |context| restore_stream(context, options).await)
     }
 
-    /// Deletes a data root again that was made for something that failed. One with anything in it stays, and so does what
-    /// cannot be deleted: it is an empty data root.
-    pub fn unmake(self) {
-        let Self { root, lake, journal, moving, .. } = self;
-        // Their files are closed; the journal's lock is held until all of them are gone.
-        drop((lake, moving));
+    /// Deletes the data root if it has no streams and no other files, to clean up after a failed restore. Errors are
+    /// only logged.
+    pub fn remove_if_empty(self) {
+        let Self { root, lake, journal, flusher, .. } = self;
+        // Close the catalog first. The journal keeps the data root lock until all files are deleted.
+        drop((lake, flusher));
         let ours = |name: &OsStr| {
             let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
             let database = is_of(JOURNAL_FILE).or_else(|| is_of(CATALOG_FILE));
-            name == LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
+            name == ROOT_LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
         };
         let Ok(entries) = fs::read_dir(&root).and_then(Iterator::collect::<io::Result<Vec<_>>>) else { return };
         if journal.streams().is_empty() && entries.iter().all(|entry| ours(&entry.file_name())) {
@@ -262,85 +282,93 @@ impl Root {
         }
     }
 
-    /// As [`retain`].
+    /// Sets a stream's retention period; see [`set_retention`].
     ///
     /// # Errors
-    /// As there.
-    pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
-        self.change(stream, |root| {
-            root.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
+    /// See [`set_retention`].
+    pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifecycleError> {
+        self.change_metadata(stream, |root| {
+            root.run(async |context| set_retention(&context.storage.metadata_store(stream), stream, window_us).await)
         })
     }
 
-    /// What a retention pass would do now, under `window_us` or what is set.
+    /// Returns what a retention pass would do now, using `window_us` instead of the stored retention period if given.
     ///
     /// # Errors
-    /// As [`retention_pass`], and when there is no such stream.
-    pub fn preview_retention(&mut self, stream: &str, window_us: Option<Option<i64>>) -> Result<Passed, LifeError> {
-        if self.untouched(stream)?.is_some() {
-            return Ok(Passed::Nothing);
+    /// As [`run_retention`], or if the stream does not exist.
+    pub fn preview_retention(
+        &mut self,
+        stream: &str,
+        window_us: Option<Option<i64>>,
+    ) -> Result<RetentionOutcome, LifecycleError> {
+        if self.preview_unserved(stream)?.is_some() {
+            return Ok(RetentionOutcome::Unchanged);
         }
-        self.with(async |estate| preview(estate.grounds, stream, window_us, now_us()).await)
+        self.run(async |context| preview_retention(context.storage, stream, window_us, now_us()).await)
     }
 
-    /// One retention pass over a stream; see [`retention_pass`].
+    /// Runs one retention pass on a stream; see [`run_retention`].
     ///
     /// # Errors
-    /// As there.
-    pub fn retention_pass(&mut self, stream: &str) -> Result<Passed, LifeError> {
-        self.with(async |estate| retention_pass(estate.grounds, stream, now_us()).await)
+    /// See [`run_retention`].
+    pub(crate) fn retention_pass(&mut self, stream: &str) -> Result<RetentionOutcome, LifecycleError> {
+        self.run(async |context| run_retention(context.storage, stream, now_us()).await)
     }
 
-    /// Moves every row of a stream into its published table; with `evict` nothing of them stays anywhere else.
+    /// Seals and publishes all rows of a stream. With `evict`, also empties the local tier.
     ///
     /// # Errors
-    /// When the stream is not there, is retired, which has moved its rows, or rows cannot be moved.
-    pub fn flush(&mut self, stream: &str, evict: bool) -> Result<Published, LifeError> {
+    /// Fails if the stream is missing or retired, or if sealing or publishing fails.
+    pub fn flush(&mut self, stream: &str, evict: bool) -> Result<PublishedTableSummary, LifecycleError> {
         self.publish_all(stream)?;
-        // Whoever asks for this is about to read the table, also of a log without rows.
-        self.lake.make_table(stream)?;
+        // Create the table even for an empty log, because the caller is about to read it.
+        self.lake.ensure_table(stream)?;
         if evict {
             self.lake.evict(stream)?;
         }
         let log = self.lake.view(stream)?;
-        Ok(Published { rows: log.rows(), end: log.published_end })
+        Ok(PublishedTableSummary { rows: log.rows(), end: log.published_end })
     }
 
-    /// Publishes what the table of a stream lacks.
-    fn publish_all(&mut self, stream: &str) -> Result<(), LifeError> {
-        let (record, current) = self.add(stream)?;
-        if current.document.retirement.is_some() {
-            return Err(LifeError::NothingToFlush { stream: stream.to_owned() });
+    /// Publishes all rows, including previously published files that the table has lost.
+    fn publish_all(&mut self, stream: &str) -> Result<(), LifecycleError> {
+        let (record, current) = self.register(stream)?;
+        if current.metadata.retirement.is_some() {
+            return Err(LifecycleError::NothingToFlush { stream: stream.to_owned() });
         }
-        self.lake.recall(stream)?;
-        self.empty_journal(&record)
+        self.lake.detect_lost_files(stream)?;
+        self.drain_journal(&record)
     }
 
-    /// Moves what the journal has of a stream into its table, and completes the documents beside that.
-    fn empty_journal(&mut self, record: &StreamRecord) -> Result<(), LifeError> {
+    /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
+    fn drain_journal(&mut self, record: &StreamRecord) -> Result<(), LifecycleError> {
         let flushed = self.lake.flush(&record.name)?;
         self.journal.evict(record.id, flushed.sealed_end)?;
-        Ok(self.lake.complete_documents(&record.name)?)
+        Ok(self.lake.sync_metadata(&record.name)?)
     }
 
-    /// Loads files into a stream; their rows follow those that are there. `progress` is told now and then.
+    /// Bulk-loads files at the end of a stream, calling `progress` periodically.
     ///
     /// # Errors
-    /// When the stream is not there or retired, a source does not fit, or something cannot be read or written; the
-    /// error says what is loaded nevertheless.
-    pub fn ingest(&mut self, load: &Load<'_>, progress: &mut dyn FnMut(Loading)) -> Result<Loaded, LoadError> {
-        let (_, document) = self.look(load.stream)?;
-        if document.retirement.is_some() {
-            return Err(LifeError::Retired { stream: load.stream.to_owned() }.into());
+    /// Fails if the stream is missing or retired, an input is invalid, or on an I/O error. The error reports the rows
+    /// already committed.
+    pub fn ingest(
+        &mut self,
+        load: &BulkLoadRequest<'_>,
+        progress: &mut dyn FnMut(BulkLoadProgress),
+    ) -> Result<CommittedLoadRange, BulkLoadError> {
+        let (_, metadata) = self.peek_stream(load.stream)?;
+        if metadata.retirement.is_some() {
+            return Err(LifecycleError::Retired { stream: load.stream.to_owned() }.into());
         }
-        let layout = finish::layout(load.stream, &document.live_log)?;
-        let bytes_total = ingest::check(load, &layout)?;
-        let (record, current) = self.add(load.stream)?;
-        let live = &current.document.live_log;
-        // Files follow each other in offsets, so what is in the journal goes first.
-        self.empty_journal(&record)?;
+        let layout = finish::layout(load.stream, &metadata.live_log)?;
+        let bytes_total = ingest::validate_sources(load, &layout)?;
+        let (record, current) = self.register(load.stream)?;
+        let live = &current.metadata.live_log;
+        // Parquet files must be in offset order, so seal the journal's rows first.
+        self.drain_journal(&record)?;
         let log = self.lake.view(load.stream)?;
-        let target = Target {
+        let target = BulkLoadTarget {
             root: &self.root,
             catalog: self.lake.catalog(),
             store: self.lake.store(),
@@ -348,94 +376,111 @@ impl Root {
             live,
             layout: &layout,
             max_row_group_bytes: self.lake.max_row_group_bytes(),
-            file_bytes: self.mover_settings(load.stream).target_compact_bytes,
+            file_bytes: self.maintenance_settings(load.stream).target_compact_bytes,
             end: record.end_offset,
             last_ts_us: self.journal.last_ts_us(record.id).unwrap_or(0),
         };
         let journal = &mut self.journal;
-        let mut committed = |end, ts_us| Ok(journal.advance(record.id, end, ts_us).map(|_| ())?);
-        let loaded = ingest::run(&target, load, bytes_total, &mut committed, progress)?;
-        // Anew, with the end as it is now: the table records what is given out.
-        let published = self.add(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
-        published.map_err(|error| LoadError { loaded: Some(loaded), cause: Box::new(error) })?;
+        let mut committed = |end, ts_us| Ok(journal.advance_end(record.id, end, ts_us).map(|_| ())?);
+        let loaded = ingest::run_load(&target, load, bytes_total, &mut committed, progress)?;
+        // Register the stream again with its new end offset, which the table commit records.
+        let published = self.register(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
+        published.map_err(|error| BulkLoadError { loaded: Some(loaded), cause: Box::new(error) })?;
         Ok(loaded)
     }
 
-    /// A stream's record and document. A stream that was made and never served gets its first document now.
-    pub(super) fn find(&self, stream: &str) -> Result<(StreamRecord, Current), LifeError> {
-        let missing = || LifeError::NoStream { stream: stream.to_owned() };
+    /// Returns a stream's journal record and metadata, creating the metadata if the stream was never served.
+    pub(super) fn load_stream(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+        let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
         let record = self.journal.record(stream).cloned().ok_or_else(missing)?;
-        let mut current = self.document(stream)?;
+        let mut current = self.read_metadata(stream)?;
         if current.is_none() {
-            ensure(&self.root, &record, &self.declared(&record))?;
-            current = self.document(stream)?;
+            ensure_metadata(&self.root, &record, &self.init_options(&record))?;
+            current = self.read_metadata(stream)?;
         }
         let current = current.ok_or_else(missing)?;
-        check_same(&current, &record)?;
+        check_matches_journal(&current, &record)?;
         Ok((record, current))
     }
 
-    /// The same of a stream that has neither a row nor a document yet, without writing one: that would settle where its tables are.
-    pub(super) fn untouched(&self, stream: &str) -> Result<Option<(StreamRecord, Document)>, LifeError> {
+    /// For a stream with no rows and no metadata, returns its record and the metadata it would get. Nothing is written,
+    /// because that would fix the table location.
+    pub(super) fn preview_unserved(
+        &self,
+        stream: &str,
+    ) -> Result<Option<(StreamRecord, StreamMetadata)>, LifecycleError> {
         match self.journal.record(stream).filter(|record| record.end_offset == record.first_offset) {
-            Some(record) if self.document(stream)?.is_none() => {
-                Ok(Some((record.clone(), first_document(&self.root, record, &self.declared(record))?)))
+            Some(record) if self.read_metadata(stream)?.is_none() => {
+                Ok(Some((record.clone(), initial_metadata(&self.root, record, &self.init_options(record))?)))
             }
             _ => Ok(None),
         }
     }
 
-    /// One or the other, for what may still be refused.
-    fn look(&self, stream: &str) -> Result<(StreamRecord, Document), LifeError> {
-        self.untouched(stream)?
-            .map_or_else(|| self.find(stream).map(|(record, current)| (record, current.document)), Ok)
+    /// Returns a stream's record and metadata for validation, without creating metadata for an unserved stream.
+    fn peek_stream(&self, stream: &str) -> Result<(StreamRecord, StreamMetadata), LifecycleError> {
+        self.preview_unserved(stream)?
+            .map_or_else(|| self.load_stream(stream).map(|(record, current)| (record, current.metadata)), Ok)
     }
 
-    fn declared(&self, record: &StreamRecord) -> Declared<'_> {
-        Declared {
+    fn init_options(&self, record: &StreamRecord) -> MetadataInitOptions<'_> {
+        MetadataInitOptions {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
-            table: self.lake.table_of(record),
+            table: self.lake.table_location(record),
             first_ts_us: self.lake.first_ts_us(record),
-            misses_files: self.lake.misses_files(record),
+            has_missing_files: self.lake.has_missing_files(record),
             bucket: Some(Arc::new(self.lake.store().clone())),
         }
     }
 
-    /// The document of a stream, if it has one.
-    pub(super) fn document(&self, stream: &str) -> Result<Option<Current>, LifeError> {
-        Ok(Documents::read_home(&self.root, stream)?)
+    /// Reads the stream's current metadata from the data root.
+    pub(super) fn read_metadata(&self, stream: &str) -> Result<Option<MetadataVersion>, LifecycleError> {
+        Ok(MetadataStore::read_local(&self.root, stream)?)
     }
 
-    /// Takes a stream into the lake, so that its rows can be moved.
-    pub(super) fn add(&self, stream: &str) -> Result<(StreamRecord, Current), LifeError> {
-        let (record, current) = self.find(stream)?;
-        add(&self.lake, &record, &current.document.live_log, self.mover_settings(stream), false)?;
+    /// Registers a stream with the lake service so that it can be flushed.
+    pub(super) fn register(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+        let (record, current) = self.load_stream(stream)?;
+        register_unserved_stream(
+            &self.lake,
+            &record,
+            &current.metadata.live_log,
+            self.maintenance_settings(stream),
+            false,
+        )?;
         Ok((record, current))
     }
 
-    fn mover_settings(&self, stream: &str) -> &MoverSettings {
-        self.streams.get(stream).map_or(&self.others, |chosen| &chosen.moving)
+    fn maintenance_settings(&self, stream: &str) -> &MaintenanceSettings {
+        self.streams.get(stream).map_or(&self.default_settings, |chosen| &chosen.maintenance)
     }
 
-    /// Has `work` change a stream's document, which replaces the copy beside its tables. An error says so if the change holds.
-    fn change<T>(
+    /// Runs `work`, which commits metadata, after checking that the data root is not stale. A failure after the commit
+    /// is wrapped in [`LifecycleError::PartiallyApplied`].
+    fn change_metadata<T>(
         &mut self,
         stream: &str,
-        work: impl FnOnce(&mut Self) -> Result<T, LifeError>,
-    ) -> Result<T, LifeError> {
-        let (_, before) = self.add(stream)?;
-        self.lake.check_copy(stream)?;
-        let state = |Current { document, .. }| (document.live_log.name, document.retirement, document.retention);
-        work(self).map_err(|cause| match self.document(stream) {
+        work: impl FnOnce(&mut Self) -> Result<T, LifecycleError>,
+    ) -> Result<T, LifecycleError> {
+        let (_, before) = self.register(stream)?;
+        self.lake.check_before_metadata_write(stream)?;
+        let state = |MetadataVersion { metadata: document, .. }| {
+            (document.live_log.name, document.retirement, document.retention)
+        };
+        work(self).map_err(|cause| match self.read_metadata(stream) {
             Ok(Some(now)) if state(now.clone()) != state(before) => {
-                LifeError::Incomplete { stream: stream.to_owned(), cause: Box::new(cause) }
+                LifecycleError::PartiallyApplied { stream: stream.to_owned(), cause: Box::new(cause) }
             }
             _ => cause,
         })
     }
 
-    fn with<T>(&mut self, work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<T, LifeError>) -> Result<T, LifeError> {
-        let mut estate = Estate { grounds: self.lake.grounds(), ledger: &mut self.journal, moving: &self.moving };
-        self.lake.block_on(work(&mut estate))
+    fn run<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<T, LifecycleError>,
+    ) -> Result<T, LifecycleError> {
+        let mut context =
+            LifecycleContext { storage: self.lake.storage(), journal: &mut self.journal, flusher: &self.flusher };
+        self.lake.block_on(work(&mut context))
     }
 }

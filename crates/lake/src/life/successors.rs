@@ -1,52 +1,53 @@
-//! Logs and purges that a document does not know of. Tables in a data root have no copy of the documents beside them,
-//! and those of a backup may be from before a migration: the tables tell the rest.
+//! Rolls restored metadata forward from the tables. Tables inside a data root have no metadata copy, so a backup's
+//! metadata may predate migrations and purges that only the tables show.
 
 use std::path::PathBuf;
 
 use streamcast_proto::schema::json;
-use streamcast_proto::stream::holes::Hole;
-use streamcast_table::columns::{Layout, LogStatistics, log_statistics};
-use streamcast_table::store::Store;
-use streamcast_table::table::Table;
+use streamcast_proto::stream::holes::OffsetHole;
+use streamcast_table::columns::{LogStatistics, TableLayout, log_statistics};
+use streamcast_table::store::ObjectStoreClient;
+use streamcast_table::table::IcebergTable;
 
-use super::error::LifeError;
-use super::finish::{layout, stamps};
+use super::error::LifecycleError;
+use super::finish::{layout, timestamp_range};
 use super::holes::unknown_holes;
-use crate::documents::{Document, LiveLog, SealedLog, has_table, local_path, system_schema};
+use crate::documents::{LiveLog, SealedLog, StreamMetadata, file_uri_to_path, has_table, system_schema};
 
-/// Ends the last log of `document` for as long as its table is marked as finished or has a successor, and goes on with that. One that has
-/// no table gets the columns of the log before it: it may have had rows, so the stream does not count as retired. Adds the holes of these logs
-/// to `known`, and returns what the manifest has to say of them.
+/// Finishes the live log and advances to the next one for as long as its table is retired or has a successor. Adds the
+/// holes of those logs to `known` and returns their statistics.
 ///
-/// Only for documents of this program: another may mark a table first, and be about to write its document.
-pub(super) async fn follow_tables(
-    store: &Store,
-    document: &mut Document,
-    known: &mut Vec<Hole>,
-) -> Result<Vec<LogStatistics>, LifeError> {
+/// A successor without a table inherits the previous schema; it may have had rows, so the stream is not treated as
+/// retired. Applies only to metadata written by this broker, because other programs may mark the table before
+/// committing the metadata.
+pub(super) async fn discover_later_logs(
+    store: &ObjectStoreClient,
+    metadata: &mut StreamMetadata,
+    known: &mut Vec<OffsetHole>,
+) -> Result<Vec<LogStatistics>, LifecycleError> {
     let mut finished = Vec::new();
-    let is_on_disk = local_path(&document.live_log.table()).is_some();
-    let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
-    while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await? {
-        let (name, mark) = (document.next_log_name()?, table.retired());
-        let made = document.made_after(document.live_log.published.as_deref(), &name);
-        // A crash may have come between the document and the mark.
-        if mark.is_none() && (made.is_none() || document.has_copy(&root)) {
+    let is_on_disk = file_uri_to_path(&metadata.live_log.table()).is_some();
+    let Some(root) = metadata.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
+    while let Some(mut table) = IcebergTable::open_strict(store, &metadata.live_log.table()).await? {
+        let (name, mark) = (metadata.next_log_name()?, table.retired());
+        let existing_prefix = metadata.find_successor_prefix(metadata.live_log.published.as_deref(), &name);
+        // An unmarked table can have a successor, after a crash between the metadata commit and the mark.
+        if mark.is_none() && (existing_prefix.is_none() || metadata.has_copy(&root)) {
             break;
         }
-        let old = document.live_log.clone();
+        let old = metadata.live_log.clone();
         let end = mark
             .and_then(|mark| mark.through)
             .max(table.issued_through())
             .map_or(1, |last| last.saturating_add(1))
             .max(old.start_offset);
-        let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
-        // Those of later logs may be known already, and stay: a backup that is copied over a data root leaves its document of holes.
+        let (layout, files) = (layout(&metadata.stream, &old)?, table.files_with_columns().await?);
+        // Keep known holes of later logs: copying a backup over a data root leaves the newer `holes.json` in place.
         let found = unknown_holes(store, &layout, known, &files, (old.start_offset, end)).await?;
         known.extend(found);
         known.sort_unstable_by_key(|hole| hole.first);
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
-        let published = Some(made.map_or_else(|| document.next_prefix(&root, &name), Ok)?);
+        let published = Some(existing_prefix.map_or_else(|| metadata.next_prefix(&root, &name), Ok)?);
         let next = LiveLog {
             name,
             published,
@@ -55,33 +56,38 @@ pub(super) async fn follow_tables(
             system_schema: system_schema(),
             ..old.clone()
         };
-        document.live_log = match Table::open_unknown(store, &next.table()).await? {
-            Some(table) => as_table_has_it(&document.stream, next.name, next.published, end, &table)?,
+        metadata.live_log = match IcebergTable::open_strict(store, &next.table()).await? {
+            Some(table) => live_log_from_table(&metadata.stream, next.name, next.published, end, &table)?,
             None => next,
         };
-        let ts_us = stamps(&files);
-        document.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
+        let ts_us = timestamp_range(&files);
+        metadata.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
     }
     Ok(finished)
 }
 
-/// Gives the last log of `document` the table that another data root has made for it, if it has none or `is_new` in the document.
-pub(super) fn take_made_table(document: &mut Document, is_new: bool) {
-    let live = &document.live_log;
+/// Points the live log at a table that another data root created for it, if the log `is_new` or has no table at its
+/// recorded prefix.
+pub(super) fn adopt_existing_table(metadata: &mut StreamMetadata, is_new: bool) {
+    let live = &metadata.live_log;
     if (is_new || live.published.as_deref().is_some_and(|prefix| !has_table(prefix, &live.name)))
-        && let Some(before) = document.sealed_logs.last()
-        && let Some(made) = document.made_after(before.published.as_deref(), &live.name)
+        && let Some(before) = metadata.sealed_logs.last()
+        && let Some(existing_prefix) = metadata.find_successor_prefix(before.published.as_deref(), &live.name)
     {
-        document.live_log.published = Some(made);
+        metadata.live_log.published = Some(existing_prefix);
     }
 }
 
-/// Adds to `known` the holes in the finished logs of `document`, such as were purged since it was written: a purge finds the files that it has to
-/// write anew by counting rows and holes. Returns what the manifest has to say of these logs. One with a damaged file is passed over.
-pub(super) async fn follow_purges(store: &Store, document: &Document, known: &mut Vec<Hole>) -> Vec<LogStatistics> {
+/// Adds the holes of all finished logs to `known` and returns the logs' statistics. Purging compares row counts with
+/// holes, so it needs those created after the metadata was written. A log with a corrupt file is skipped.
+pub(super) async fn discover_purged_holes(
+    store: &ObjectStoreClient,
+    metadata: &StreamMetadata,
+    known: &mut Vec<OffsetHole>,
+) -> Vec<LogStatistics> {
     let mut counted = Vec::new();
-    for log in &document.sealed_logs {
-        match follow_purge(store, log, known).await {
+    for log in &metadata.sealed_logs {
+        match discover_log_holes(store, log, known).await {
             Ok(statistics) => counted.extend(statistics),
             Err(error) => tracing::warn!(log = log.name, %error, "the holes of a finished log are not known"),
         }
@@ -89,17 +95,19 @@ pub(super) async fn follow_purges(store: &Store, document: &Document, known: &mu
     counted
 }
 
-async fn follow_purge(
-    store: &Store,
+async fn discover_log_holes(
+    store: &ObjectStoreClient,
     log: &SealedLog,
-    known: &mut Vec<Hole>,
-) -> Result<Option<LogStatistics>, LifeError> {
-    let Some(mut table) = Table::look(store, &log.table()).await? else { return Ok(None) };
-    let (layout, files) = (Layout::from_document(&log.schema, &log.system_schema)?, table.files_with_columns().await?);
+    known: &mut Vec<OffsetHole>,
+) -> Result<Option<LogStatistics>, LifecycleError> {
+    let Some(mut table) = IcebergTable::open_for_read(store, &log.table()).await? else { return Ok(None) };
+    let (layout, files) =
+        (TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?, table.files_with_columns().await?);
     let Some((first, last)) = files.first().zip(files.last()) else { return Ok(None) };
     let found =
         unknown_holes(store, &layout, known, &files, (first.start.min(log.start_offset), log.end_offset)).await?;
-    // What is missing at its ends may have been cut off or lost. Readers tell that by the count, which stays then.
+    // Gaps at either end may be expired or lost rows, not erasures. Keep the recorded row count then, so readers can
+    // detect a loss.
     let (inside, at_ends): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|hole| (first.start..last.end).contains(&hole.first));
     known.extend(inside);
@@ -107,25 +115,28 @@ async fn follow_purge(
     Ok(at_ends.is_empty().then(|| log_statistics(&layout, &log.name, log.start_offset, Some(log.end_offset), &files)))
 }
 
-/// A log with the columns and the order of its table.
-pub(super) fn as_table_has_it(
+/// Builds log metadata from the schema and sort order of an Iceberg table.
+pub(super) fn live_log_from_table(
     stream: &str,
     name: String,
     published: Option<String>,
     start_offset: i64,
-    table: &Table,
-) -> Result<LiveLog, LifeError> {
+    table: &IcebergTable,
+) -> Result<LiveLog, LifecycleError> {
     let layout = match table.arrow_schema() {
-        Some(hex) => Layout::from_arrow_schema_hex(hex)?,
-        None => Layout::from_iceberg_schema(table.schema())?,
+        Some(hex) => TableLayout::from_arrow_schema_hex(hex)?,
+        None => TableLayout::from_iceberg_schema(table.schema())?,
     };
-    let refused = |error: serde_json::Error| LifeError::Schema { stream: stream.to_owned(), why: error.to_string() };
+    let invalid_schema = |error: serde_json::Error| LifecycleError::InvalidSchema {
+        stream: stream.to_owned(),
+        reason: error.to_string(),
+    };
     Ok(LiveLog {
         name,
         published,
         start_offset,
         start_ts: None,
-        schema: json::deserialize(layout.schema().canonical()).map_err(refused)?,
+        schema: json::deserialize(layout.schema().canonical()).map_err(invalid_schema)?,
         system_schema: system_schema(),
         sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
     })

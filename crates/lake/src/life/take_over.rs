@@ -1,127 +1,141 @@
-//! How a restore takes a stream from a data root that may still be at work, and from other restores.
+//! Fencing during a restore, against a data root that is still running and against concurrent restores.
 //!
-//! The table of the last log decides: whoever has that gets the rest. So each of the others is read, then it is made sure that the last
-//! table is still this restore's, and then it is written only if it is as it was read.
+//! The owner of the live log's table owns the stream. Every other table, and the metadata copy, is taken over in three
+//! steps: read it, verify that this restore still owns the live table, then write it conditionally.
 
-use streamcast_table::Owner;
-use streamcast_table::store::{Lock, Store};
-use streamcast_table::table::{Commit, Table, TableError, TableSpec, delete_last_version};
+use streamcast_table::StreamOwner;
+use streamcast_table::store::{ObjectStoreClient, StoreLock};
+use streamcast_table::table::{CommitOptions, IcebergTable, TableError, TableSpec, finish_table_deletion};
 
-use super::again::again_if_changed;
-use super::delete::delete_if_own;
-use super::error::LifeError;
-use super::estate::Grounds;
-use super::origin::find;
-use super::restore::Wanted;
-use crate::LakeError;
-use crate::documents::{Current, Document};
+use super::again::retry_on_conflict;
+use super::delete::delete_table_if_owned;
+use super::error::LifecycleError;
+use super::estate::LakeStorage;
+use super::origin::find_source;
+use super::restore::RestoreOptions;
+use crate::MetadataError;
+use crate::documents::{MetadataVersion, StreamMetadata};
 
-/// Waits for a deletion on disk that is under way, and keeps others out while the value lasts.
+/// Waits for a running deletion of local tables, and blocks new ones until the returned lock is dropped.
 ///
 /// # Errors
-/// When the stream is no longer as it was `found`, or the deletion takes too long.
-pub(super) async fn keep_deletions_out(
-    grounds: Grounds<'_>,
-    wanted: &Wanted<'_>,
-    found: &Document,
-) -> Result<Option<Lock>, LifeError> {
-    let lock = found.lock_claim(grounds.root).await?;
+/// Fails if the stream changed since it was `found`, or the lock times out.
+pub(super) async fn lock_out_deletion(
+    storage: LakeStorage<'_>,
+    options: &RestoreOptions<'_>,
+    found: &StreamMetadata,
+) -> Result<Option<StoreLock>, LifecycleError> {
+    let lock = found.lock_claim(storage.root).await?;
     if lock.is_some() {
-        check_as_found(found, &find(grounds, wanted).await?.current.document)?;
+        check_unchanged(found, &find_source(storage, options).await?.current.metadata)?;
     }
     Ok(lock)
 }
 
-/// Makes the table of the last log, which had none when the stream was `found`.
+/// Creates the live log's table, which did not exist when the restore read its source.
 ///
 /// # Errors
-/// [`LakeError::Changed`] if another has made it since.
-pub(super) async fn make_last(store: &Store, found: &Document, spec: &TableSpec) -> Result<Table, LifeError> {
-    match Table::create(store, spec).await {
-        Err(TableError::Exists { .. }) => Err(changed(found)),
+/// [`MetadataError::Conflict`] if the table was created concurrently.
+pub(super) async fn create_live_table(
+    store: &ObjectStoreClient,
+    found: &StreamMetadata,
+    spec: &TableSpec,
+) -> Result<IcebergTable, LifecycleError> {
+    match IcebergTable::create(store, spec).await {
+        Err(TableError::AlreadyExists { .. }) => Err(conflict(found)),
         made => Ok(made?),
     }
 }
 
-/// Takes over the `table` of the last log. Where the stream turns out to be deleted, one that has never told of an offset goes: the
-/// deletion may not have seen it, and with its owner it would keep the next stream of the name out.
+/// Takes over the live log's table. If the stream was deleted meanwhile, an unused table is deleted too: the deletion
+/// may have missed it, and its fencing token would block the next stream with this name.
 ///
 /// # Errors
-/// [`LakeError::Changed`] if the stream is no longer as it was `found`: its data root has ended the log or deleted the stream.
-pub(super) async fn take_last(
-    grounds: Grounds<'_>,
-    wanted: &Wanted<'_>,
-    found: &Document,
-    table: &mut Table,
-    commit: &Commit,
-) -> Result<(), LifeError> {
+/// [`MetadataError::Conflict`] if the previous owner has ended the log or deleted the stream.
+pub(super) async fn take_over_live_table(
+    storage: LakeStorage<'_>,
+    options: &RestoreOptions<'_>,
+    found: &StreamMetadata,
+    table: &mut IcebergTable,
+    commit: &CommitOptions,
+) -> Result<(), LifecycleError> {
     let was_unused = table.issued_through().is_none();
     if !table.take_over(commit).await? {
-        return Err(changed(found));
+        return Err(conflict(found));
     }
-    // A log ends in the document first.
-    let now = find(grounds, wanted).await.map(|origin| origin.current.document);
+    // Read the metadata again: the end of a log is committed there before the table is marked.
+    let now = find_source(storage, options).await.map(|origin| origin.current.metadata);
     let is_deleted = match &now {
         Ok(now) => now.stream_id != found.stream_id,
-        Err(error) => matches!(error, LifeError::NothingThere { .. }),
+        Err(error) => matches!(error, LifecycleError::MetadataNotFound { .. }),
     };
     if is_deleted
         && was_unused
         && table.snapshot_count() == 0
-        && let Err(error) = delete_if_bare(grounds.store, table.location(), commit.owner.as_ref()).await
+        && let Err(error) = delete_if_no_data(storage.store, table.location(), commit.owner.as_ref()).await
     {
         tracing::warn!(table = table.location(), %error, "the empty table of a deleted stream is left; delete it by hand");
     }
-    check_as_found(found, &now?)
+    check_unchanged(found, &now?)
 }
 
-/// Deletes a table unless it has data files. They are there before it names them, and may be those of the next stream of the name, or
-/// of this one, if its documents were only out of sight.
-async fn delete_if_bare(store: &Store, location: &str, owner: Option<&Owner>) -> Result<(), LifeError> {
+/// Deletes a table unless its `data` directory has files. Uncommitted files may belong to a new stream with this name,
+/// or to this stream if its metadata was only temporarily invisible.
+async fn delete_if_no_data(
+    store: &ObjectStoreClient,
+    location: &str,
+    owner: Option<&StreamOwner>,
+) -> Result<(), LifecycleError> {
     let mut data = store.list(&format!("{location}/data"))?;
     if data.next_page().await?.is_empty() {
-        delete_if_own(store, location, owner).await?;
+        delete_table_if_owned(store, location, owner).await?;
     }
     Ok(())
 }
 
-fn check_as_found(found: &Document, now: &Document) -> Result<(), LifeError> {
-    if now.stream_id != found.stream_id || found.has_ended_in(now) { Err(changed(found)) } else { Ok(()) }
+fn check_unchanged(found: &StreamMetadata, now: &StreamMetadata) -> Result<(), LifecycleError> {
+    if now.stream_id != found.stream_id || found.live_log_ended_in(now) { Err(conflict(found)) } else { Ok(()) }
 }
 
-/// Takes over the table at `location`, of an earlier log of `document`: rows are purged and cut off there, and it is deleted in time.
-pub(super) async fn take_earlier(
-    store: &Store,
-    document: &Document,
+/// Takes over the table of a finished log, which purging and retention will modify later.
+pub(super) async fn take_over_finished_table(
+    store: &ObjectStoreClient,
+    metadata: &StreamMetadata,
     location: &str,
-    commit: &Commit,
-) -> Result<(), LifeError> {
-    again_if_changed(|| async {
-        let Some(mut table) = Table::open(store, location).await? else {
-            return Ok(delete_last_version(store, location).await?);
+    commit: &CommitOptions,
+) -> Result<(), LifecycleError> {
+    retry_on_conflict(|| async {
+        let Some(mut table) = IcebergTable::open(store, location).await? else {
+            return Ok(finish_table_deletion(store, location).await?);
         };
-        check_has_last(store, document).await?;
+        check_owns_live_table(store, metadata).await?;
         match table.take_over(commit).await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(TableError::Owned { .. }) => Err(changed(document)),
+            Ok(false) | Err(TableError::OwnerMismatch { .. }) => Err(conflict(metadata)),
             Err(error) => Err(error.into()),
         }
     })
     .await
 }
 
-/// Makes the document that was `written` to the data root that beside the tables.
-pub(super) async fn take_documents(grounds: Grounds<'_>, written: &Current) -> Result<(), LifeError> {
-    let documents = grounds.documents(&written.document.stream);
-    again_if_changed(|| documents.take_over(written, check_has_last(grounds.store, &written.document))).await
+/// Overwrites the metadata copy with the version that the restore committed to the data root.
+pub(super) async fn take_over_metadata_copy(
+    storage: LakeStorage<'_>,
+    written: &MetadataVersion,
+) -> Result<(), LifecycleError> {
+    let metadata_store = storage.metadata_store(&written.metadata.stream);
+    retry_on_conflict(|| {
+        metadata_store.take_over_copy(written, check_owns_live_table(storage.store, &written.metadata))
+    })
+    .await
 }
 
-async fn check_has_last(store: &Store, document: &Document) -> Result<(), LifeError> {
-    let location = document.live_log.table();
-    let table = Table::open(store, &location).await?.ok_or(TableError::Missing { location })?;
-    Ok(table.check_owner(document.owner.as_ref())?)
+async fn check_owns_live_table(store: &ObjectStoreClient, metadata: &StreamMetadata) -> Result<(), LifecycleError> {
+    let location = metadata.live_log.table();
+    let table = IcebergTable::open(store, &location).await?.ok_or(TableError::NotFound { location })?;
+    Ok(table.check_owner(metadata.owner.as_ref())?)
 }
 
-fn changed(document: &Document) -> LifeError {
-    LakeError::Changed { stream: document.stream.clone() }.into()
+fn conflict(metadata: &StreamMetadata) -> LifecycleError {
+    MetadataError::Conflict { stream: metadata.stream.clone() }.into()
 }

@@ -1,4 +1,4 @@
-//! Rows whose sender waits until they are in the published table: they outlast this machine then.
+//! Lets a client wait until its rows are in the Iceberg table, where they survive the loss of this machine.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, PoisonError};
@@ -7,83 +7,87 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::error::MoverError;
-use super::shared::Shared;
-use super::stream::Moved;
+use super::error::MaintenanceError;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
 use super::{holes, publish, seal};
 use crate::boxed::boxed;
 
-/// How long after a failure anybody tries again.
-const TRY_AGAIN: Duration = Duration::from_millis(500);
+/// Delay before retrying a failed flush.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Waits until the rows of a stream below `end`, which are in the journal, are in its table, `until` at the latest. Everybody who
-/// comes while files are on their way is served by the next turn.
-pub(super) async fn through(
-    shared: Arc<Shared>,
-    stream: Arc<Moved>,
+/// Waits until the stream's rows below `end`, which must be in the journal, are published, or until `deadline`. Callers
+/// that arrive during a flush share the next one.
+pub(super) async fn wait_until_published(
+    context: Arc<MaintenanceContext>,
+    stream: Arc<MaintainedStream>,
     end: i64,
-    until: Instant,
-) -> Result<(), MoverError> {
-    let mut why = None;
+    deadline: Instant,
+) -> Result<(), MaintenanceError> {
+    let mut last_error = None;
     loop {
-        let late = || MoverError::Late { stream: stream.name.clone() };
-        let Ok(turn) = timeout_at(until, Arc::clone(&stream.acknowledging).lock_owned()).await else {
-            return Err(why.unwrap_or_else(late));
+        let timed_out = || MaintenanceError::PublishTimeout { stream: stream.name.clone() };
+        let Ok(guard) = timeout_at(deadline, Arc::clone(&stream.awaited_flush_lock).lock_owned()).await else {
+            return Err(last_error.unwrap_or_else(timed_out));
         };
-        // Without its documents nobody could restore it.
-        if stream.view(&shared.catalog)?.published_end >= end && !stream.documents_due.is_due() {
+        // The metadata copy must be up to date too, or the rows could not be restored.
+        if stream.view(&context.catalog)?.published_end >= end && !stream.metadata_dirty.is_set() {
             return Ok(());
         }
-        match timeout_at(until, begin(&shared, &stream, end, turn)).await {
+        match timeout_at(deadline, spawn_flush(&context, &stream, end, guard)).await {
             Ok(Ok(Ok(()))) => return Ok(()),
-            Ok(Ok(Err(error))) => why = Some(error),
-            // It ended by a panic, or with the work on the stream.
+            Ok(Ok(Err(error))) => last_error = Some(error),
+            // The flush task panicked, or was cancelled because the stream was unregistered.
             Ok(Err(_)) => {
-                why = Some(late());
+                last_error = Some(timed_out());
                 if !stream.stopped.load(SeqCst) {
-                    sleep(TRY_AGAIN).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
-            Err(_) => return Err(why.unwrap_or_else(late)),
+            Err(_) => return Err(last_error.unwrap_or_else(timed_out)),
         }
         if stream.stopped.load(SeqCst) {
-            return Err(why.unwrap_or_else(late));
+            return Err(last_error.unwrap_or_else(timed_out));
         }
     }
 }
 
-/// Has it done as work on the stream, which goes on to its end even if nobody waits any more.
-fn begin(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Spawns the flush as a task of the stream, so that it finishes even if the caller times out.
+fn spawn_flush(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     end: i64,
-    turn: OwnedMutexGuard<()>,
-) -> oneshot::Receiver<Result<(), MoverError>> {
-    let (tell, told) = oneshot::channel();
-    let mut acknowledger = stream.acknowledger.lock().unwrap_or_else(PoisonError::into_inner);
-    // Whoever ends the work on a stream says so first, and then takes what is here.
+    guard: OwnedMutexGuard<()>,
+) -> oneshot::Receiver<Result<(), MaintenanceError>> {
+    let (sender, receiver) = oneshot::channel();
+    let mut flush_task = stream.awaited_flush_task.lock().unwrap_or_else(PoisonError::into_inner);
+    // Unregistering sets `stopped` before taking this handle, so no task is spawned without being joined.
     if !stream.stopped.load(SeqCst) {
-        let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
-        *acknowledger = Some(tokio::spawn(async move {
-            let outcome = boxed(pass(&shared, &stream, end)).await;
-            let failed = outcome.is_err();
-            // Whoever has gone does not want to know.
-            let _ = tell.send(outcome);
+        let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+        *flush_task = Some(tokio::spawn(async move {
+            let result = boxed(flush_through(&context, &stream, end)).await;
+            let failed = result.is_err();
+            // The caller may have timed out and dropped the receiver.
+            let _ = sender.send(result);
             if failed {
-                sleep(TRY_AGAIN).await;
+                sleep(RETRY_DELAY).await;
             }
-            drop(turn);
+            drop(guard);
         }));
     }
-    told
+    receiver
 }
 
-/// Seals and publishes the rows below `end` and all others that there are now, and makes sure that the stream can be restored from
-/// there. Rows that come meanwhile are for the next pass: beside a fast publisher this one would never end.
-async fn pass(shared: &Arc<Shared>, stream: &Arc<Moved>, end: i64) -> Result<(), MoverError> {
-    holes::complete_documents(shared, stream).await?;
-    seal::seal_all(shared, stream, end.max(stream.counters.end_offset.load(SeqCst)), true).await?;
-    publish::publish(shared, stream).await?;
-    // A table that was gone has been made again, and then they are as well.
-    holes::complete_documents(shared, stream).await
+/// Seals and publishes all current rows, at least up to `end`, and syncs the metadata copy. Later rows are left to the
+/// next flush, or a fast publisher would keep this one running forever.
+async fn flush_through(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    end: i64,
+) -> Result<(), MaintenanceError> {
+    holes::sync_metadata(context, stream).await?;
+    seal::seal_all(context, stream, end.max(stream.counters.end_offset.load(SeqCst)), true).await?;
+    publish::publish(context, stream).await?;
+    // If publishing recreated a missing table, the metadata copy must be written again too.
+    holes::sync_metadata(context, stream).await
 }

@@ -1,47 +1,48 @@
-//! The threads of background work: on the background cores, and behind everything that somebody waits for.
+//! The tokio runtime for maintenance, pinned to the background cores at reduced priority.
 
 use std::io;
 use std::time::Duration;
 
-use streamcast_sys::cores::{Distance, pin_to, stand_back};
-use streamcast_sys::manner::keep_core;
+use streamcast_sys::cores::{BackgroundClass, lower_thread_priority, try_pin_current_thread};
+use streamcast_sys::manner::disable_throttle;
 use tokio::runtime::{Builder, Runtime};
 
-/// Threads for work that blocks: sealing, merging, files.
+/// Size limit of the blocking pool, which runs seals, compactions and file I/O.
 const MAX_BLOCKING_THREADS: usize = 8;
 
-/// Those that are there from the start: such work may wait for other such work, and that for a third.
-const FIRST_BLOCKING_THREADS: usize = 3;
+/// Blocking threads started up front. Blocking tasks can wait on each other up to three levels deep.
+const PRESTARTED_BLOCKING_THREADS: usize = 3;
 
-/// Starts the runtime on `cores`, anywhere if empty; `shared` says whether rows on their way need one of them, too.
+/// Starts the runtime on `cores` (unpinned if empty). `shares_cores` is true if a shard or the writer also uses one of
+/// them.
 ///
-/// None of its threads ends. Where the system gives no further one, work waits for those that are there; without any, tokio would
-/// panic in whoever asks: the registry, or the stop.
+/// Blocking threads never exit. If the OS refuses a new thread, tasks queue for the existing ones; with an empty pool
+/// tokio would panic in the caller.
 ///
 /// # Errors
-/// When its threads cannot start.
-pub(super) fn start(cores: &[usize], shared: bool) -> io::Result<Runtime> {
+/// Fails if the runtime cannot be built.
+pub(super) fn start_runtime(cores: &[usize], shares_cores: bool) -> io::Result<Runtime> {
     let cores = cores.to_vec();
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .max_blocking_threads(MAX_BLOCKING_THREADS)
         .thread_keep_alive(Duration::MAX)
         .thread_name("sc-lake")
-        .on_thread_start(move || settle(&cores, shared))
+        .on_thread_start(move || configure_thread(&cores, shares_cores))
         .enable_all()
         .build()?;
-    // Each keeps its thread until all have one.
+    // Each task blocks until this function returns, which forces tokio to start one thread per task.
     let (_holding, held) = crossbeam_channel::bounded::<()>(0);
-    for held in std::iter::repeat_n(held, FIRST_BLOCKING_THREADS) {
+    for held in std::iter::repeat_n(held, PRESTARTED_BLOCKING_THREADS) {
         runtime.spawn_blocking(move || held.recv());
     }
     Ok(runtime)
 }
 
-fn settle(cores: &[usize], shared: bool) {
-    pin_to(cores);
-    stand_back(Distance::Near);
-    if !shared {
-        keep_core();
+fn configure_thread(cores: &[usize], shares_cores: bool) {
+    try_pin_current_thread(cores);
+    lower_thread_priority(BackgroundClass::Maintenance);
+    if !shares_cores {
+        disable_throttle();
     }
 }

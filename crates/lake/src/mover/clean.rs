@@ -1,5 +1,4 @@
-//! Deleting what nobody reads any more: states of the table that are too old, files that were merged or have left the
-//! local tier, and what crashes have left.
+//! Garbage collection: deletes trashed files, expires Iceberg snapshots, applies retention and removes orphan files.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -10,106 +9,111 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use streamcast_sys::disk::remove_for_good;
-use streamcast_sys::telemetry::{is_obstacle_news, now_us};
-use streamcast_table::columns::{ColumnsError, FileName, Layout, Source, UNFINISHED_SUFFIX, describe};
+use streamcast_sys::disk::remove_durable;
+use streamcast_sys::telemetry::{now_us, should_log_blocker};
+use streamcast_table::columns::{
+    FileNameFormat, ParquetCodecError, ParquetSource, TEMP_FILE_SUFFIX, TableLayout, read_data_file,
+};
 use streamcast_table::store::{StoreError, local_uri};
-use streamcast_table::table::{Expire, Sweep, Swept, Table, TableError};
+use streamcast_table::table::{ExpiryOptions, IcebergTable, OrphanScanOptions, OrphanScanResult, TableError};
 use tokio::time::timeout;
 
-use super::error::MoverError;
-use super::evict::due_us;
-use super::in_step::check_copy;
-use super::publish::commit;
+use super::error::MaintenanceError;
+use super::evict::deadline_us;
+use super::in_step::check_before_metadata_write;
+use super::publish::commit_options;
 use super::recall;
-use super::shared::{Shared, blocking};
-use super::stream::Moved;
-use crate::catalog::{LogView, Tier, Trash};
-use crate::documents::local_path;
-use crate::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
+use super::shared::{MaintenanceContext, run_blocking};
+use super::stream::MaintainedStream;
+use crate::catalog::{FileOrigin, LogView, TrashEntry};
+use crate::documents::file_uri_to_path;
+use crate::life::{LifecycleError, RetentionOutcome, delete_expired_files, expire_rows, read_retention};
 
-/// Files that are deleted in one pass, at most.
-const MAX_TRASH: usize = 500;
+/// Maximum number of trashed files deleted in one pass.
+const MAX_DELETES_PER_PASS: usize = 500;
 
-/// How long a file that cannot be deleted is left alone.
-const REFUSED_PAUSE: Duration = Duration::from_secs(60);
+/// Delay before retrying a trashed file that could not be deleted.
+const DELETE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The kind of work that fails then, for the stream whose file it is.
-const DELETING: &str = "deleting";
+/// Task name under which failed deletions appear in the stream's status.
+const DELETE_TASK: &str = "deleting";
 
-/// Files younger than this are not taken for left-overs: they may be in the making.
-pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
+/// Minimum age of an orphan file. Younger files may still be being written.
+pub(super) const ORPHAN_MIN_AGE: Duration = Duration::from_secs(3600);
 
-/// What came of emptying the trash.
+/// Result of one pass over the trash.
 #[derive(Debug, Default)]
-pub(super) struct Emptied {
-    /// Files that are gone.
+pub(super) struct TrashPassOutcome {
+    /// Number of files deleted.
     pub deleted: usize,
-    /// Whether it has taken as many as it does at once, and deleted some.
+    /// Whether the pass reached its limit and made progress, so another pass should follow.
     pub more: bool,
-    /// Why the first of those stays that could not be deleted although their disk is there.
-    pub refusal: Option<StoreError>,
+    /// First deletion error, not counting files on an unmounted volume.
+    pub first_error: Option<StoreError>,
 }
 
-/// Deletes files that are due, unless the task of another stream is at it. They are those of all streams: one that cannot be
-/// deleted has its turn again later, and is no failure of the caller's.
-pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverError> {
-    let mut emptied = Emptied::default();
-    let Ok(mut stuck) = shared.emptying.try_lock() else { return Ok(emptied) };
-    let due = shared.catalog.due_trash(MAX_TRASH)?;
-    let is_full = due.len() == MAX_TRASH;
+/// Deletes the trashed files of all streams that are due, unless another task is already doing so. A file that cannot
+/// be deleted is rescheduled and does not fail the call.
+pub(super) async fn empty_trash(context: &Arc<MaintenanceContext>) -> Result<TrashPassOutcome, MaintenanceError> {
+    let mut summary = TrashPassOutcome::default();
+    let Ok(mut stuck) = context.trash_lock.try_lock() else { return Ok(summary) };
+    let due = context.catalog.due_trash(MAX_DELETES_PER_PASS)?;
+    let is_full = due.len() == MAX_DELETES_PER_PASS;
     for trash in due {
-        if is_part_of_missing(shared, &trash).await? {
-            shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
+        if is_input_of_missing_file(context, &trash).await? {
+            context.catalog.add_to_trash(&trash, deadline_us(DELETE_RETRY_DELAY))?;
             continue;
         }
-        let owner = || shared.all().into_iter().find(|stream| stream.log == trash.log);
-        let Err(error) = shared.store.delete(&trash.uri).await else {
-            shared.catalog.forget_trash(&trash.uri)?;
-            emptied.deleted += 1;
+        let owner = || context.all_streams().into_iter().find(|stream| stream.log == trash.log);
+        let Err(error) = context.store.delete(&trash.uri).await else {
+            context.catalog.remove_from_trash(&trash.uri)?;
+            summary.deleted += 1;
             if stuck.get(&trash.log) == Some(&trash.uri) {
                 stuck.remove(&trash.log);
-                owner().inspect(|stream| stream.counters.lake.went_well(DELETING));
+                owner().inspect(|stream| stream.counters.lake.record_success(DELETE_TASK));
             }
             continue;
         };
-        shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
-        // Of a disk that is away its own stream tells.
-        if matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
+        context.catalog.add_to_trash(&trash, deadline_us(DELETE_RETRY_DELAY))?;
+        // Skip files on an unmounted volume; the stream's own tasks report that.
+        if matches!(error, StoreError::DirectoryMissing { .. } | StoreError::DirectoryReplaced { .. }) {
             continue;
         }
         if *stuck.entry(trash.log).or_insert_with(|| trash.uri.clone()) == trash.uri {
             tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
-            owner().inspect(|stream| stream.counters.lake.failed(DELETING, error.to_string()));
+            owner().inspect(|stream| stream.counters.lake.record_failure(DELETE_TASK, error.to_string()));
         }
-        emptied.refusal.get_or_insert(error);
+        summary.first_error.get_or_insert(error);
     }
-    Ok(Emptied { more: is_full && emptied.deleted > 0, ..emptied })
+    Ok(TrashPassOutcome { more: is_full && summary.deleted > 0, ..summary })
 }
 
-/// The URIs of all files that [`empty_trash`] would delete now.
-pub(super) async fn due_trash(shared: &Shared) -> Result<Vec<String>, MoverError> {
+/// Returns the URIs of all files that [`empty_trash`] would delete now.
+pub(super) async fn due_trash(context: &MaintenanceContext) -> Result<Vec<String>, MaintenanceError> {
     let mut uris = Vec::new();
-    let due = shared.catalog.due_trash(isize::MAX as usize)?;
+    let due = context.catalog.due_trash(isize::MAX as usize)?;
     for trash in due {
-        if !is_part_of_missing(shared, &trash).await? {
+        if !is_input_of_missing_file(context, &trash).await? {
             uris.push(trash.uri);
         }
     }
     Ok(uris)
 }
 
-/// Whether a file of the trash has gone into one that is missing and that no bucket has. By its name, for its stream need not be in the lake.
-async fn is_part_of_missing(shared: &Shared, trash: &Trash) -> Result<bool, MoverError> {
-    let (Some(view), Some(part)) = (shared.catalog.log(trash.log), local_path(&trash.uri)) else { return Ok(false) };
-    let Some(start) = FileName::first_offset(&part) else { return Ok(false) };
+/// Whether a trashed file was compacted into a file that is now missing and has no copy in a bucket. Uses the offset in
+/// the file name, because the stream may not be registered.
+async fn is_input_of_missing_file(context: &MaintenanceContext, trash: &TrashEntry) -> Result<bool, MaintenanceError> {
+    let (Some(view), Some(part)) = (context.catalog.log(trash.log), file_uri_to_path(&trash.uri)) else {
+        return Ok(false);
+    };
+    let Some(start) = FileNameFormat::first_offset(&part) else { return Ok(false) };
     let whole = view.files.get(view.files.partition_point(|file| file.end <= start));
-    let only_here = whole.filter(|file| file.start <= start && (!file.published || file.is_shared()));
-    let Some(path) = only_here.and_then(|file| file.path.clone()) else { return Ok(false) };
-    blocking(move || {
-        // On a disk that is away neither is there.
+    let only_local = whole.filter(|file| file.start <= start && (!file.published || file.is_in_local_table()));
+    let Some(path) = only_local.and_then(|file| file.path.clone()) else { return Ok(false) };
+    run_blocking(move || {
+        // On an unmounted volume both files are missing, which does not count.
         let is_needed = !path.exists() && part.exists();
-        if is_needed && is_obstacle_news("parts", &view.location) {
+        if is_needed && should_log_blocker("parts", &view.location) {
             tracing::warn!(
                 stream = view.stream,
                 kept = %part.display(),
@@ -122,235 +126,276 @@ async fn is_part_of_missing(shared: &Shared, trash: &Trash) -> Result<bool, Move
     .await
 }
 
-/// An expiry that has taken so long and could not delete is followed by so many times as long without one. Each reads all that those
-/// before it have left, and nothing is published meanwhile.
-const LONG_EXPIRY: Duration = Duration::from_secs(1);
-const RESTS: u32 = 9;
+/// A snapshot expiry that takes this long and fails to delete files pauses expiry for `EXPIRY_BACKOFF_FACTOR` times its
+/// duration. Each attempt rereads all leftovers and blocks publishing.
+const SLOW_EXPIRY_THRESHOLD: Duration = Duration::from_secs(1);
+const EXPIRY_BACKOFF_FACTOR: u32 = 9;
 
-/// The kind of work that fails during such a rest.
-const EXPIRING: &str = "expiry";
+/// Task name under which a paused snapshot expiry appears in the stream's status.
+const EXPIRY_TASK: &str = "expiry";
 
-pub(super) fn is_resting(stream: &Moved) -> bool {
-    stream.expiry_rests_until().is_some_and(|until| Instant::now() < until)
+pub(super) fn is_expiry_paused(stream: &MaintainedStream) -> bool {
+    stream.expiry_paused_until().is_some_and(|until| Instant::now() < until)
 }
 
-/// Lets go of states of the table that were superseded too long ago. False if that rests.
-pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
-    if is_resting(stream) {
+/// Expires Iceberg snapshots older than `snapshot_retention`. Returns false if expiry is paused.
+pub(super) async fn expire_snapshots(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<bool, MaintenanceError> {
+    if is_expiry_paused(stream) {
         return Ok(false);
     }
-    let view = stream.view(&shared.catalog)?;
+    let view = stream.view(&context.catalog)?;
     let mut slot = stream.table.lock().await;
-    recall::find(shared, stream, &mut slot).await?;
+    recall::open_table(context, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(true) };
     table.check_owner(stream.owner.as_ref())?;
     let mut keep: HashSet<String> = view.files.iter().map(|file| file.uri.clone()).collect();
     if stream.is_local() {
-        keep.extend(with_missed_rows(shared, stream).await?);
+        keep.extend(files_kept_for_recovery(context, stream).await?);
     }
-    let expire =
-        Expire { retention: stream.settings.snapshot_retention, keep, owner: stream.owner.clone(), now_ms: None };
+    let options = ExpiryOptions {
+        retention: stream.settings.snapshot_retention,
+        keep,
+        owner: stream.owner.clone(),
+        now_ms: None,
+    };
     let began = Instant::now();
-    let outcome = table.expire(&expire).await;
-    match &outcome {
-        Err(error @ TableError::Undeleted(_)) if began.elapsed() >= LONG_EXPIRY => {
-            *stream.expiry_rests_until() = Some(Instant::now() + RESTS * began.elapsed());
-            stream.counters.lake.failed(EXPIRING, error.to_string());
+    let result = table.options(&options).await;
+    match &result {
+        Err(error @ TableError::CleanupFailed(_)) if began.elapsed() >= SLOW_EXPIRY_THRESHOLD => {
+            *stream.expiry_paused_until() = Some(Instant::now() + EXPIRY_BACKOFF_FACTOR * began.elapsed());
+            stream.counters.lake.record_failure(EXPIRY_TASK, error.to_string());
         }
-        _ => stream.counters.lake.went_well(EXPIRING),
+        _ => stream.counters.lake.record_success(EXPIRY_TASK),
     }
-    if outcome.is_err() {
+    if result.is_err() {
         *slot = None;
     }
-    let expired = outcome?;
+    let expired = result?;
     if expired.snapshots > 0 {
         tracing::debug!(stream = stream.name, ?expired, "old states of the table are gone");
     }
     Ok(true)
 }
 
-/// The URIs of the files here that may be all that is left of a missing one, such as its parts. The sweep takes them when that is back.
-pub(super) async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<Vec<String>, MoverError> {
-    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
-    blocking(move || {
-        let view = stream.view(&shared.catalog)?;
+/// Returns the URIs of unrecorded local files that may hold the only copy of a missing file's rows, such as its
+/// compaction inputs. They become orphans once the missing file is back.
+pub(super) async fn files_kept_for_recovery(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<Vec<String>, MaintenanceError> {
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        let view = stream.view(&context.catalog)?;
         let missing = missing_files(&stream, &view);
         if missing.is_empty() {
             return Ok(Vec::new());
         }
-        let known = recorded_here(&shared, &stream)?;
-        let unknown = list(&stream.data)?.into_iter().map(|(path, _)| path).filter(|path| !known.contains(path));
-        Ok(unknown.filter(|path| has_missed_rows(&stream, &missing, path)).map(|path| local_uri(&path)).collect())
+        let known = recorded_local_paths(&context, &stream)?;
+        let unknown =
+            list_data_files(&stream.data_dir)?.into_iter().map(|(path, _)| path).filter(|path| !known.contains(path));
+        Ok(unknown.filter(|path| may_hold_missing_rows(&stream, &missing, path)).map(|path| local_uri(&path)).collect())
     })
     .await
 }
 
-/// Whether the file at `path`, which the catalog has not recorded, is one of those.
-pub(super) async fn is_kept(shared: &Shared, stream: &Arc<Moved>, path: &Path) -> Result<bool, MoverError> {
-    let view = stream.view(&shared.catalog)?;
+/// Whether the unrecorded file at `path` may hold the only copy of a missing file's rows.
+pub(super) async fn is_kept_for_recovery(
+    context: &MaintenanceContext,
+    stream: &Arc<MaintainedStream>,
+    path: &Path,
+) -> Result<bool, MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
     let (stream, path) = (Arc::clone(stream), path.to_owned());
-    blocking(move || {
+    run_blocking(move || {
         let missing = missing_files(&stream, &view);
-        Ok(has_missed_rows(&stream, &missing, &path))
+        Ok(may_hold_missing_rows(&stream, &missing, &path))
     })
     .await
 }
 
-/// The two kinds of work of retention, as a stream's figures name them when they fail.
-pub(super) const CUTTING: &str = "retention";
-const DELETING_CUT_OFF: &str = "deleting what retention has cut off";
+/// Task names under which failures of the two retention passes appear in the stream's status.
+pub(super) const RETENTION_TASK: &str = "retention";
+const RETENTION_DELETE_TASK: &str = "deleting what retention has cut off";
 
-/// How long retention in a bucket waits for its turn, before it is left to the next cleaning.
-const TURN_PATIENCE: Duration = Duration::from_secs(2);
+/// Maximum wait for a permit to run retention against a bucket. On timeout the next cleanup pass retries.
+const RETENTION_PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Cuts off rows that are kept no longer. What fails is tried again at the next such look. Their files are deleted by the task
-/// that purges, so that no log is cut while its rows are counted after an erasure.
-pub(super) async fn retain(shared: &Arc<Shared>, stream: &Arc<Moved>) {
-    let window_us = retention(shared.grounds(), &stream.name).await;
+/// Expires rows older than the retention period. Errors are logged and retried on the next pass. The purge task deletes
+/// the files, so a log is never truncated while a purge counts its rows.
+pub(super) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+    let window_us = read_retention(context.storage(), &stream.name).await;
     if let Ok(window_us) = window_us {
-        stream.retained_us.store(window_us.unwrap_or(0), Relaxed);
+        stream.retention_us.store(window_us.unwrap_or(0), Relaxed);
     }
-    let mut _turn = None;
+    let mut _permit = None;
     if matches!(window_us, Ok(Some(_))) {
         if !stream.is_local() {
-            // Waited for without the stream's locks, and not for long: its other work goes on.
-            let Ok(turn) = timeout(TURN_PATIENCE, shared.far_retentions.acquire()).await else {
-                return stream.retain_due.store(true, Relaxed);
+            // Wait briefly and without the stream's locks, so its other maintenance continues.
+            let Ok(permit) = timeout(RETENTION_PERMIT_TIMEOUT, context.bucket_retention_permits.acquire()).await else {
+                return stream.retention_due.store(true, Relaxed);
             };
-            _turn = Some(turn);
+            _permit = Some(permit);
         }
-        // The retention of an older copy may be one that was given up.
-        if let Err(error) = check_copy(shared, stream).await {
-            return tell(stream, CUTTING, Err(error.into()));
+        // A stale data root may have a retention period that was since removed.
+        if let Err(error) = check_before_metadata_write(context, stream).await {
+            return report_retention(stream, RETENTION_TASK, Err(error.into()));
         }
     }
-    // Nobody else takes files out of the log meanwhile, or changes its table.
-    let _rewriting = stream.rewriting.lock().await;
+    // Exclude compaction, purging and publishing while the floor is computed.
+    let _rewriting = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
-    tell(stream, CUTTING, cutting_pass(shared.grounds(), &stream.name, now_us()).await);
+    report_retention(stream, RETENTION_TASK, expire_rows(context.storage(), &stream.name, now_us()).await);
 }
 
-/// Deletes what was cut off an hour ago, also of a stream that was retired since. What fails is tried again as well.
-pub(super) async fn delete_cut_off(shared: &Arc<Shared>, stream: &Arc<Moved>) {
-    let _rewriting = stream.rewriting.lock().await;
+/// Deletes expired files whose grace period has ended, also for retired streams. Errors are logged and retried on the
+/// next pass.
+pub(super) async fn delete_expired(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+    let _rewriting = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
-    tell(stream, DELETING_CUT_OFF, deletion_pass(shared.grounds(), &stream.name, now_us()).await);
+    report_retention(
+        stream,
+        RETENTION_DELETE_TASK,
+        delete_expired_files(context.storage(), &stream.name, now_us()).await,
+    );
 }
 
-fn tell(stream: &Moved, what: &'static str, passed: Result<Passed, LifeError>) {
-    match &passed {
-        Ok(_) => stream.counters.lake.went_well(what),
-        Err(error) => stream.counters.lake.failed(what, error.to_string()),
+fn report_retention(stream: &MaintainedStream, task: &'static str, result: Result<RetentionOutcome, LifecycleError>) {
+    match &result {
+        Ok(_) => stream.counters.lake.record_success(task),
+        Err(error) => stream.counters.lake.record_failure(task, error.to_string()),
     }
-    match passed {
-        Ok(Passed::Nothing) => {}
-        Ok(Passed::CutOff { floor, dropped }) => {
+    match result {
+        Ok(RetentionOutcome::Unchanged) => {}
+        Ok(RetentionOutcome::Expired { floor, dropped }) => {
             tracing::info!(stream = stream.name, floor, ?dropped, "older rows are cut off; their files go in an hour");
         }
-        Ok(Passed::Deleted { floor, dropped }) => {
+        Ok(RetentionOutcome::Deleted { floor, dropped }) => {
             tracing::info!(stream = stream.name, floor, ?dropped, "files of rows that were cut off are deleted");
-            stream.cleared().clear();
-            // Meanwhile others have become too old.
-            stream.retain_due.store(true, Relaxed);
+            stream.collected_logs().clear();
+            // More rows may have expired while the deletion was pending.
+            stream.retention_due.store(true, Relaxed);
         }
         Err(error) => {
-            stream.documents_may_differ();
+            stream.mark_metadata_dirty();
             tracing::warn!(stream = stream.name, %error, "retention failed and is tried again later");
         }
     }
 }
 
-/// Finds the files of a log that nothing refers to, below the table and here, and deletes them unless it is a dry run.
-pub(super) async fn sweep_all(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Finds the log's orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
+pub(super) async fn sweep_orphans(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     dry_run: bool,
-) -> Result<(Swept, Vec<PathBuf>), MoverError> {
-    let _rewriting = stream.rewriting.lock().await;
-    let here = sweep_here(shared, stream, SAFETY_AGE, dry_run).await?;
-    if is_resting(stream) {
-        // It reads as much as an expiry, and one orphan that cannot be deleted would have it do so every few seconds.
-        return Ok((Swept::default(), here));
+) -> Result<(OrphanScanResult, Vec<PathBuf>), MaintenanceError> {
+    let _rewriting = stream.rewrite_lock.lock().await;
+    let local_orphans = sweep_local(context, stream, ORPHAN_MIN_AGE, dry_run).await?;
+    if is_expiry_paused(stream) {
+        // Skip the table while expiry is paused: a sweep is equally expensive, and one undeletable orphan would repeat
+        // it every few seconds.
+        return Ok((OrphanScanResult::default(), local_orphans));
     }
-    let swept = sweep(shared, stream, dry_run).await?;
-    stream.sweep_due.store(swept.more, Relaxed);
-    Ok((swept, here))
+    let swept = sweep_table(context, stream, dry_run).await?;
+    stream.sweep_due.store(swept.is_truncated, Relaxed);
+    Ok((swept, local_orphans))
 }
 
-/// Finds files below the table that nothing refers to, and deletes them unless it is a dry run. The caller holds `rewriting`.
+/// Finds orphan files in the table's directories and deletes them unless `dry_run` is set. The caller holds
+/// `rewrite_lock`.
 ///
-/// No file is safe by its age alone, which is by another clock. Nothing is merged or published meanwhile, and a seal notes its file
-/// before that has its name: so the catalog is asked once more when the files have been listed.
-pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bool) -> Result<Swept, MoverError> {
+/// File age comes from the store's clock and is not enough to protect a new file. A concurrent seal records its intent
+/// before naming the file, so the catalog is checked again after the listing.
+pub(super) async fn sweep_table(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    dry_run: bool,
+) -> Result<OrphanScanResult, MaintenanceError> {
     let mut slot = stream.table.lock().await;
     if dry_run && slot.is_none() {
-        // A hint that is missing is told, and not written.
-        Table::open(&shared.store, &stream.location).await?;
+        // A dry run reports a missing version hint instead of repairing it.
+        IcebergTable::open(&context.store, &stream.location).await?;
     }
-    super::recall::find(shared, stream, &mut slot).await?;
-    let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
+    super::recall::open_table(context, stream, &mut slot).await?;
+    let Some(table) = slot.as_mut() else { return Ok(OrphanScanResult::default()) };
     table.check_owner(stream.owner.as_ref())?;
-    let (keep, condemned) = (claimed(shared, stream)?, shared.catalog.condemned(stream.log)?.into_iter().collect());
-    let mut swept = table.orphans(&Sweep { min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?;
-    // It may have been taken over since it was last read, and the files that wait for it are the other's then.
+    let (keep, condemned) =
+        (referenced_uris(context, stream)?, context.catalog.condemned_files(stream.log)?.into_iter().collect());
+    let mut swept = table
+        .find_orphans(&OrphanScanOptions {
+            min_age: ORPHAN_MIN_AGE,
+            keep,
+            urgent: condemned,
+            ..OrphanScanOptions::default()
+        })
+        .await?;
+    // Check the owner again: if the table was taken over meanwhile, uncommitted files belong to the new owner.
     table.check_owner(stream.owner.as_ref())?;
-    let keep = claimed(shared, stream)?;
+    let keep = referenced_uris(context, stream)?;
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
     if stream.is_local() && !swept.orphans.is_empty() {
-        let (worker, view) = (Arc::clone(stream), stream.view(&shared.catalog)?);
-        swept = blocking(move || {
+        let (worker, view) = (Arc::clone(stream), stream.view(&context.catalog)?);
+        swept = run_blocking(move || {
             let missing = missing_files(&worker, &view);
-            let is_needed = |uri: &str| local_path(uri).is_some_and(|path| has_missed_rows(&worker, &missing, &path));
+            let is_needed =
+                |uri: &str| file_uri_to_path(uri).is_some_and(|path| may_hold_missing_rows(&worker, &missing, &path));
             swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
-            // Otherwise the next sweep would find the same ones.
-            swept.more &= !swept.orphans.is_empty();
+            // If all orphans are kept, another sweep would only find the same files.
+            swept.is_truncated &= !swept.orphans.is_empty();
             Ok(swept)
         })
         .await?;
     }
     if !dry_run {
-        swept.delete(&shared.store).await?;
-        if swept.wants_version {
-            // An idle table gets none by itself.
-            table.fence(&commit(shared, stream)).await?;
+        swept.delete(&context.store).await?;
+        if swept.needs_commit {
+            // Commit a new table version, since an idle table would not get one.
+            table.fence(&commit_options(context, stream)).await?;
         }
     }
     Ok(swept)
 }
 
-/// The URIs of the files of a log that are noted, in use, or waiting to be deleted; asked for in the order in which they become that.
-pub(super) fn claimed(shared: &Shared, stream: &Moved) -> Result<HashSet<String>, MoverError> {
-    let noted = shared.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log);
-    let mut uris: HashSet<String> = noted.map(|intent| stream.uri(intent.tier, &intent.path)).collect();
-    uris.extend(stream.view(&shared.catalog)?.files.iter().map(|file| file.uri.clone()));
-    uris.extend(shared.catalog.trash_of(stream.log)?.into_iter().map(|trash| trash.uri));
+/// Returns the URIs of the log's write intents, live files and trash. They are read in the order a file passes through
+/// these states, so none is missed.
+pub(super) fn referenced_uris(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<HashSet<String>, MaintenanceError> {
+    let intents = context.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log);
+    let mut uris: HashSet<String> = intents.map(|intent| stream.uri(intent.tier, &intent.path)).collect();
+    uris.extend(stream.view(&context.catalog)?.files.iter().map(|file| file.uri.clone()));
+    uris.extend(context.catalog.trash_of(stream.log)?.into_iter().map(|trash| trash.uri));
     Ok(uris)
 }
 
-/// As [`sweep`], for the files of a log on this machine. Those of a table that is here, too, are the table's.
-pub(super) async fn sweep_here(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Like [`sweep_table`] for the log's local data directory. For a local table only temporary files are removed, since
+/// the others belong to the table.
+pub(super) async fn sweep_local(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     min_age: Duration,
     dry_run: bool,
-) -> Result<Vec<PathBuf>, MoverError> {
+) -> Result<Vec<PathBuf>, MaintenanceError> {
     let _table = stream.table.lock().await;
-    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
-    blocking(move || {
-        let listed = list(&stream.data)?;
-        let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
-        known.extend(recorded_here(&shared, &stream)?);
-        let view = stream.view(&shared.catalog)?;
-        // Most sweeps find no file to ask about.
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        let listed = list_data_files(&stream.data_dir)?;
+        let mut known: HashSet<PathBuf> = context.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
+        known.extend(recorded_local_paths(&context, &stream)?);
+        let view = stream.view(&context.catalog)?;
+        // Computed lazily, because most sweeps find no candidate.
         let missing = LazyCell::new(|| missing_files(&stream, &view));
         let mut orphans = Vec::new();
         for (path, age) in listed {
-            let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
+            let unfinished = path.to_string_lossy().ends_with(TEMP_FILE_SUFFIX);
             let orphan = unfinished
-                || (!stream.is_local() && !known.contains(&path) && !has_missed_rows(&stream, &missing, &path));
+                || (!stream.is_local() && !known.contains(&path) && !may_hold_missing_rows(&stream, &missing, &path));
             if orphan && age >= min_age {
                 if !dry_run {
-                    remove(&path)?;
+                    remove_file_durably(&path)?;
                 }
                 orphans.push(path);
             }
@@ -360,44 +405,44 @@ pub(super) async fn sweep_here(
     .await
 }
 
-/// The offsets and paths of the files that the catalog names on this machine and that are not there; and the offsets whose
-/// files it has forgotten, with their directory.
-fn missing_files<'a>(stream: &'a Moved, view: &'a LogView) -> Vec<(Range<i64>, &'a Path)> {
+/// Returns the offset ranges and paths of cataloged local files that do not exist, plus the range whose files the
+/// catalog has lost, with the data directory.
+fn missing_files<'a>(stream: &'a MaintainedStream, view: &'a LogView) -> Vec<(Range<i64>, &'a Path)> {
     let named = view.files.iter().filter_map(|file| Some((file.start..file.end, file.path.as_deref()?)));
-    let forgotten = stream.forgotten.get().map(|offsets| (offsets.clone(), stream.data.as_path()));
+    let forgotten = stream.uncataloged_range.get().map(|offsets| (offsets.clone(), stream.data_dir.as_path()));
     named.filter(|(_, path)| !path.exists()).chain(forgotten).collect()
 }
 
-/// The offsets of a file. `None` if it is gone, or is no file of the log's rows.
+/// Reads the offset range of a Parquet file. Returns `None` if the file is missing or is not a data file of this log.
 ///
 /// # Errors
-/// [`MoverError::Unread`] when it cannot be opened or read now.
-pub(super) fn offsets_in(layout: &Layout, path: &Path) -> Result<Option<Range<i64>>, MoverError> {
-    let unread = || MoverError::Unread { file: path.to_owned() };
-    match Source::file(path) {
-        Ok(source) => match describe(source.clone(), layout, "") {
+/// [`MaintenanceError::UnreadableFile`] on an I/O error.
+pub(super) fn read_offset_range(layout: &TableLayout, path: &Path) -> Result<Option<Range<i64>>, MaintenanceError> {
+    let unreadable = || MaintenanceError::UnreadableFile { file: path.to_owned() };
+    match ParquetSource::from_path(path) {
+        Ok(source) => match read_data_file(source.clone(), layout, "") {
             Ok(found) => Ok(Some(found.start..found.end)),
-            Err(_) if source.disk_has_failed() => Err(unread()),
+            Err(_) if source.had_io_error() => Err(unreadable()),
             Err(_) => Ok(None),
         },
-        Err(ColumnsError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
-        Err(_) => Err(unread()),
+        Err(ParquetCodecError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        Err(_) => Err(unreadable()),
     }
 }
 
-/// Whether a file may have offsets of one of the [`missing_files`]. The catalog may be a copy from before that one was merged into
-/// it, and then it is all that is left of the rows, here or anywhere.
-pub(super) fn has_missed_rows(stream: &Moved, missing: &[(Range<i64>, &Path)], path: &Path) -> bool {
+/// Whether the file at `path` may overlap one of the [`missing_files`]. If the catalog is an old backup, this file may
+/// be the compaction output and the only copy of those rows.
+pub(super) fn may_hold_missing_rows(stream: &MaintainedStream, missing: &[(Range<i64>, &Path)], path: &Path) -> bool {
     if missing.is_empty() {
         return false;
     }
-    // One that cannot be read may have any.
-    let Some(found) = offsets_in(&stream.layout, path).unwrap_or(Some(i64::MIN..i64::MAX)) else { return false };
+    // An unreadable file may contain any offsets.
+    let Some(found) = read_offset_range(&stream.layout, path).unwrap_or(Some(i64::MIN..i64::MAX)) else { return false };
     let Some((_, missing)) = missing.iter().find(|(offsets, _)| offsets.start < found.end && offsets.end > found.start)
     else {
         return false;
     };
-    if is_obstacle_news("kept", &stream.location) {
+    if should_log_blocker("kept", &stream.location) {
         tracing::warn!(
             stream = stream.name,
             kept = %path.display(),
@@ -409,27 +454,30 @@ pub(super) fn has_missed_rows(stream: &Moved, missing: &[(Range<i64>, &Path)], p
     true
 }
 
-/// The files of a log on this machine that the catalog has recorded, in use or waiting to be deleted.
-pub(super) fn recorded_here(shared: &Shared, stream: &Moved) -> Result<HashSet<PathBuf>, MoverError> {
+/// Returns the log's local paths that the catalog records as live or trashed.
+pub(super) fn recorded_local_paths(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<HashSet<PathBuf>, MaintenanceError> {
     let mut paths: HashSet<PathBuf> =
-        stream.view(&shared.catalog)?.files.iter().filter_map(|file| file.path.clone()).collect();
-    let trash = shared.catalog.trash_of(stream.log)?;
+        stream.view(&context.catalog)?.files.iter().filter_map(|file| file.path.clone()).collect();
+    let trash = context.catalog.trash_of(stream.log)?;
     paths.extend(trash.iter().filter_map(|trash| trash.uri.strip_prefix("file://")).map(PathBuf::from));
     Ok(paths)
 }
 
-/// The files of all tiers in the `data` directory of a log, and how long ago they were changed.
-pub(super) fn list(data: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
+/// Lists the files in all subdirectories of a log's `data` directory, with the time since their last modification.
+pub(super) fn list_data_files(data: &Path) -> Result<Vec<(PathBuf, Duration)>, MaintenanceError> {
     let mut files = Vec::new();
-    for tier in [Tier::Sealed, Tier::Compacted, Tier::Ingested] {
-        files.extend(list_tier(&data.join(tier.as_str()))?);
+    for origin in [FileOrigin::Sealed, FileOrigin::Compacted, FileOrigin::Ingested] {
+        files.extend(list_directory(&data.join(origin.as_str()))?);
     }
     Ok(files)
 }
 
-/// Those of one tier; none if it has no directory.
-fn list_tier(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
-    let fail = |source| MoverError::Io { action: "list", path: directory.to_owned(), source };
+/// Lists the files of one directory with their ages. A missing directory is empty.
+fn list_directory(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MaintenanceError> {
+    let fail = |source| MaintenanceError::Io { action: "list", path: directory.to_owned(), source };
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -441,9 +489,9 @@ fn list_tier(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
         let entry = entry.map_err(fail)?;
         let metadata = match entry.metadata() {
             Ok(metadata) => metadata,
-            // One that is gone by now is nobody's.
+            // The file was deleted after the directory was read.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(source) => return Err(MoverError::Io { action: "look at", path: entry.path(), source }),
+            Err(source) => return Err(MaintenanceError::Io { action: "look at", path: entry.path(), source }),
         };
         if metadata.is_file() {
             let age = metadata.modified().ok().and_then(|changed| now.duration_since(changed).ok());
@@ -453,8 +501,8 @@ fn list_tier(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
     Ok(files)
 }
 
-/// Deletes a file for good, as it may have erased rows; one that is not there is deleted.
-pub(super) fn remove(path: &Path) -> Result<(), MoverError> {
-    let failed = |source| MoverError::Io { action: "delete", path: path.to_owned(), source };
-    remove_for_good(path, std::fs::remove_file).map_err(failed)
+/// Deletes a file and syncs its directory, because the file may contain erased rows. A missing file is not an error.
+pub(super) fn remove_file_durably(path: &Path) -> Result<(), MaintenanceError> {
+    let failed = |source| MaintenanceError::Io { action: "delete", path: path.to_owned(), source };
+    remove_durable(path, std::fs::remove_file).map_err(failed)
 }

@@ -1,44 +1,44 @@
-//! Work that may be asked for once more while it is being done.
+//! A dirty flag that does not lose requests made while the work is running.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// Whether something is to be done. What was asked for while it was being done is still to be done afterwards: a mark that is
-/// taken away at the end would take that with it.
+/// Tracks whether work is pending. Uses two counters, because clearing a boolean after the work would drop requests
+/// made during it.
 #[derive(Debug, Default)]
-pub(super) struct Due {
-    asked: AtomicU64,
-    done: AtomicU64,
+pub(super) struct DirtyFlag {
+    requested: AtomicU64,
+    completed: AtomicU64,
 }
 
-/// The requests that were there when somebody began.
+/// Snapshot of the request counter, taken when the work starts.
 #[must_use = "the work stays due until its end is told"]
-pub(super) struct Begun(u64);
+pub(super) struct DirtyFlagTicket(u64);
 
-impl Due {
-    /// Due from the beginning, or not before somebody asks.
-    pub fn new(is_due: bool) -> Self {
-        Self { asked: AtomicU64::new(is_due.into()), done: AtomicU64::new(0) }
+impl DirtyFlag {
+    /// Creates a flag that is initially set or clear.
+    pub(crate) fn new(is_set: bool) -> Self {
+        Self { requested: AtomicU64::new(is_set.into()), completed: AtomicU64::new(0) }
     }
 
-    pub fn ask(&self) {
-        self.asked.fetch_add(1, SeqCst);
+    pub(crate) fn set(&self) {
+        self.requested.fetch_add(1, SeqCst);
     }
 
-    pub fn is_due(&self) -> bool {
-        // In this order: what is asked for in between only makes it due.
-        let done = self.done.load(SeqCst);
-        self.asked.load(SeqCst) > done
+    pub(crate) fn is_set(&self) -> bool {
+        // Load `completed` first: a request between the two loads can then only make the result true.
+        let completed = self.completed.load(SeqCst);
+        self.requested.load(SeqCst) > completed
     }
 
-    /// To be called before the work begins.
-    pub fn begin(&self) -> Begun {
-        Begun(self.asked.load(SeqCst))
+    /// Returns a ticket for the requests so far. Call this before starting the work.
+    pub(crate) fn begin_work(&self) -> DirtyFlagTicket {
+        DirtyFlagTicket(self.requested.load(SeqCst))
     }
 
-    /// What was asked for before it was `begun` is done.
-    pub fn end(&self, begun: &Begun) {
-        self.done.fetch_max(begun.0, SeqCst);
+    /// Marks the requests covered by `ticket` as done.
+    pub(crate) fn complete(&self, ticket: &DirtyFlagTicket) {
+        self.completed.fetch_max(ticket.0, SeqCst);
     }
 }
 
@@ -47,20 +47,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_meanwhile_stays_due() {
-        let due = Due::new(true);
-        assert!(due.is_due());
-        let begun = due.begin();
-        due.ask();
-        due.end(&begun);
-        assert!(due.is_due(), "it was asked for after the work had begun");
-        let (early, late) = (due.begin(), due.begin());
-        due.end(&late);
-        due.end(&early);
-        assert!(!due.is_due());
-        let fresh = Due::new(false);
-        assert!(!fresh.is_due());
-        fresh.ask();
-        assert!(fresh.is_due());
+    fn request_during_work_keeps_flag_set() {
+        let flag = DirtyFlag::new(true);
+        assert!(flag.is_set());
+        let ticket = flag.begin_work();
+        flag.set();
+        flag.complete(&ticket);
+        assert!(flag.is_set(), "it was asked for after the work had begun");
+        let (early, late) = (flag.begin_work(), flag.begin_work());
+        flag.complete(&late);
+        flag.complete(&early);
+        assert!(!flag.is_set());
+        let fresh = DirtyFlag::new(false);
+        assert!(!fresh.is_set());
+        fresh.set();
+        assert!(fresh.is_set());
     }
 }

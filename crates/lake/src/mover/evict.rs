@@ -1,4 +1,4 @@
-//! What is not kept here any more: files of the local tier that the table has elsewhere.
+//! Evicts published files from the local tier.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -6,59 +6,65 @@ use std::time::Duration;
 
 use streamcast_sys::telemetry::now_us;
 
-use super::error::MoverError;
+use super::error::MaintenanceError;
 use super::recall;
-use super::shared::Shared;
-use super::stream::Moved;
-use crate::catalog::SealedFile;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
+use crate::catalog::CatalogFile;
 
-/// How long a file that left the local tier stays for replays that are about to open it.
-pub(super) const LOCAL_GRACE: Duration = Duration::from_secs(60);
+/// Delay before an evicted or replaced local file is deleted, for replays that are about to open it.
+pub(super) const LOCAL_DELETE_DELAY: Duration = Duration::from_secs(60);
 
-/// Lets go of local copies beyond the bounds of the settings, the oldest first.
-pub(super) async fn evict_by_policy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
-    // Deleting the table's own files would free nothing, and a table that is away cannot be asked whether it has them.
+/// Evicts the oldest local copies that exceed `local_max_bytes` or `local_retention`.
+pub(super) async fn evict_by_policy(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<usize, MaintenanceError> {
+    // Evicting from a local table frees no space, and an unreachable table cannot confirm that it has the files.
     if stream.is_local() || !stream.reachable.load(Relaxed) {
         return Ok(0);
     }
-    // A merge that is under way reads them.
-    let Ok(_rewriting) = stream.rewriting.try_lock() else { return Ok(0) };
+    // Skip eviction while a compaction may be reading these files.
+    let Ok(_rewriting) = stream.rewrite_lock.try_lock() else { return Ok(0) };
     let settings = &stream.settings;
     let oldest_us = settings.local_retention.map(|kept| now_us() - kept.as_micros() as i64);
-    evict(shared, stream, |files| leaving(files, settings.local_max_bytes, oldest_us)).await
+    evict(context, stream, |files| select_evictions(files, settings.local_max_bytes, oldest_us)).await
 }
 
-/// Takes everything that is published out of the local tier, whatever the settings say.
-pub(super) async fn evict_all(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
-    let _rewriting = stream.rewriting.lock().await;
-    evict(shared, stream, |files| leaving(files, None, Some(i64::MAX))).await
+/// Evicts all published files from the local tier, regardless of the configured limits.
+pub(super) async fn evict_all(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<usize, MaintenanceError> {
+    let _rewriting = stream.rewrite_lock.lock().await;
+    evict(context, stream, |files| select_evictions(files, None, Some(i64::MAX))).await
 }
 
-/// Lets go of the files whose starts `choose` gives, once the table is known to have them.
+/// Evicts the files whose start offsets `choose` returns, after verifying that the table has them.
 async fn evict(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    choose: impl Fn(&[Arc<SealedFile>]) -> Vec<i64>,
-) -> Result<usize, MoverError> {
-    let mut starts = choose(&stream.view(&shared.catalog)?.files);
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    choose: impl Fn(&[Arc<CatalogFile>]) -> Vec<i64>,
+) -> Result<usize, MaintenanceError> {
+    let mut starts = choose(&stream.view(&context.catalog)?.files);
     let Some(last) = starts.last() else { return Ok(0) };
-    recall::confirm(shared, stream, *last).await?;
-    // Some may wait to be published again.
-    let still = choose(&stream.view(&shared.catalog)?.files);
+    recall::verify_uploaded(context, stream, *last).await?;
+    // Select again: the verification may have marked some files as unpublished.
+    let still = choose(&stream.view(&context.catalog)?.files);
     starts.retain(|start| still.binary_search(start).is_ok());
-    shared.catalog.leave_local(stream.log, &starts, due_us(LOCAL_GRACE))?;
+    context.catalog.evict_local(stream.log, &starts, deadline_us(LOCAL_DELETE_DELAY))?;
     Ok(starts.len())
 }
 
-/// The files at the front that leave: the local tier is always the end of the log.
-fn leaving(files: &[Arc<SealedFile>], max_bytes: Option<u64>, oldest_us: Option<i64>) -> Vec<i64> {
+/// Returns the start offsets of the oldest files to evict. The local tier always remains a suffix of the log.
+fn select_evictions(files: &[Arc<CatalogFile>], max_bytes: Option<u64>, oldest_us: Option<i64>) -> Vec<i64> {
     let local = || files.iter().filter(|file| file.local);
     let mut bytes: u64 = local().map(|file| file.size_bytes).sum();
     let mut starts = Vec::new();
     for file in local() {
-        let too_much = max_bytes.is_some_and(|max_bytes| bytes > max_bytes);
+        let over_size_limit = max_bytes.is_some_and(|max_bytes| bytes > max_bytes);
         let too_old = oldest_us.is_some_and(|oldest_us| file.ts_us.1 < oldest_us);
-        if !(too_much || too_old) || !file.published {
+        if !(over_size_limit || too_old) || !file.published {
             break;
         }
         bytes -= file.size_bytes;
@@ -67,18 +73,18 @@ fn leaving(files: &[Arc<SealedFile>], max_bytes: Option<u64>, oldest_us: Option<
     starts
 }
 
-/// The time in microseconds that is `grace` from now.
-pub(super) fn due_us(grace: Duration) -> i64 {
+/// Returns the Unix time in microseconds that is `grace` from now.
+pub(super) fn deadline_us(grace: Duration) -> i64 {
     now_us().saturating_add(i64::try_from(grace.as_micros()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::Tier;
+    use crate::catalog::FileOrigin;
 
-    fn file(start: i64, published: bool) -> Arc<SealedFile> {
-        Arc::new(SealedFile {
+    fn file(start: i64, published: bool) -> Arc<CatalogFile> {
+        Arc::new(CatalogFile {
             start,
             end: start + 10,
             rows: 10,
@@ -88,19 +94,19 @@ mod tests {
             path: None,
             local: true,
             published,
-            tier: Tier::Sealed,
+            tier: FileOrigin::Sealed,
             created_us: 0,
         })
     }
 
     #[test]
-    fn the_oldest_files_leave_and_none_that_is_only_here() {
+    fn evicts_oldest_files_up_to_first_unpublished() {
         let files = [file(1, true), file(11, true), file(21, false), file(31, true)];
-        assert_eq!(leaving(&files, None, None), [0; 0]);
-        assert_eq!(leaving(&files, Some(400), None), [0; 0]);
-        assert_eq!(leaving(&files, Some(399), None), [1]);
-        assert_eq!(leaving(&files, Some(0), None), [1, 11]);
-        assert_eq!(leaving(&files, None, Some(11)), [1]);
-        assert_eq!(leaving(&files, None, Some(i64::MAX)), [1, 11]);
+        assert_eq!(select_evictions(&files, None, None), [0; 0]);
+        assert_eq!(select_evictions(&files, Some(400), None), [0; 0]);
+        assert_eq!(select_evictions(&files, Some(399), None), [1]);
+        assert_eq!(select_evictions(&files, Some(0), None), [1, 11]);
+        assert_eq!(select_evictions(&files, None, Some(11)), [1]);
+        assert_eq!(select_evictions(&files, None, Some(i64::MAX)), [1, 11]);
     }
 }

@@ -1,5 +1,4 @@
-//! Logs that are over, as far as purging needs them: their files come into the catalog if they are not there, and what
-//! the manifest says of them follows the files.
+//! Opens finished logs for purging: loads their files into the catalog and keeps their manifest statistics in sync.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,105 +7,125 @@ use streamcast_proto::schema::Schema;
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::disk::may_exist;
 use streamcast_sys::telemetry::{StreamCounters, now_us};
-use streamcast_table::table::Table;
+use streamcast_table::table::IcebergTable;
 
-use super::error::MoverError;
-use super::shared::Shared;
-use super::stream::{LakeStream, Moved};
-use crate::catalog::{NewFile, Tier};
-use crate::documents::{Document, Documents, SealedLog, local_path};
+use super::error::MaintenanceError;
+use super::shared::MaintenanceContext;
+use super::stream::{MaintainedStream, StreamRegistration};
+use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::documents::{MetadataStore, SealedLog, StreamMetadata, file_uri_to_path};
 use crate::life;
 
-/// What there is of a stream besides its current log.
+/// A stream's finished logs and retention state, as a purge needs them.
 #[derive(Default)]
-pub(super) struct Finished {
-    /// The logs that are over and may have files with rows that erasures took.
-    pub logs: Vec<Arc<Moved>>,
-    /// Whether the stream's last log is over as well.
+pub(super) struct FinishedLogs {
+    /// Finished logs whose files may contain erased rows.
+    pub logs: Vec<Arc<MaintainedStream>>,
+    /// Whether the stream is retired, so its last log is finished too.
     pub is_retired: bool,
-    /// Whether retention has dropped logs or files that are still there.
-    pub has_dropped: bool,
-    /// The offset below which retention is deleting files, if it is.
-    pub cut_below: Option<i64>,
-    /// Why not all logs are known, if the document stands in for one that is away, or files have outlasted their table.
-    pub untold: Option<MoverError>,
+    /// Whether retention has expired logs or files that are not deleted yet.
+    pub has_pending_deletion: bool,
+    /// Offset below which retention is currently deleting files.
+    pub deleting_below: Option<i64>,
+    /// Set if `logs` is incomplete, because the metadata omits a cataloged log or data files remain without their
+    /// table.
+    pub incomplete: Option<MaintenanceError>,
 }
 
-/// What is over of a stream, but for logs that are purged of what erasures up to `newest` took.
-pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64) -> Result<Finished, MoverError> {
-    let documents = Documents::new(&shared.root, &stream.name, None);
-    let mut current = documents.current().await.map_err(MoverError::documents)?;
+/// Opens the stream's finished logs, except those already purged through the erasure at `newest`.
+pub(super) async fn find_unpurged(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    newest: i64,
+) -> Result<FinishedLogs, MaintenanceError> {
+    let metadata_store = MetadataStore::new(&context.root, &stream.name, None);
+    let mut current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     let mut _rewriting = None;
-    // Whoever holds it may be waiting for a bucket, which an erasure needs for nothing else where no log is over.
-    if current.as_ref().is_some_and(|current| !current.document.sealed_logs.is_empty()) {
-        // One at a time: whoever finds files that the catalog does not have adds them.
-        _rewriting = Some(stream.rewriting.lock().await);
-        // Retention may have dropped logs meanwhile.
-        current = documents.current().await.map_err(MoverError::documents)?;
+    // Take the lock only if there are finished logs, because its holder may be waiting for a bucket.
+    if current.as_ref().is_some_and(|current| !current.metadata.sealed_logs.is_empty()) {
+        // The lock keeps two callers from adding the same files to the catalog.
+        _rewriting = Some(stream.rewrite_lock.lock().await);
+        // Read the metadata again: retention may have dropped logs while waiting for the lock.
+        current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     }
-    let Some(document) = current.map(|current| current.document) else {
-        // The first log has the name of its stream.
+    let Some(metadata) = current.map(|current| current.metadata) else {
+        // The first log is named after the stream, so this stream has no finished logs.
         if stream.log_name == stream.name {
-            return Ok(Finished::default());
+            return Ok(FinishedLogs::default());
         }
-        return Err(MoverError::documents("they are gone, and nothing else tells of its earlier logs; put them back"));
+        return Err(MaintenanceError::metadata(
+            "they are gone, and nothing else tells of its earlier logs; put them back",
+        ));
     };
-    let (mut logs, mut outlasted) = (Vec::new(), None);
-    for log in &document.sealed_logs {
-        if !is_purged(shared, &stream.name, &log.name, newest)? {
-            match finished(shared, stream, log).await {
-                // It keeps no erased rows in other logs.
-                Err(error @ MoverError::Outlasted { .. }) => outlasted = Some(error),
+    let (mut logs, mut orphaned) = (Vec::new(), None);
+    for log in &metadata.sealed_logs {
+        if !is_purged(context, &stream.name, &log.name, newest)? {
+            match open_finished_log(context, stream, log).await {
+                // A log without a table must not block purging of the other logs.
+                Err(error @ MaintenanceError::FilesWithoutTable { .. }) => orphaned = Some(error),
                 found => logs.push(found?),
             }
         }
     }
-    let untold = untold(shared, stream, &document).or(outlasted);
-    // Files that are being deleted leave the catalog before they leave the table.
-    let cut_below = document.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
-    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty()) || cut_below.is_some();
-    Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped, cut_below, untold })
+    let incomplete = check_unlisted_logs(context, stream, &metadata).or(orphaned);
+    // Retention removes files from the catalog before it removes them from the table.
+    let deleting_below =
+        metadata.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
+    let has_pending_deletion =
+        metadata.pending.is_some_and(|pending| !pending.dropped.is_empty()) || deleting_below.is_some();
+    Ok(FinishedLogs {
+        logs,
+        is_retired: metadata.retirement.is_some(),
+        has_pending_deletion,
+        deleting_below,
+        incomplete,
+    })
 }
 
-/// Tells of a log with files that the catalog has and the document lacks, unless its table was deleted.
-fn untold(shared: &Shared, stream: &Moved, document: &Document) -> Option<MoverError> {
-    let log = shared.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
+/// Returns an error for a cataloged log with files that the metadata does not list, unless its table was deleted.
+fn check_unlisted_logs(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    metadata: &StreamMetadata,
+) -> Option<MaintenanceError> {
+    let log = context.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
         !log.files.is_empty()
-            && document.tables().all(|(_, name)| name != log.name)
-            && local_path(&log.location).is_none_or(|table| may_exist(&table))
+            && metadata.tables().all(|(_, name)| name != log.name)
+            && file_uri_to_path(&log.location).is_none_or(|table| may_exist(&table))
     })?;
     let (name, table) = (&log.name, &log.location);
-    Some(MoverError::documents(format!(
+    Some(MaintenanceError::metadata(format!(
         "they do not tell of its log {name:?}; put the earlier ones back. Only if they are lost, delete {table}"
     )))
 }
 
-fn is_purged(shared: &Shared, stream: &str, log: &str, newest: i64) -> Result<bool, MoverError> {
-    let Ok(known) = shared.catalog.find(stream, log) else { return Ok(false) };
-    let rewritten = shared.catalog.rewritten_through(known.id)?.is_some_and(|through| through >= newest);
-    Ok(rewritten && shared.catalog.first_condemned(known.id)?.is_none())
+fn is_purged(context: &MaintenanceContext, stream: &str, log: &str, newest: i64) -> Result<bool, MaintenanceError> {
+    let Ok(known) = context.catalog.find(stream, log) else { return Ok(false) };
+    let rewritten = context.catalog.rewritten_through(known.id)?.is_some_and(|through| through >= newest);
+    Ok(rewritten && context.catalog.oldest_condemned_marker(known.id)?.is_none())
 }
 
-/// A log that is over as one whose files can be changed. The caller holds `rewriting` of the stream.
-pub(super) async fn finished(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Builds the maintenance state of a finished log, so that its files can be rewritten. The caller holds the stream's
+/// `rewrite_lock`.
+pub(super) async fn open_finished_log(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     log: &SealedLog,
-) -> Result<Arc<Moved>, MoverError> {
+) -> Result<Arc<MaintainedStream>, MaintenanceError> {
     let published = log.published.as_deref().unwrap_or_default();
-    let table = Table::open_own(&shared.store, &log.table(), stream.owner.as_ref()).await?;
+    let table = IcebergTable::open_for_write(&context.store, &log.table(), stream.owner.as_ref()).await?;
     let files = match table {
         Some(mut table) => table.files().await?,
-        None if shared.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
-        // After a restore only the table tells of them, and a filter would pass them over.
-        None => match super::purge::data_files(shared, &log.table()).await?.pop() {
-            Some(uri) => return Err(MoverError::Outlasted { location: log.table(), uri }),
+        None if context.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
+        // After a restore only the table lists these files, so an erasure by filter would silently miss them.
+        None => match super::purge::list_table_data(context, &log.table()).await?.pop() {
+            Some(uri) => return Err(MaintenanceError::FilesWithoutTable { location: log.table(), uri }),
             None => Vec::new(),
         },
     };
-    // Retention may have cut off the first rows of a file that the others keep in the table.
+    // The first file can start below the retention floor, because retention deletes only whole files.
     let start_offset = files.first().map_or(log.start_offset, |file| file.start.min(log.start_offset));
-    let schema = Schema::compile(&log.schema, true).map_err(MoverError::documents)?;
+    let schema = Schema::compile(&log.schema, true).map_err(MaintenanceError::metadata)?;
     let record = StreamRecord {
         id: stream.id,
         name: stream.name.clone(),
@@ -120,9 +139,9 @@ pub(super) async fn finished(
         end_offset: log.end_offset,
         created_us: 0,
     };
-    let moved = Arc::new(Moved::new(
-        shared,
-        &LakeStream {
+    let state = Arc::new(MaintainedStream::new(
+        context,
+        &StreamRegistration {
             record: &record,
             schema: &schema,
             published,
@@ -132,26 +151,32 @@ pub(super) async fn finished(
             counters: Arc::new(StreamCounters::new(&stream.name, true, Some(log.end_offset))),
         },
     )?);
-    // It takes no rows, and the table of the last log tells of an older copy.
-    moved.note_compared();
-    moved.stopped.store(stream.stopped.load(Relaxed), Relaxed);
-    let known = moved.view(&shared.catalog)?;
+    // A finished log needs no staleness check: it accepts no rows, and the live log's table is checked.
+    state.mark_verified();
+    state.stopped.store(stream.stopped.load(Relaxed), Relaxed);
+    let known = state.view(&context.catalog)?;
     let files = files.into_iter().filter(|file| file.start >= known.sealed_end);
-    let new: Vec<NewFile> =
-        files.map(|file| NewFile { file, path: None, tier: Tier::Ingested, local: false, published: true }).collect();
+    let new: Vec<NewCatalogFile> = files
+        .map(|file| NewCatalogFile { file, path: None, tier: FileOrigin::Ingested, local: false, published: true })
+        .collect();
     if !new.is_empty() {
-        shared.catalog.append(moved.log, &new)?;
+        context.catalog.append(state.log, &new)?;
     }
-    Ok(moved)
+    Ok(state)
 }
 
-/// The table of a log that is over is going to have fewer rows than its manifest says, and readers would take it for
-/// short.
-pub(super) async fn before(shared: &Arc<Shared>, log: &Moved) -> Result<(), MoverError> {
-    life::forget_count(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
+/// Clears a finished log's row count in the manifest before a purge, so readers do not report missing rows.
+pub(super) async fn before_purge(
+    context: &Arc<MaintenanceContext>,
+    log: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    life::clear_row_count(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::metadata)
 }
 
-/// The manifest says of a log that is over what its files say now.
-pub(super) async fn after(shared: &Arc<Shared>, log: &Moved) -> Result<(), MoverError> {
-    life::count_anew(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
+/// Recomputes a finished log's manifest statistics after a purge.
+pub(super) async fn after_purge(
+    context: &Arc<MaintenanceContext>,
+    log: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    life::refresh_log_statistics(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::metadata)
 }

@@ -1,64 +1,71 @@
-//! Gathering: sealed files that wait for the table become one file before it is told of them.
+//! Pre-publish compaction: merges sealed files before they are committed to the Iceberg table.
 //!
-//! What a table has replaced stays as long as readers may be using it, and every change of a table is a version. A busy
-//! stream seals many files between two commits: gathered, it leaves as many files behind as it makes commits, however
-//! many rows there are. No table has ever had the parts, so they go as soon as no replay can be about to open them. A
-//! crash in between leaves a noted file, which the next start deletes, or the gathered one.
+//! A busy stream seals many files between two commits, and files replaced in a table remain until their snapshots
+//! expire. Merging first leaves about one file per commit, and the inputs can be deleted after a short delay because no
+//! snapshot references them. A crash leaves either the merged file or a write intent that the next startup cleans up.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use tokio::time::{Instant, timeout_at};
 
-use super::compact::write;
-use super::error::MoverError;
-use super::evict::{LOCAL_GRACE, due_us};
+use super::compact::write_merged;
+use super::error::MaintenanceError;
+use super::evict::{LOCAL_DELETE_DELAY, deadline_us};
 use super::plan::MAX_INPUTS;
-use super::seal::view_numbers;
-use super::shared::Shared;
-use super::stream::Moved;
-use crate::catalog::{SealedFile, Tier};
+use super::seal::view_metrics;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
+use crate::catalog::{CatalogFile, FileOrigin};
 
-/// Merges sealed files that wait with their neighbours that wait, each row once. Returns how many files were merged. It begins
-/// no further merge after `publish_every`, or while a sender waits for the table: where files are sealed faster than they are
-/// gathered, that would never get any.
-pub(super) async fn gather(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
-    // Nothing is published meanwhile, so that no part gets into the table.
+/// Merges runs of adjacent unpublished files and returns the number of inputs. Starts no further merge after
+/// `publish_every` or while a client waits for publication, so fast sealing cannot starve publishing.
+pub(super) async fn compact_unpublished(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<usize, MaintenanceError> {
+    // Hold the table lock, so no input is published during the merge.
     let _table = stream.table.lock().await;
-    let mut gathered = 0;
-    let until = Instant::now() + stream.settings.publish_every;
-    let has_time = || Instant::now() < until && stream.acknowledging.try_lock().is_ok();
-    while !stream.stopped.load(Relaxed) && (gathered == 0 || has_time()) {
-        let view = stream.view(&shared.catalog)?;
-        let told_end = stream.told_end.load(Relaxed);
-        let Some(run) = next_run(&view.files, told_end, stream.settings.target_compact_bytes) else { break };
+    let mut merged = 0;
+    let deadline = Instant::now() + stream.settings.publish_every;
+    let has_time = || Instant::now() < deadline && stream.awaited_flush_lock.try_lock().is_ok();
+    while !stream.stopped.load(Relaxed) && (merged == 0 || has_time()) {
+        let view = stream.view(&context.catalog)?;
+        let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
+        let Some(run) = next_run(&view.files, commit_attempted_end, stream.settings.target_compact_bytes) else {
+            break;
+        };
         let inputs = &view.files[run];
-        let Ok(Ok(_permit)) = timeout_at(until, shared.gathers.acquire()).await else { break };
-        let new = write(shared, stream, &view, inputs).await?;
+        let Ok(Ok(_permit)) = timeout_at(deadline, context.pre_publish_permits.acquire()).await else { break };
+        let new = write_merged(context, stream, &view, inputs).await?;
         let range = (new.file.start, new.file.end);
-        let after = shared.catalog.replace(stream.log, range, &[new], due_us(LOCAL_GRACE))?;
-        step("gather: the catalog has the file");
-        stream.counters.lake.saw(&view_numbers(&after));
+        let after = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
+        failpoint("gather: the catalog has the file");
+        stream.counters.lake.update(&view_metrics(&after));
         stream.counters.lake.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
-        gathered += inputs.len();
+        merged += inputs.len();
     }
-    Ok(gathered)
+    Ok(merged)
 }
 
-/// The first neighbours to gather, by place. Files before `told_end` may be in the table, and what is merged already is
-/// left as it is.
-fn next_run(files: &[Arc<SealedFile>], told_end: i64, full_bytes: u64) -> Option<Range<usize>> {
-    let waits = |file: &SealedFile| {
-        !file.published && file.start >= told_end && file.tier == Tier::Sealed && file.local && file.path.is_some()
+/// Returns the index range of the first run to merge. Skips files below `commit_attempted_end`, which may be in the
+/// table, and files that were already merged.
+fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
+    let is_candidate = |file: &CatalogFile| {
+        !file.published
+            && file.start >= commit_attempted_end
+            && file.tier == FileOrigin::Sealed
+            && file.local
+            && file.path.is_some()
     };
     let mut start = 0;
     while start < files.len() {
         let mut bytes = 0;
-        let fits = |file: &&Arc<SealedFile>| {
+        let fits = |file: &&Arc<CatalogFile>| {
             bytes += file.size_bytes;
-            waits(file) && bytes <= full_bytes
+            is_candidate(file) && bytes <= full_bytes
         };
         let length = files[start..].iter().take(MAX_INPUTS).take_while(fits).count();
         if length > 1 {
@@ -73,8 +80,8 @@ fn next_run(files: &[Arc<SealedFile>], told_end: i64, full_bytes: u64) -> Option
 mod tests {
     use super::*;
 
-    fn file(start: i64, tier: Tier, published: bool) -> Arc<SealedFile> {
-        Arc::new(SealedFile {
+    fn file(start: i64, origin: FileOrigin, published: bool) -> Arc<CatalogFile> {
+        Arc::new(CatalogFile {
             start,
             end: start + 10,
             rows: 10,
@@ -84,22 +91,22 @@ mod tests {
             path: Some(std::path::PathBuf::new()),
             local: true,
             published,
-            tier,
+            tier: origin,
             created_us: 0,
         })
     }
 
     #[test]
-    fn neighbours_that_wait_are_gathered_once() {
-        let mut files: Vec<_> = (0..4).map(|at| file(at * 10, Tier::Sealed, at == 0)).collect();
+    fn adjacent_unpublished_files_are_merged_once() {
+        let mut files: Vec<_> = (0..4).map(|at| file(at * 10, FileOrigin::Sealed, at == 0)).collect();
         assert_eq!(next_run(&files, 0, 10_000), Some(1..4));
-        // The table may have been told of the first of them.
+        // The first unpublished file may already be in the table.
         assert_eq!(next_run(&files, 20, 10_000), Some(2..4));
         assert_eq!(next_run(&files, 30, 10_000), None);
         assert_eq!(next_run(&files, 0, 200), Some(1..3));
-        files[2] = file(20, Tier::Compacted, false);
+        files[2] = file(20, FileOrigin::Compacted, false);
         assert_eq!(next_run(&files, 0, 10_000), None);
-        files.extend((4..200).map(|at| file(at * 10, Tier::Sealed, false)));
+        files.extend((4..200).map(|at| file(at * 10, FileOrigin::Sealed, false)));
         assert_eq!(next_run(&files, 0, 1 << 20), Some(3..3 + MAX_INPUTS));
     }
 }

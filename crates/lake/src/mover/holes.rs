@@ -1,5 +1,5 @@
-//! Documents of a stream beside its tables: those that a start has left to be written there, and that of holes, which follows the
-//! journal, so that a stream that is restored knows what was erased.
+//! Keeps the metadata copy and `holes.json` next to the tables up to date, so that a restore sees all logs and
+//! erasures.
 
 use std::sync::Arc;
 
@@ -7,79 +7,93 @@ use futures_util::future::OptionFuture;
 use streamcast_sys::telemetry::now_us;
 use streamcast_table::table::TableError;
 
-use super::error::MoverError;
-use super::repair::{Asks, repair};
-use super::shared::{Shared, blocking};
-use super::stream::Moved;
+use super::error::MaintenanceError;
+use super::repair::{IntentRecoveryMode, recover_intents};
+use super::shared::{MaintenanceContext, run_blocking};
+use super::stream::MaintainedStream;
 use crate::boxed::boxed;
-use crate::documents::Holes;
-use crate::life::mark_finished;
+use crate::documents::HolesFile;
+use crate::life::mark_finished_table;
 
-/// Writes what the copy lacks of the data root's documents, settles what a crash left in a bucket, and marks finished tables: once
-/// after a start, which does not wait for a bucket.
-pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    if !stream.documents_due.is_due() {
+/// If the metadata is flagged dirty: syncs the metadata copy, recovers write intents in the bucket and marks finished
+/// tables. Startup defers this work so that it does not wait for a bucket.
+pub(super) async fn sync_metadata(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if !stream.metadata_dirty.is_set() {
         return Ok(());
     }
-    let begun = stream.documents_due.begin();
-    // Retention, which commits documents, holds it as well.
-    let _rewriting = stream.rewriting.lock().await;
-    match complete_copy(shared, stream).await {
-        // Without a copy only the mark on the table was due, which is left to the data root that has taken that.
-        Err(MoverError::Table(TableError::Owned { .. })) if !stream.has_copy => {
-            stream.documents_due.end(&begun);
+    let ticket = stream.metadata_dirty.begin_work();
+    // Exclude retention, which also commits metadata under this lock.
+    let _rewriting = stream.rewrite_lock.lock().await;
+    match sync_copy(context, stream).await {
+        // Without a metadata copy only the retired mark was pending, and that is now the new owner's job.
+        Err(MaintenanceError::Table(TableError::OwnerMismatch { .. })) if !stream.has_copy => {
+            stream.metadata_dirty.complete(&ticket);
             return Ok(());
         }
         completed => completed?,
     }
-    // On disk the start has done it.
+    // For a local table, intent recovery already ran when the stream was registered.
     if !stream.is_local() {
-        repair(shared, stream, Asks::Table).await?;
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
     }
-    if let Some(current) = shared.grounds().documents(&stream.name).current().await.map_err(MoverError::documents)? {
-        mark_finished(&shared.store, &current.document, now_us()).await.map_err(MoverError::documents)?;
+    if let Some(current) =
+        context.storage().metadata_store(&stream.name).current().await.map_err(MaintenanceError::metadata)?
+    {
+        mark_finished_table(&context.store, &current.metadata, now_us()).await.map_err(MaintenanceError::metadata)?;
     }
-    stream.documents_due.end(&begun);
+    stream.metadata_dirty.complete(&ticket);
     Ok(())
 }
 
-async fn complete_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    super::in_step::check_copy(shared, stream).await?;
-    let places = stream.bucket().map(|bucket| shared.places_of(bucket));
-    let _place = OptionFuture::from(places.as_ref().map(|places| places.completing.acquire())).await;
-    shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
+async fn sync_copy(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) -> Result<(), MaintenanceError> {
+    super::in_step::check_before_metadata_write(context, stream).await?;
+    let limits = stream.bucket().map(|bucket| context.bucket_limits(bucket));
+    let _permit = OptionFuture::from(limits.as_ref().map(|limits| limits.metadata_syncs.acquire())).await;
+    context.storage().metadata_store(&stream.name).sync_copies().await.map_err(MaintenanceError::metadata)
 }
 
-/// Has the copy of the documents name the log whose table is about to be made. A restore goes by that: it would not find the rows of the
-/// table.
-pub(super) async fn name_log(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    if stream.documents_due.is_due() { boxed(complete_copy(shared, stream)).await } else { Ok(()) }
+/// Syncs the metadata copy before a log's table is created. A restore reads the copy, and would miss the rows of a log
+/// it does not list.
+pub(super) async fn sync_copy_before_table(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if stream.metadata_dirty.is_set() { boxed(sync_copy(context, stream)).await } else { Ok(()) }
 }
 
-/// Has a copy on disk follow: a table that exists does not wait for one that cannot be written, so it may lack any change.
-pub(super) async fn follow_on_disk(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    if stream.has_copy && stream.is_local() { complete_copy(shared, stream).await } else { Ok(()) }
+/// Syncs a local metadata copy, which can miss any change because publishing continues when the copy cannot be written.
+pub(super) async fn sync_local_copy(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if stream.has_copy && stream.is_local() { sync_copy(context, stream).await } else { Ok(()) }
 }
 
-/// Publishes which offsets of a stream hold no rows, if that has changed.
-pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Writes `holes.json` if the journal has new holes or the file may be missing.
+pub(super) async fn publish_holes(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
     let id = stream.id;
     let mut published = stream.holes_published.lock().await;
-    let Some(last) = shared.read(|reader| Ok(reader.last_hole(id)?))? else { return Ok(()) };
-    if *published == last && !stream.holes_due.is_due() {
+    let Some(last) = context.read_journal(|reader| Ok(reader.last_hole(id)?))? else { return Ok(()) };
+    if *published == last && !stream.holes_dirty.is_set() {
         return Ok(());
     }
-    let begun = stream.holes_due.begin();
-    super::in_step::check_copy(shared, stream).await?;
-    let documents = shared.grounds().documents(&stream.name);
-    let Some(current) = documents.current().await.map_err(MoverError::documents)? else { return Ok(()) };
-    let worker = Arc::clone(shared);
-    let (holes, erasures) = blocking(move || worker.read(|reader| Ok(reader.holes(id)?))).await?;
-    let holes = Holes { stream_id: current.document.stream_id.clone(), holes, erasures };
-    documents.write_holes(&current.document, &holes).await.map_err(MoverError::documents)?;
+    let ticket = stream.holes_dirty.begin_work();
+    super::in_step::check_before_metadata_write(context, stream).await?;
+    let metadata_store = context.storage().metadata_store(&stream.name);
+    let Some(current) = metadata_store.current().await.map_err(MaintenanceError::metadata)? else { return Ok(()) };
+    let worker = Arc::clone(context);
+    let (holes, erasures) = run_blocking(move || worker.read_journal(|reader| Ok(reader.holes(id)?))).await?;
+    let holes = HolesFile { stream_id: current.metadata.stream_id.clone(), holes, erasures };
+    metadata_store.write_holes(&current.metadata, &holes).await.map_err(MaintenanceError::metadata)?;
     *published = last;
-    stream.holes_due.end(&begun);
-    if let Err(error) = follow_on_disk(shared, stream).await {
+    stream.holes_dirty.complete(&ticket);
+    if let Err(error) = sync_local_copy(context, stream).await {
         tracing::warn!(stream = stream.name, %error, "the copy of the documents beside the tables gets the holes later");
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
-//! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
+//! Consistency check of a stream's journal, catalog and table. Detects that one of them was deleted or restored from an
+//! older backup, before an offset is reused or a file is deleted as an orphan.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,86 +8,93 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{self, StreamRecord};
 use streamcast_sys::disk::{is_missing_or_empty, may_exist};
-use streamcast_table::store::{StoreError, absent, put_file_if_absent};
-use streamcast_table::table::{Table, TableError};
+use streamcast_table::store::{StoreError, is_missing_path, put_file_if_absent};
+use streamcast_table::table::{IcebergTable, TableError};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::clean::{list, recorded_here, remove};
-use super::error::MoverError;
-use super::later::later_file;
-use super::shared::{Shared, blocking};
-use super::stream::Moved;
-use crate::LakeError;
+use super::clean::{list_data_files, recorded_local_paths, remove_file_durably};
+use super::error::MaintenanceError;
+use super::later::find_newer_file;
+use super::shared::{MaintenanceContext, run_blocking};
+use super::stream::MaintainedStream;
+use crate::MetadataError;
 use crate::boxed::boxed;
 use crate::catalog::LogView;
-use crate::documents::{Current, Documents, Standing, lies_in, note_of};
+use crate::documents::{MetadataStaleness, MetadataStore, MetadataVersion, is_inside, stale_marker_path};
 
-/// How long the start of a data root that may be a copy waits for buckets, over all streams.
-const BUCKET_PATIENCE: Duration = Duration::from_secs(10);
+/// Total time, across all streams, that the startup of a possibly copied data root waits for buckets.
+const BUCKET_WAIT_BUDGET: Duration = Duration::from_secs(10);
 
-/// Streams that come into service later have as much again in every such span: a bucket that was silent once may answer now.
-const RENEWED_AFTER: Duration = Duration::from_secs(60);
+/// After startup the wait budget is renewed at this interval, since an unresponsive bucket may have recovered.
+const BUDGET_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long buckets were waited for to learn whether the data root is an older copy.
+/// Time spent waiting for buckets during staleness checks.
 #[derive(Default)]
-pub(super) struct Waited {
-    time: Duration,
+pub(super) struct BucketWaitBudget {
+    spent: Duration,
     since: Option<Instant>,
 }
 
-impl Waited {
-    /// How long the next one may be waited for.
-    fn left(&mut self, now: Instant, is_start: bool) -> Duration {
-        if self.since.is_none_or(|since| !is_start && now >= since + RENEWED_AFTER) {
-            *self = Self { time: Duration::ZERO, since: Some(now) };
+impl BucketWaitBudget {
+    /// Returns the time that the next check may wait.
+    fn remaining(&mut self, now: Instant, is_startup: bool) -> Duration {
+        if self.since.is_none_or(|since| !is_startup && now >= since + BUDGET_RENEWAL_INTERVAL) {
+            *self = Self { spent: Duration::ZERO, since: Some(now) };
         }
-        BUCKET_PATIENCE.saturating_sub(self.time)
+        BUCKET_WAIT_BUDGET.saturating_sub(self.spent)
     }
 }
 
-/// The catalog is neither ahead of the journal, nor has it forgotten files whose rows have left that.
-pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
-    let view = stream.view(&shared.catalog)?;
+/// Checks that the catalog is not ahead of the journal and has not lost files whose rows were evicted from the journal.
+pub(super) fn check_catalog(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    record: &StreamRecord,
+) -> Result<(), MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
     let (sealed_end, end) = (view.sealed_end, record.end_offset);
     if sealed_end > end {
-        // The next rows would count as sealed, and be deleted.
-        return Err(MoverError::Ahead { stream: stream.name.clone(), sealed_end, end });
+        // New rows would be below the sealed offset and be deleted from the journal.
+        return Err(MaintenanceError::CatalogAhead { stream: stream.name.clone(), sealed_end, end });
     }
     let from = sealed_end.max(record.floor.unwrap_or(i64::MIN));
     if from >= end {
         return Ok(());
     }
-    let (to, skipped) = shared.read(|reader| {
+    let (to, skipped) = context.read_journal(|reader| {
         let to = reader.first_offset(stream.id)?.unwrap_or(end).max(from);
         Ok((to, reader.skipped_between(stream.id, from, to)?))
     })?;
     if skipped == to.abs_diff(from) {
         return Ok(());
     }
-    let known = recorded_here(shared, stream)?;
-    let mut files = list(&stream.data)?.into_iter().map(|(path, _)| path);
+    let known = recorded_local_paths(context, stream)?;
+    let mut files = list_data_files(&stream.data_dir)?.into_iter().map(|(path, _)| path);
     if let Some(file) = files.find(|path| path.extension() == Some("parquet".as_ref()) && !known.contains(path)) {
-        return Err(MoverError::Forgotten { stream: stream.name.clone(), from, to, file });
+        return Err(MaintenanceError::CatalogBehind { stream: stream.name.clone(), from, to, file });
     }
-    // Nothing here has them; sealing says so, and the other streams are served. Their disk may come yet.
-    let _ = stream.forgotten.set(from..to);
+    // No local file has these rows; their volume may be mounted later. Sealing reports the gap, and startup continues.
+    let _ = stream.uncataloged_range.set(from..to);
     Ok(())
 }
 
-/// No file that would be taken for a leftover has offsets from `end` on.
-pub(super) fn check_left_over(shared: &Shared, stream: &Moved, end: i64) -> Result<(), MoverError> {
-    let later = later_file(&shared.catalog, Some(stream.log), &stream.data, &stream.layout, end)?;
-    later.map_or(Ok(()), |(file, issued)| Err(MoverError::Outlived { file, issued, end }))
+/// Checks that no uncataloged file has offsets at or above `end`. Such a file would otherwise be deleted as an orphan.
+pub(super) fn check_no_newer_files(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    end: i64,
+) -> Result<(), MaintenanceError> {
+    let later = find_newer_file(&context.catalog, Some(stream.log), &stream.data_dir, &stream.layout, end)?;
+    later.map_or(Ok(()), |(file, issued)| Err(MaintenanceError::FileAhead { file, issued, end }))
 }
 
-/// Tells of files that the catalog names and that are not there. The stream is served all the same: only whoever needs
-/// their rows is refused.
-pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
+/// Logs a warning if cataloged files are missing. The stream is still served; only reads of those rows fail.
+pub(super) fn warn_missing_files(context: &MaintenanceContext, stream: &MaintainedStream, view: &LogView) {
     let mut missing = view.files.iter().filter_map(|file| {
         let path = file.path.as_deref().filter(|path| matches!(path.try_exists(), Ok(false)))?;
-        // Of a disk that is away others tell.
-        shared.store.check_there(&file.uri).is_ok().then_some(path)
+        // Skip files on an unmounted volume; that is reported separately.
+        context.store.check_available(&file.uri).is_ok().then_some(path)
     });
     if let Some(first) = missing.next() {
         tracing::warn!(
@@ -100,129 +107,152 @@ pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
     }
 }
 
-/// Where a log ended when the data root was put back, if a broker has found its table ahead of that.
-pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Result<Option<i64>, MoverError> {
-    let path = note_of(root, stream, log);
+/// Reads the end offset from the log's stale marker, which exists if an earlier broker found the table ahead of the
+/// journal.
+pub(super) fn read_stale_marker(root: &Path, stream: &str, log: &str) -> Result<Option<i64>, MaintenanceError> {
+    let path = stale_marker_path(root, stream, log);
     match std::fs::read(&path) {
-        Ok(note) => Ok(String::from_utf8_lossy(&note).strip_suffix('\n').and_then(|end| end.parse().ok())),
-        Err(error) if absent(&error) => Ok(None),
-        // Without the end the data root would pass for the original, and the note would be deleted.
-        Err(source) => Err(MoverError::Io { action: "read", path, source }),
+        Ok(marker) => Ok(String::from_utf8_lossy(&marker).strip_suffix('\n').and_then(|end| end.parse().ok())),
+        Err(error) if is_missing_path(&error) => Ok(None),
+        // Do not ignore the error: without the offset the data root would pass the check and the marker would be
+        // deleted.
+        Err(source) => Err(MaintenanceError::Io { action: "read", path, source }),
     }
 }
 
-/// The data root is an older copy. Where it takes rows that is noted: they would count when the stream next comes into the lake.
-fn behind(shared: &Shared, stream: &Moved, issued: i64, end: i64) -> MoverError {
-    if shared.jobs.get().is_some() && !stream.is_compared() {
-        write_note(shared, stream, &format!("{end}\n"));
+/// Builds the error for a table that is ahead. A running broker also writes the stale marker, because rows accepted
+/// from now on could hide the gap from the next check.
+fn table_ahead_error(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    issued: i64,
+    end: i64,
+) -> MaintenanceError {
+    if context.jobs.get().is_some() && !stream.is_verified() {
+        write_stale_marker(context, stream, &format!("{end}\n"));
     }
-    MoverError::Behind { location: stream.location.clone(), issued, end }
+    MaintenanceError::TableAhead { location: stream.location.clone(), issued, end }
 }
 
-/// Notes that the data root is an older copy, unless that is noted, or the disk of the stream is away: the note would pass for that.
-fn write_note(shared: &Shared, stream: &Moved, text: &str) {
-    let note = note_of(&shared.root, &stream.name, &stream.log_name);
-    if !note.exists()
-        && !is_missing_or_empty(&shared.root.join(&stream.name))
-        && let Err(error) = put_file_if_absent(&note, text.as_bytes())
+/// Creates the stale marker unless it exists. Skipped if the stream's volume is unmounted, since the file would make
+/// the mount point look mounted.
+fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, text: &str) {
+    let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
+    if !marker.exists()
+        && !is_missing_or_empty(&context.root.join(&stream.name))
+        && let Err(error) = put_file_if_absent(&marker, text.as_bytes())
     {
         tracing::warn!(%error, stream = stream.name, "the next start may not know that the data root is an older copy");
     }
 }
 
-/// The table knows of no offset that is still to be given out, and of no end that the data root does not
-/// know of: a later log has the offsets behind that.
-pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Result<(), MoverError> {
-    let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.undisputed_end());
+/// Checks that the table records no offset the journal has yet to assign, and is not marked as retired while the log is
+/// live.
+pub(super) fn check_table_not_ahead(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    table: &IcebergTable,
+) -> Result<(), MaintenanceError> {
+    let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.trusted_end());
     if issued >= end {
-        return Err(behind(shared, stream, issued, end));
+        return Err(table_ahead_error(context, stream, issued, end));
     }
-    // One in the data root is put back together with it: there it is the documents that were lost, and `retire` mends them.
-    if table.retired().is_none() || lies_in(&stream.location, &shared.root, &stream.name) {
+    // A table inside the data root is restored with it, so a retired mark there means lost metadata, which `retire`
+    // repairs.
+    if table.retired().is_none() || is_inside(&stream.location, &context.root, &stream.name) {
         return Ok(());
     }
-    // A table is marked only after the document has said that its log is over.
-    match Documents::read_home(&shared.root, &stream.name).map_err(MoverError::documents)? {
-        Some(Current { document, .. })
-            if document.retirement.is_none() && document.live_log.name == stream.log_name =>
+    // The retired mark is written after the metadata commit, so a marked table with a live log means stale metadata.
+    match MetadataStore::read_local(&context.root, &stream.name).map_err(MaintenanceError::metadata)? {
+        Some(MetadataVersion { metadata, .. })
+            if metadata.retirement.is_none() && metadata.live_log.name == stream.log_name =>
         {
-            Err(MoverError::Ended { location: stream.location.clone() })
+            Err(MaintenanceError::LogEnded { location: stream.location.clone() })
         }
         _ => Ok(()),
     }
 }
 
-/// The same of whatever is at the place of the table, unless that has been compared; and no later stream of the name has the place. A
-/// table that is somebody else's by now is for publishing to tell of, unless this data root is a copy in the place of that one.
-pub(super) async fn compare(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    table: Option<&Table>,
-) -> Result<(), MoverError> {
-    if stream.is_compared() {
+/// Runs all staleness checks once: table, metadata versions, metadata copy and data files. A table with another owner
+/// is left for publishing to report, unless this data root is a backup copied over that owner's path.
+pub(super) async fn verify_not_stale(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    table: Option<&IcebergTable>,
+) -> Result<(), MaintenanceError> {
+    if stream.is_verified() {
         return Ok(());
     }
-    if let Some(Err(TableError::Owned { location, owner })) =
+    if let Some(Err(TableError::OwnerMismatch { location, owner })) =
         table.map(|table| table.check_owner(stream.owner.as_ref()))
     {
-        let is_backup = stream.may_be_copied && owner.was_at(&shared.root);
-        return if is_backup { Err(MoverError::Restored { location, at: owner.at }) } else { Ok(()) };
+        let is_backup = stream.may_be_copied && owner.was_at(&context.root);
+        return if is_backup { Err(MaintenanceError::RestoredOverDataRoot { location, at: owner.at }) } else { Ok(()) };
     }
-    table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
-    compare_versions(shared, stream, table).await?;
-    compare_documents(shared, stream).await?;
-    compare_files(shared, stream).await?;
-    let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
-    if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log)?.is_none()) {
-        // The table was set back as well, or a later backup has come. Without a table this may be the wrong bucket, so a note with
-        // an end is kept for the right one. An empty note only tells of a refusal, and the stream is served now.
-        remove(&note_of(root, name, log))?;
+    table.map_or(Ok(()), |table| check_table_not_ahead(context, stream, table))?;
+    check_local_versions(context, stream, table).await?;
+    check_metadata_copy(context, stream).await?;
+    check_table_directory(context, stream).await?;
+    let (root, name, log) = (&context.root, &stream.name, &stream.log_name);
+    if stale_marker_path(root, name, log).exists() && (table.is_some() || read_stale_marker(root, name, log)?.is_none())
+    {
+        // The check passed, so remove the marker. A marker with an offset is kept if no table was found, since this may
+        // be the wrong bucket.
+        remove_file_durably(&stale_marker_path(root, name, log))?;
     }
-    stream.note_compared();
+    stream.mark_verified();
     if stream.may_be_copied {
-        streamcast_journal::note_original_in_service(&shared.root, stream.id);
+        streamcast_journal::mark_not_stale_while_serving(&context.root, stream.id);
     }
     Ok(())
 }
 
-/// Where the documents have no copy, their later versions tell of a migration, if a backup was copied over the data root.
-async fn compare_versions(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
+/// For a stream without a metadata copy, checks the local versions for a migration that a backup copied over the data
+/// root has hidden.
+async fn check_local_versions(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    table: Option<&IcebergTable>,
+) -> Result<(), MaintenanceError> {
     if stream.has_copy {
         return Ok(());
     }
-    let documents = shared.grounds().documents(&stream.name);
+    let metadata_store = context.storage().metadata_store(&stream.name);
     let is_marked = table.is_some_and(|table| table.retired().is_some());
-    if documents.has_gone_on_at_home(&stream.log_name, is_marked).await.map_err(MoverError::documents)? {
-        return Err(MoverError::Ended { location: stream.location.clone() });
+    if metadata_store.has_newer_local_version(&stream.log_name, is_marked).await.map_err(MaintenanceError::metadata)? {
+        return Err(MaintenanceError::LogEnded { location: stream.location.clone() });
     }
     Ok(())
 }
 
-/// The table alone does not tell everything: retention may have deleted it since, or have been changed, and an erasure comes to it late.
-async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    if stream.is_copy_compared.load(Relaxed) {
+/// Compares the metadata with its copy. The table alone is not enough: retention may have deleted it or been changed,
+/// and erasures reach it late.
+async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
+    if stream.is_copy_verified.load(Relaxed) {
         return Ok(());
     }
-    let (documents, location) = (shared.grounds().documents(&stream.name), stream.location.clone());
-    let current = match documents.current().await {
+    let (metadata_store, location) = (context.storage().metadata_store(&stream.name), stream.location.clone());
+    let current = match metadata_store.current().await {
         Ok(Some(current)) => current,
-        // Otherwise the data root would count as the original from here on.
-        Err(error @ LakeError::Io { .. }) if stream.may_be_copied => return Err(MoverError::documents(error)),
+        // Fail on an I/O error, or a copied data root would be accepted as the original from now on.
+        Err(error @ MetadataError::Io { .. }) if stream.may_be_copied => return Err(MaintenanceError::metadata(error)),
         _ => return Ok(()),
     };
-    let end = stream.undisputed_end();
-    let standing = match documents.standing(&current, end).await {
-        // Rows are published without it, but a data root that may be old learns from nowhere else how long they are to be kept.
-        Err(LakeError::Io { .. }) if !stream.may_be_copied => Standing::Current,
-        standing => standing.map_err(MoverError::place)?,
+    let end = stream.trusted_end();
+    let staleness = match metadata_store.staleness(&current, end).await {
+        // Publishing does not need the copy, but a possibly stale data root has no other source for the current
+        // retention period.
+        Err(MetadataError::Io { .. }) if !stream.may_be_copied => MetadataStaleness::UpToDate,
+        staleness => staleness.map_err(MaintenanceError::from_location_check)?,
     };
-    match standing {
-        Standing::Erased(issued) => return Err(behind(shared, stream, issued, end)),
-        Standing::Ended => return Err(MoverError::Ended { location }),
-        // In the data root that wrote it, it is a change that failed, and is taken back.
-        Standing::Retained(window_us) if stream.may_be_copied => {
-            documents.take_retention(window_us).await.map_err(MoverError::documents)?;
-            let (was_us, is_us) = (current.document.retention, window_us);
+    match staleness {
+        MetadataStaleness::UnknownErasure(issued) => return Err(table_ahead_error(context, stream, issued, end)),
+        MetadataStaleness::LogEnded => return Err(MaintenanceError::LogEnded { location }),
+        // Only a copied data root adopts the copy's retention. In the original, the difference is a failed change that
+        // gets reverted.
+        MetadataStaleness::RetentionChanged(window_us) if stream.may_be_copied => {
+            metadata_store.adopt_retention(window_us).await.map_err(MaintenanceError::metadata)?;
+            let (was_us, is_us) = (current.metadata.retention, window_us);
             tracing::warn!(
                 stream = stream.name,
                 was_us,
@@ -230,135 +260,159 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
                 "its retention was changed since this data root was copied; the change holds"
             );
         }
-        Standing::Retained(_) | Standing::Current => {}
+        MetadataStaleness::RetentionChanged(_) | MetadataStaleness::UpToDate => {}
     }
-    stream.is_copy_compared.store(true, Relaxed);
+    stream.is_copy_verified.store(true, Relaxed);
     Ok(())
 }
 
-/// Rows are sealed into the directory of a table on disk before that knows of them. Such files tell only once the table is known to be
-/// nobody else's: they may be those of a data root that has restored the stream.
-async fn compare_files(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Checks a local table's directory for sealed files with newer offsets. Must run after the owner check, because such
+/// files could belong to a data root that restored the stream.
+async fn check_table_directory(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
     if !stream.is_local() {
         return Ok(());
     }
-    let (lake, worker, end) = (Arc::clone(shared), Arc::clone(stream), stream.undisputed_end());
-    let checked = blocking(move || check_left_over(&lake, &worker, end)).await;
-    // Another task was first, and the catalog does not know what was published and merged away since.
-    if stream.is_compared() {
+    let (lake, worker, end) = (Arc::clone(context), Arc::clone(stream), stream.trusted_end());
+    let checked = run_blocking(move || check_no_newer_files(&lake, &worker, end)).await;
+    // Ignore the result if another task finished the check first: files published and compacted since then look
+    // uncataloged.
+    if stream.is_verified() {
         return Ok(());
     }
     checked.inspect_err(|error| {
-        // As in `behind`. One that is only coming into the lake is refused, and takes no rows.
-        if error.is_of_older_copy() && shared.stream(stream.id).is_some() {
-            write_note(shared, stream, &format!("{end}\n"));
+        // Write the marker only for a registered stream. One that is still being registered is rejected and accepts no
+        // rows.
+        if error.is_stale_data_root() && context.stream(stream.id).is_some() {
+            write_stale_marker(context, stream, &format!("{end}\n"));
         }
     })
 }
 
-/// The place of the tables is still the stream's: another data root may have restored and deleted it while this one was running.
-pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+/// Checks that the table location still belongs to the stream. Another data root may have restored and deleted the
+/// stream while this broker was running.
+pub(super) async fn check_location_owner(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
     if !stream.has_copy {
         return Ok(());
     }
-    let (documents, is_local) = (shared.grounds().documents(&stream.name), stream.is_local());
+    let (metadata_store, is_local) = (context.storage().metadata_store(&stream.name), stream.is_local());
     let check = boxed(async move {
-        let Ok(Some(ours)) = documents.current().await else { return Ok(()) };
-        documents.check_place(&ours.document).await.map_err(MoverError::place)
+        let Ok(Some(ours)) = metadata_store.current().await else { return Ok(()) };
+        metadata_store.check_location_owner(&ours.metadata).await.map_err(MaintenanceError::from_location_check)
     });
-    // A directory that hangs keeps the thread that asks it.
-    if is_local { blocking(move || Handle::current().block_on(check)).await } else { check.await }
+    // Check a local directory on the blocking pool, because a hung mount blocks the calling thread.
+    if is_local { run_blocking(move || Handle::current().block_on(check)).await } else { check.await }
 }
 
-async fn look_and_compare(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let error = match Table::look(&shared.store, &stream.location).await {
-        Ok(table) => return compare(shared, stream, table.as_ref()).await,
+async fn open_and_verify(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    let error = match IcebergTable::open_for_read(&context.store, &stream.location).await {
+        Ok(table) => return verify_not_stale(context, stream, table.as_ref()).await,
         Err(error) => error,
     };
-    // The documents beside a damaged table tell what they can.
-    let is_in_reach = if stream.is_local() {
-        shared.store.check_there(&stream.location).is_ok()
+    // If the table is corrupt but its location is reachable, the metadata copy can still reveal a stale data root.
+    let is_reachable = if stream.is_local() {
+        context.store.check_available(&stream.location).is_ok()
     } else {
         !matches!(error, TableError::Store(_))
     };
-    if is_in_reach {
-        compare_documents(shared, stream).await?;
+    if is_reachable {
+        check_metadata_copy(context, stream).await?;
     }
     Err(error.into())
 }
 
-/// The same before the copy gets documents of this data root. A table that is damaged, or a disk that is away, is for publishing to tell of.
-/// Without a copy its own documents are those that a restore goes by, and are not changed once the tables are somebody else's.
-pub(super) async fn check_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Runs the staleness check before the metadata is written. A corrupt table or an unmounted volume is left for
+/// publishing to report. A stream without a metadata copy only needs to still own its table.
+pub(super) async fn check_before_metadata_write(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
     if !stream.has_copy {
-        return Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?);
+        return Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?);
     }
-    if stream.is_compared() {
+    if stream.is_verified() {
         return Ok(());
     }
-    match look_and_compare(shared, stream).await {
-        Err(MoverError::Table(error)) if stream.is_local() || !matches!(error, TableError::Store(_)) => Ok(()),
-        outcome => outcome,
+    match open_and_verify(context, stream).await {
+        Err(MaintenanceError::Table(error)) if stream.is_local() || !matches!(error, TableError::Store(_)) => Ok(()),
+        result => result,
     }
 }
 
-/// The same before the first row is taken. A bucket is asked only where the data root may be a copy, so that no other start waits
-/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read is for publishing to
-/// tell of.
-pub(super) async fn check_table_first(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Runs the staleness check before the stream accepts rows. Only a possibly copied data root waits for a bucket or
+/// requires the table volume to be mounted. An unreadable table is left for publishing to report.
+pub(super) async fn check_before_serving(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     record: &StreamRecord,
-) -> Result<(), MoverError> {
-    let note = note_of(&shared.root, &stream.name, &stream.log_name);
-    let was_found = may_exist(&note);
-    let may_be_copied = stream.may_be_copied || was_found;
-    let outcome = if stream.is_local() {
-        if may_be_copied && let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
-            return Err(MoverError::MayBeBehind { directory, location: stream.location.clone() });
+) -> Result<(), MaintenanceError> {
+    let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
+    let is_marked_stale = may_exist(&marker);
+    let may_be_copied = stream.may_be_copied || is_marked_stale;
+    let result = if stream.is_local() {
+        if may_be_copied
+            && let Err(StoreError::DirectoryMissing { directory }) = context.store.check_available(&stream.location)
+        {
+            return Err(MaintenanceError::StalenessUnverifiable { directory, location: stream.location.clone() });
         }
-        Some(look_and_compare(shared, stream).await)
+        Some(open_and_verify(context, stream).await)
     } else if may_be_copied && stream.has_tasks() {
-        let (began, is_start) = (Instant::now(), shared.jobs.get().is_none());
-        let waited = || shared.asked_buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = waited().left(began, is_start);
-        let outcome = timeout(left, boxed(look_and_compare(shared, stream))).await.ok();
-        let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_answer));
-        // Streams that come into service later use up the time only where they get no answer.
-        if is_start || !is_answered {
-            waited().time += began.elapsed();
+        let (began, is_startup) = (Instant::now(), context.jobs.get().is_none());
+        let budget = || context.bucket_wait_budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let remaining = budget().remaining(began, is_startup);
+        let result = timeout(remaining, boxed(open_and_verify(context, stream))).await.ok();
+        let is_answered =
+            result.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MaintenanceError::is_consistency_verdict));
+        // After startup, only unanswered requests use up the wait budget.
+        if is_startup || !is_answered {
+            budget().spent += began.elapsed();
         }
-        if !is_answered && !was_found {
+        if !is_answered && !is_marked_stale {
             tracing::warn!(
                 stream = stream.name,
                 table = stream.location,
                 "the table cannot be asked whether it is ahead; if this data root is an older copy, offsets are given out again"
             );
         }
-        outcome
+        result
     } else {
         None
     };
-    match outcome {
-        Some(Ok(())) if may_be_copied => streamcast_journal::note_original(&shared.root, record),
-        Some(Err(error)) if error.is_of_older_copy() => {
-            // Without an end, for it has taken no row. A service manager starts it again and again, also when the table is away.
+    match result {
+        Some(Ok(())) if may_be_copied => streamcast_journal::mark_not_stale(&context.root, record),
+        Some(Err(error)) if error.is_stale_data_root() => {
+            // Write an empty marker, as no row was accepted. A service manager may restart the broker while the table
+            // is unreachable.
             if stream.has_tasks() {
-                write_note(shared, stream, "");
+                write_stale_marker(context, stream, "");
             }
             return Err(error);
         }
-        // The look for later files has failed.
-        Some(Err(error @ (MoverError::Unread { .. } | MoverError::Io { .. } | MoverError::Catalog(_)))) => {
+        // The search for files with newer offsets failed, so staleness cannot be ruled out.
+        Some(Err(
+            error @ (MaintenanceError::UnreadableFile { .. }
+            | MaintenanceError::Io { .. }
+            | MaintenanceError::Catalog(_)),
+        )) => {
             return Err(error);
         }
-        // What was found once holds until the table says otherwise.
-        Some(Err(error)) if was_found && stream.has_tasks() && error.is_answer() => return Err(error),
-        outcome if was_found && stream.has_tasks() => {
-            if let Some(Err(error)) = outcome {
+        // A stale marker stays in force until a check against the table succeeds.
+        Some(Err(error)) if is_marked_stale && stream.has_tasks() && error.is_consistency_verdict() => {
+            return Err(error);
+        }
+        result if is_marked_stale && stream.has_tasks() => {
+            if let Some(Err(error)) = result {
                 tracing::warn!(stream = stream.name, %error, "the table cannot be asked whether it is ahead");
             }
-            return Err(MoverError::WasBehind { location: stream.location.clone(), note });
+            return Err(MaintenanceError::MarkedStale { location: stream.location.clone(), marker });
         }
         _ => {}
     }
@@ -370,12 +424,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_for_buckets_comes_back_after_the_start() {
-        let (mut waited, began) = (Waited::default(), Instant::now());
-        assert_eq!(waited.left(began, true), BUCKET_PATIENCE);
-        waited.time += BUCKET_PATIENCE;
-        assert_eq!(waited.left(began + RENEWED_AFTER / 2, false), Duration::ZERO);
-        assert_eq!(waited.left(began + RENEWED_AFTER, true), Duration::ZERO);
-        assert_eq!(waited.left(began + RENEWED_AFTER, false), BUCKET_PATIENCE);
+    fn bucket_wait_budget_renews_only_after_startup() {
+        let (mut budget, began) = (BucketWaitBudget::default(), Instant::now());
+        assert_eq!(budget.remaining(began, true), BUCKET_WAIT_BUDGET);
+        budget.spent += BUCKET_WAIT_BUDGET;
+        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL / 2, false), Duration::ZERO);
+        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL, true), Duration::ZERO);
+        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL, false), BUCKET_WAIT_BUDGET);
     }
 }

@@ -1,572 +1,596 @@
-//! The lake of a data root: opened with the broker, which then has its rows moved in the background, or by a command on
-//! a root that nobody serves.
+//! [`LakeService`]: the entry point to maintenance for one data root.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{Archive, JobSender, RowReader, StreamRecord};
-use streamcast_proto::schema::Predicate;
-use streamcast_sys::telemetry::Telemetry;
-use streamcast_table::UNKNOWN_STAMPS;
-use streamcast_table::store::Store;
-use streamcast_table::table::{Swept, Table};
+use streamcast_journal::{JobSender, JournalRowReader, RowArchive, StreamRecord};
+use streamcast_proto::schema::CompiledFilter;
+use streamcast_sys::telemetry::BrokerTelemetry;
+use streamcast_table::UNKNOWN_TIMESTAMPS;
+use streamcast_table::store::ObjectStoreClient;
+use streamcast_table::table::{IcebergTable, OrphanScanResult};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::error::MoverError;
-use super::repair::Asks;
-use super::replay::LakeArchive;
+use super::error::MaintenanceError;
+use super::repair::IntentRecoveryMode;
+use super::replay::ParquetArchive;
 use super::settings::LakeSettings;
-use super::shared::Shared;
-use super::stop::{self, TASK_GRACE, Unfinished};
-use super::stream::{LakeStream, Moved};
+use super::shared::MaintenanceContext;
+use super::stop::{self, TASK_GRACE, UnflushedStream};
+use super::stream::{MaintainedStream, StreamRegistration};
 use super::{
     acknowledge, background, clean, compact, evict, find, holes, in_step, publish, purge, recall, remains, repair,
     seal, tasks,
 };
 use crate::boxed::{boxed, boxed_local};
-use crate::catalog::{Catalog, LogView};
-use crate::life::Grounds;
+use crate::catalog::{FileCatalog, LogView};
+use crate::life::LakeStorage;
 
-/// How long the step that is under way may take when the work on a stream ends.
-const STEP_PATIENCE: Duration = Duration::from_secs(10);
+/// Time that a running maintenance step gets to finish when its stream is unregistered.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The lake of a data root. Its calls wait, so they belong on threads that may; none may come from its own tasks.
-pub struct Lake {
-    shared: Arc<Shared>,
+/// Owns a data root's catalog and runs maintenance for its registered streams, in the background for a broker or on
+/// demand for offline commands.
+///
+/// Methods block. Call them from threads that may block, never from the service's own tasks.
+pub struct LakeService {
+    context: Arc<MaintenanceContext>,
     runtime: Option<Runtime>,
     stop: watch::Sender<bool>,
-    /// The tasks of each stream, by its number in the journal.
+    /// Background tasks of each stream, keyed by its journal id.
     tasks: Mutex<Vec<(u32, Vec<JoinHandle<()>>)>>,
 }
 
-impl std::fmt::Debug for Lake {
+impl std::fmt::Debug for LakeService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Lake").field("root", &self.shared.root).finish_non_exhaustive()
+        f.debug_struct("Lake").field("root", &self.context.root).finish_non_exhaustive()
     }
 }
 
-/// What [`Lake::flush`] came to.
+/// Result of [`LakeService::flush`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Flushed {
-    /// Everything before this offset is in files.
+pub struct FlushOutcome {
+    /// All rows below this offset are sealed.
     pub sealed_end: i64,
-    /// Everything before this offset is in the table.
+    /// All rows below this offset are published.
     pub published_end: i64,
-    /// Rows that were sealed now.
+    /// Number of rows sealed by this flush.
     pub rows: u64,
 }
 
-impl Lake {
-    /// Opens the catalog below the data root `root`, an absolute path whose lock the caller holds, beside the journal
-    /// `journal`. Nothing moves yet.
+impl LakeService {
+    /// Opens the catalog in the data root `root` and starts the maintenance runtime, without any tasks. `root` is
+    /// absolute and locked by the caller; `journal` is the path of the journal database.
     ///
     /// # Errors
-    /// When the catalog cannot be opened or a thread cannot start.
-    pub fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MoverError> {
-        let shared = Arc::new(Shared::open(root, journal, settings)?);
-        let runtime = background::start(&settings.cores, settings.shares_cores).map_err(|source| MoverError::Io {
-            action: "start the threads of the lake below",
-            path: root.to_owned(),
-            source,
+    /// Fails if the catalog cannot be opened or the runtime cannot start.
+    pub fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
+        let context = Arc::new(MaintenanceContext::open(root, journal, settings)?);
+        let runtime = background::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
+            MaintenanceError::Io { action: "start the threads of the lake below", path: root.to_owned(), source }
         })?;
         let (stop, _) = watch::channel(false);
-        Ok(Self { shared, runtime: Some(runtime), stop, tasks: Mutex::default() })
+        Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })
     }
 
-    /// Takes a stream into the lake, or takes it in anew when its log or its settings have changed. Files that a crash
-    /// left of it are deleted, unless they can only be judged by a table that cannot be read: they wait. Where tasks
-    /// follow, a bucket is left to them, so that nobody waits for it to be served. With [`Lake::start`] done, its rows begin
-    /// to move.
+    /// Registers a stream, or registers it again after its log or settings changed.
+    ///
+    /// Runs the consistency check and cleans up files left by a crash. Cleanup that needs a bucket is deferred to the
+    /// background tasks, if the stream has any. The tasks start immediately if [`LakeService::start`] was called.
     ///
     /// # Errors
-    /// When the catalog or the journal refuses, or its columns have no form as a table.
-    pub fn add(&self, stream: &LakeStream<'_>) -> Result<(), MoverError> {
-        self.remove(stream.record.id);
-        let moved = Arc::new(Moved::new(&self.shared, stream)?);
-        let view = moved.view(&self.shared.catalog)?;
-        in_step::check_catalog(&self.shared, &moved, stream.record)?;
-        moved.counters.lake.saw(&seal::view_numbers(&view));
-        seal::measure(&self.shared, &moved)?;
+    /// Fails if the data root is stale, the schema cannot be stored in a table, or on a catalog or journal error.
+    pub fn register(&self, stream: &StreamRegistration<'_>) -> Result<(), MaintenanceError> {
+        self.unregister(stream.record.id);
+        let state = Arc::new(MaintainedStream::new(&self.context, stream)?);
+        let view = state.view(&self.context.catalog)?;
+        in_step::check_catalog(&self.context, &state, stream.record)?;
+        state.counters.lake.update(&seal::view_metrics(&view));
+        seal::measure_unsealed(&self.context, &state)?;
         self.block_on(async {
-            in_step::check_table_first(&self.shared, &moved, stream.record).await?;
-            // Those of a table on disk are compared together with it.
-            if !moved.is_local() {
-                in_step::check_left_over(&self.shared, &moved, stream.record.end_offset)?;
+            in_step::check_before_serving(&self.context, &state, stream.record).await?;
+            // For a local table, this check is part of the table check above.
+            if !state.is_local() {
+                in_step::check_no_newer_files(&self.context, &state, stream.record.end_offset)?;
             }
-            clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
-            let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
-            // Neither a damaged table nor a full disk keeps a stream from being served: the task that merges tries again.
-            // Nor does such a table refuse a command, unless a merge may have to be completed.
-            let no_merge =
-                || repair::left(&self.shared, &moved).is_ok_and(|left| left.iter().all(|it| it.file.is_none()));
-            let may_wait = |error: &MoverError| match error {
-                MoverError::Table(_) => moved.has_tasks() || no_merge(),
-                _ => moved.has_tasks() && error.is_out_of_room(),
+            clean::sweep_local(&self.context, &state, Duration::ZERO, false).await?;
+            let mode = if state.has_tasks() && !state.is_local() {
+                IntentRecoveryMode::LocalOnly
+            } else {
+                IntentRecoveryMode::CheckTable
             };
-            match repair::repair(&self.shared, &moved, asks).await {
+            // A corrupt table or a full disk must not keep the stream from being served; the compaction task retries.
+            // An offline command tolerates a corrupt table unless a compaction is in doubt.
+            let no_merge = || {
+                repair::unresolved_intents(&self.context, &state)
+                    .is_ok_and(|left| left.iter().all(|it| it.file.is_none()))
+            };
+            let may_wait = |error: &MaintenanceError| match error {
+                MaintenanceError::Table(_) => state.has_tasks() || no_merge(),
+                _ => state.has_tasks() && error.is_disk_full(),
+            };
+            match repair::recover_intents(&self.context, &state, mode).await {
                 Err(error) if error.is_transient() || may_wait(&error) => {
-                    tracing::warn!(stream = moved.name, %error, "what a crash left cannot be settled yet");
+                    tracing::warn!(stream = state.name, %error, "what a crash left cannot be settled yet");
                     Ok(())
                 }
-                outcome => outcome.map(drop),
+                result => result.map(drop),
             }
         })?;
-        in_step::tell_missing(&self.shared, &moved, &*moved.view(&self.shared.catalog)?);
-        publish::look_at_lag(&self.shared, &moved)?;
-        self.shared.streams.write().unwrap_or_else(PoisonError::into_inner).insert(moved.id, Arc::clone(&moved));
-        if self.shared.jobs.get().is_some() {
-            self.start_tasks(&moved);
+        in_step::warn_missing_files(&self.context, &state, &*state.view(&self.context.catalog)?);
+        publish::update_lag_metrics(&self.context, &state)?;
+        self.context.streams.write().unwrap_or_else(PoisonError::into_inner).insert(state.id, Arc::clone(&state));
+        if self.context.jobs.get().is_some() {
+            self.start_tasks(&state);
         }
         Ok(())
     }
 
-    /// Ends the work on a stream, when its current step is done. What is sealed and published stays as it is.
-    pub fn remove(&self, stream: u32) {
-        self.remove_by(stream, Instant::now() + STEP_PATIENCE);
+    /// Stops a stream's maintenance after its current step, without flushing.
+    pub fn unregister(&self, stream: u32) {
+        self.unregister_by(stream, Instant::now() + STEP_TIMEOUT);
     }
 
-    fn remove_by(&self, stream: u32, deadline: Instant) {
-        let moved = self.shared.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
+    fn unregister_by(&self, stream: u32, deadline: Instant) {
+        let state = self.context.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
         let mut ending = Vec::new();
-        if let Some(moved) = &moved {
-            moved.stopped.store(true, SeqCst);
-            moved.left.notify_waiters();
-            ending.extend(moved.acknowledger.lock().unwrap_or_else(PoisonError::into_inner).take());
+        if let Some(state) = &state {
+            state.stopped.store(true, SeqCst);
+            state.unregistered.notify_waiters();
+            ending.extend(state.awaited_flush_task.lock().unwrap_or_else(PoisonError::into_inner).take());
         }
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
         drop(tasks);
         if !ending.is_empty() {
-            self.block_on(stop::end(ending, deadline));
+            self.block_on(stop::join_or_abort(ending, deadline));
         }
-        if let Some(moved) = moved.filter(|moved| moved.rewriting.try_lock().is_err()) {
-            // The search of an erasure is no task. It lets go as soon as it sees that the stream has left.
-            drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), moved.rewriting.lock()).await }));
+        if let Some(state) = state.filter(|state| state.rewrite_lock.try_lock().is_err()) {
+            // An erasure search is not one of the stream's tasks. It releases the lock as soon as it sees the stream is
+            // unregistered.
+            drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), state.rewrite_lock.lock()).await }));
         }
-        self.shared.cursors.close(stream);
+        self.context.cursors.close(stream);
     }
 
-    /// As [`Lake::remove`], for a stream that may stay away for long: it is [flushed](Lake::flush) first, if its rows move by
-    /// themselves, and what was erased is purged, for `patience` at most.
+    /// Flushes a stream if `maintain` is set, unregisters it, and purges erased rows for at most `purge_timeout`. For
+    /// streams that may stay unserved for a long time.
     ///
     /// # Errors
-    /// As [`Lake::flush`], and [`MoverError::Silent`]. The work on it has ended nevertheless.
-    pub fn leave(&self, stream: u32, patience: Duration) -> Result<(), MoverError> {
-        let Some(moved) = self.shared.stream(stream) else { return Ok(()) };
-        let flushed = match moved.settings.maintain {
-            true => self.block_on(stop::unless_silent(&self.shared, &moved, self.flushing(&moved))).map(drop),
+    /// As [`LakeService::flush`], or [`MaintenanceError::BucketUnresponsive`]. The stream is unregistered either way.
+    pub fn flush_and_unregister(&self, stream: u32, purge_timeout: Duration) -> Result<(), MaintenanceError> {
+        let Some(state) = self.context.stream(stream) else { return Ok(()) };
+        let flushed = match state.settings.maintain {
+            true => self
+                .block_on(stop::unless_bucket_unresponsive(&self.context, &state, self.flush_stream(&state)))
+                .map(drop),
             false => Ok(()),
         };
-        let is_silent = matches!(flushed, Err(MoverError::Silent { .. }));
-        let within = |time| Instant::now() + if is_silent { Duration::ZERO } else { time };
-        let purged_by = within(patience);
-        // First, for no log is purged by two at once.
-        self.remove_by(stream, within(STEP_PATIENCE));
-        if moved.settings.purge {
-            self.block_on(stop::finish_purging(&self.shared, &moved, purged_by));
+        let is_unresponsive = matches!(flushed, Err(MaintenanceError::BucketUnresponsive { .. }));
+        let within = |time| Instant::now() + if is_unresponsive { Duration::ZERO } else { time };
+        let purged_by = within(purge_timeout);
+        // Stop the tasks first, so the final purge does not run concurrently with the purge task.
+        self.unregister_by(stream, within(STEP_TIMEOUT));
+        if state.settings.purge {
+            self.block_on(stop::finish_purging(&self.context, &state, purged_by));
         }
         match flushed {
-            // It has only waited behind other work.
-            Err(_) if is_silent && stop::is_finished(&self.shared, &moved)? => Ok(()),
+            // Nothing was pending; the flush only waited behind other work.
+            Err(_) if is_unresponsive && stop::is_fully_published(&self.context, &state)? => Ok(()),
             flushed => flushed,
         }
     }
 
-    /// A change of a stream's document has failed, perhaps after it reached the bucket: that gets the data root's again.
-    pub fn documents_may_differ(&self, stream: u32) {
-        if let Some(moved) = self.shared.stream(stream) {
-            moved.documents_may_differ();
+    /// Schedules a rewrite of the metadata copy, after a failed metadata change that may have reached the bucket.
+    pub fn mark_metadata_dirty(&self, stream: u32) {
+        if let Some(state) = self.context.stream(stream) {
+            state.mark_metadata_dirty();
         }
     }
 
-    /// Has rows that are kept no longer cut off soon and not within the hour, after what is kept has changed.
-    pub fn retain_soon(&self, stream: u32) {
-        if let Some(moved) = self.shared.stream(stream) {
-            moved.retain_due.store(true, Relaxed);
+    /// Makes the next cleanup pass apply retention, after the retention period changed.
+    pub fn schedule_retention(&self, stream: u32) {
+        if let Some(state) = self.context.stream(stream) {
+            state.retention_due.store(true, Relaxed);
         }
     }
 
-    /// Whether the directory of a stream is missing from the data root, with files whose rows are nowhere else.
+    /// Whether the stream's directory is missing from the data root although it held the only copy of some rows.
     #[must_use]
-    pub fn misses_files(&self, record: &StreamRecord) -> bool {
-        let home = self.root().join(&record.name);
-        let is_at_home = |path: &Path| path.starts_with(&home);
-        !home.exists()
-            && self.shared.catalog.logs_of(&record.name, &record.stream_id).any(|log| {
-                log.files
-                    .iter()
-                    .any(|file| (!file.published || file.is_shared()) && file.path.as_deref().is_some_and(is_at_home))
+    pub fn has_missing_files(&self, record: &StreamRecord) -> bool {
+        let stream_dir = self.root().join(&record.name);
+        let is_in_stream_dir = |path: &Path| path.starts_with(&stream_dir);
+        !stream_dir.exists()
+            && self.context.catalog.logs_of(&record.name, &record.stream_id).any(|log| {
+                log.files.iter().any(|file| {
+                    (!file.published || file.is_in_local_table()) && file.path.as_deref().is_some_and(is_in_stream_dir)
+                })
             })
     }
 
-    /// Where the table of a stream's current log was when that was last in the lake.
+    /// Returns the table URI that the catalog recorded for the stream's live log.
     #[must_use]
-    pub fn table_of(&self, record: &StreamRecord) -> Option<String> {
-        let view = self.shared.catalog.find(&record.name, &record.log).ok()?;
-        view.is_of(&record.stream_id).then(|| view.location.clone())
+    pub fn table_location(&self, record: &StreamRecord) -> Option<String> {
+        let view = self.context.catalog.find(&record.name, &record.log).ok()?;
+        view.belongs_to(&record.stream_id).then(|| view.location.clone())
     }
 
-    /// The stamp of the first row of a stream's current log, in microseconds, as far as it can be told.
+    /// Returns the timestamp of the live log's first row in Unix microseconds, if it can be determined.
     #[must_use]
     pub fn first_ts_us(&self, record: &StreamRecord) -> Option<i64> {
-        let view = self.shared.catalog.find(&record.name, &record.log).ok();
-        let own = view.as_ref().filter(|view| view.is_of(&record.stream_id));
+        let view = self.context.catalog.find(&record.name, &record.log).ok();
+        let own = view.as_ref().filter(|view| view.belongs_to(&record.stream_id));
         if let Some(first) = own.and_then(|view| view.files.first()) {
-            return (first.ts_us != UNKNOWN_STAMPS).then_some(first.ts_us.0);
+            return (first.ts_us != UNKNOWN_TIMESTAMPS).then_some(first.ts_us.0);
         }
         let from = record.floor.unwrap_or(record.first_offset);
         if from >= record.end_offset {
-            // After each new stream a reader would go through the definitions of all.
+            // Skip the journal for an empty log: after each new stream, a reader would reload the definitions of all
+            // tables.
             return None;
         }
-        let read = |reader: &RowReader| {
+        let read = |reader: &JournalRowReader| {
             let mut first = None;
             reader.rows(record.id, from, i64::MAX, |offset, ts_us, _| {
                 first = Some((offset, ts_us));
                 false
             })?;
             let Some((offset, ts_us)) = first else { return Ok(None) };
-            // Earlier rows may be in files that an older catalog does not know, and the document keeps the stamp for good.
+            // If earlier offsets are missing, they may be in files that an old catalog lacks. The metadata keeps this
+            // timestamp forever, so do not guess.
             Ok((reader.skipped_between(record.id, from, offset)? == offset.abs_diff(from)).then_some(ts_us))
         };
-        self.shared.read(read).ok().flatten()
+        self.context.read_journal(read).ok().flatten()
     }
 
-    /// Begins to move rows of the streams whose settings say so. The writer is told what it may delete.
-    pub fn start(&self, jobs: JobSender, telemetry: Arc<Telemetry>) {
-        // A second start changes nothing.
-        let _ = self.shared.telemetry.set(telemetry);
-        let _ = self.shared.jobs.set(jobs);
-        self.shared.tidy();
-        for stream in self.shared.all() {
+    /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
+    pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
+        // Repeated calls keep the first values.
+        let _ = self.context.telemetry.set(telemetry);
+        let _ = self.context.jobs.set(jobs);
+        self.context.housekeeping();
+        for stream in self.context.all_streams() {
             self.start_tasks(&stream);
         }
     }
 
-    /// What has left the journal, for the threads that read for replays.
+    /// Returns the reader through which replays access rows that have left the journal.
     #[must_use]
-    pub fn archive(&self) -> Arc<dyn Archive> {
+    pub fn archive(&self) -> Arc<dyn RowArchive> {
         let handle = self.runtime.as_ref().map(|runtime| runtime.handle().clone());
-        Arc::new(LakeArchive::new(Arc::clone(&self.shared), handle))
+        Arc::new(ParquetArchive::new(Arc::clone(&self.context), handle))
     }
 
-    /// The catalog of files.
+    /// Returns the catalog of Parquet files.
     #[must_use]
-    pub fn catalog(&self) -> &Catalog {
-        &self.shared.catalog
+    pub fn catalog(&self) -> &FileCatalog {
+        &self.context.catalog
     }
 
-    /// The stores of tables.
+    /// Returns the store that holds the Iceberg tables.
     #[must_use]
-    pub fn store(&self) -> &Store {
-        &self.shared.store
+    pub fn store(&self) -> &ObjectStoreClient {
+        &self.context.store
     }
 
-    /// Bytes as Arrow that a row group may have, whatever is usual.
+    /// Returns the configured upper limit on a Parquet row group, in Arrow bytes.
     #[must_use]
-    pub fn max_row_group_bytes(&self) -> u64 {
-        self.shared.max_row_group_bytes
+    pub(crate) fn max_row_group_bytes(&self) -> u64 {
+        self.context.max_row_group_bytes
     }
 
-    /// Where its documents, files and tables are.
+    /// Returns the storage handles that lifecycle operations need.
     #[must_use]
-    pub fn grounds(&self) -> Grounds<'_> {
-        self.shared.grounds()
+    pub fn storage(&self) -> LakeStorage<'_> {
+        self.context.storage()
     }
 
-    /// The data root.
+    /// Returns the absolute path of the data root.
     #[must_use]
     pub fn root(&self) -> &Path {
-        &self.shared.root
+        &self.context.root
     }
 
-    /// The files of a stream's current log.
+    /// Returns the catalog view of a stream's live log.
     ///
     /// # Errors
-    /// When the stream is not in the lake.
-    pub fn view(&self, stream: &str) -> Result<Arc<LogView>, MoverError> {
-        self.shared.named(stream)?.view(&self.shared.catalog)
+    /// Fails if the stream is not registered.
+    pub(crate) fn view(&self, stream: &str) -> Result<Arc<LogView>, MaintenanceError> {
+        self.context.stream_by_name(stream)?.view(&self.context.catalog)
     }
 
-    /// The table of a stream's current log; `None` if nothing was published yet.
+    /// Opens the Iceberg table of a stream's live log. Returns `None` if it does not exist yet.
     ///
     /// # Errors
-    /// When the stream is not in the lake or the table cannot be read.
-    pub fn table(&self, stream: &str) -> Result<Option<Table>, MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(async { Ok(Table::look(&self.shared.store, &stream.location).await?) })
+    /// Fails if the stream is not registered or the table cannot be read.
+    pub(crate) fn table(&self, stream: &str) -> Result<Option<IcebergTable>, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async { Ok(IcebergTable::open_for_read(&self.context.store, &stream.location).await?) })
     }
 
-    /// Seals everything that is in the journal now, and publishes everything that is sealed and the holes. Where no writer runs,
-    /// the journal keeps the rows until the caller deletes those before [`Flushed::sealed_end`].
+    /// Seals all journal rows, then publishes all sealed files and `holes.json`. Without a running writer, the caller
+    /// evicts the journal rows below [`FlushOutcome::sealed_end`].
     ///
     /// # Errors
-    /// When the stream is not in the lake, or something could not be done; what was done is complete in itself.
-    pub fn flush(&self, stream: &str) -> Result<Flushed, MoverError> {
-        self.block_on(self.flushing(&self.shared.named(stream)?))
+    /// Fails if the stream is not registered or a step fails. Completed steps remain valid.
+    pub fn flush(&self, stream: &str) -> Result<FlushOutcome, MaintenanceError> {
+        self.block_on(self.flush_stream(&self.context.stream_by_name(stream)?))
     }
 
-    async fn flushing(&self, stream: &Arc<Moved>) -> Result<Flushed, MoverError> {
-        let rows = seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
-        publish::publish(&self.shared, stream).await?;
-        holes::publish_holes(&self.shared, stream).await?;
-        let view = stream.view(&self.shared.catalog)?;
-        Ok(Flushed { sealed_end: view.sealed_end, published_end: view.published_end, rows })
+    async fn flush_stream(&self, stream: &Arc<MaintainedStream>) -> Result<FlushOutcome, MaintenanceError> {
+        let rows = seal::seal_all(&self.context, stream, i64::MAX, true).await?;
+        publish::publish(&self.context, stream).await?;
+        holes::publish_holes(&self.context, stream).await?;
+        let view = stream.view(&self.context.catalog)?;
+        Ok(FlushOutcome { sealed_end: view.sealed_end, published_end: view.published_end, rows })
     }
 
-    /// Makes sure, before a stream's document is changed, that the place of its tables is of no later time than the data root.
+    /// Checks that the data root is not stale. Call this before changing a stream's metadata.
     ///
     /// # Errors
-    /// When it is, or cannot be asked.
-    pub fn check_copy(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(in_step::check_copy(&self.shared, &stream))
+    /// Fails if the data root is stale or the table location cannot be read.
+    pub fn check_before_metadata_write(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(in_step::check_before_metadata_write(&self.context, &stream))
     }
 
-    /// Makes sure that what counts as published is in the table, or waits to be published again.
+    /// Opens the table and marks published files that it no longer contains as unpublished.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn recall(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(async { recall::find(&self.shared, &stream, &mut *stream.table.lock().await).await })
+    /// See [`LakeService::flush`].
+    pub(crate) fn detect_lost_files(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async { recall::open_table(&self.context, &stream, &mut *stream.table.lock().await).await })
     }
 
-    /// Makes sure that a table in a bucket has every file that counts as published and is here, or is to get it again: the copies
-    /// of a log that ends are let go of. And that the catalog counts no file that a purge has taken out of the table.
+    /// Verifies that the bucket has every published file before the local copies are evicted, repairing it as needed.
+    /// Also drops catalog entries of files that a purge removed from the table.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn confirm(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
+    /// See [`LakeService::flush`].
+    pub(crate) fn verify_published(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
-            let _rewriting = stream.rewriting.lock().await;
-            purge::forget_emptied(&self.shared, &stream).await?;
-            recall::confirm(&self.shared, &stream, i64::MAX).await
+            let _rewriting = stream.rewrite_lock.lock().await;
+            purge::remove_emptied_files(&self.context, &stream).await?;
+            recall::verify_uploaded(&self.context, &stream, i64::MAX).await
         })
     }
 
-    /// Publishes everything that is sealed.
+    /// Publishes all sealed files.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn publish(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(publish::publish(&self.shared, &stream))
+    /// See [`LakeService::flush`].
+    pub(crate) fn publish(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(publish::publish(&self.context, &stream))
     }
 
-    /// Makes the table of a stream's current log, if [`Lake::recall`] has found none and nothing was published since.
+    /// Creates the live log's table if [`LakeService::detect_lost_files`] found none and nothing was published since.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn make_table(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
+    /// See [`LakeService::flush`].
+    pub(crate) fn ensure_table(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
             let mut slot = stream.table.lock().await;
             if slot.is_none() {
-                in_step::check_place(&self.shared, &stream).await?;
-                publish::open(&self.shared, &stream, &mut slot).await?;
+                in_step::check_location_owner(&self.context, &stream).await?;
+                publish::open_or_create_table(&self.context, &stream, &mut slot).await?;
             }
             Ok(())
         })
     }
 
-    /// Merges files until nothing is left to merge.
+    /// Compacts files until the plan finds nothing more to merge.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn compact(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
+    /// See [`LakeService::flush`].
+    pub(crate) fn compact(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
-            while compact::compact(&self.shared, &stream).await? {}
+            while compact::compact_once(&self.context, &stream).await? {}
             Ok(())
         })
     }
 
-    /// Takes everything that is published out of the local tier, whatever the settings keep: replays read it no longer,
-    /// unless the stream is declared with `replay_published`. Returns how many files left.
+    /// Evicts all published files from the local tier and returns their number. Replays then reach those rows only with
+    /// `replay_published`.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn evict(&self, stream: &str) -> Result<usize, MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(evict::evict_all(&self.shared, &stream))
+    /// See [`LakeService::flush`].
+    pub fn evict(&self, stream: &str) -> Result<usize, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(evict::evict_all(&self.context, &stream))
     }
 
-    /// Deletes what is due: states of the table that are too old, and files that nobody names any more.
+    /// Runs garbage collection once: evicts by policy, empties the trash, expires snapshots and cleans up finished
+    /// logs.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn clean(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
+    /// See [`LakeService::flush`].
+    pub(crate) fn clean(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
-            evict::evict_by_policy(&self.shared, &stream).await?;
+            evict::evict_by_policy(&self.context, &stream).await?;
             loop {
-                match clean::empty_trash(&self.shared).await? {
-                    clean::Emptied { refusal: Some(refusal), .. } => return Err(refusal.into()),
-                    emptied if !emptied.more => break,
+                match clean::empty_trash(&self.context).await? {
+                    clean::TrashPassOutcome { first_error: Some(error), .. } => return Err(error.into()),
+                    summary if !summary.more => break,
                     _ => {}
                 }
             }
-            clean::expire(&self.shared, &stream).await?;
-            remains::clear(&self.shared, &stream).await;
+            clean::expire_snapshots(&self.context, &stream).await?;
+            remains::collect_garbage(&self.context, &stream).await;
             Ok(())
         })
     }
 
-    /// Writes what the bucket lacks of a stream's documents, as a broker does after its start.
+    /// Brings the metadata copy up to date, as a broker does after startup.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn complete_documents(&self, stream: &str) -> Result<(), MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(holes::complete_documents(&self.shared, &stream))
+    /// See [`LakeService::flush`].
+    pub(crate) fn sync_metadata(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(holes::sync_metadata(&self.context, &stream))
     }
 
-    /// Purges files of erased rows as far as it can be done now, and publishes which offsets hold none. Returns whether
-    /// files that may hold such rows still wait to be deleted.
+    /// Publishes `holes.json` and purges erased rows as far as currently possible. Returns whether files that may
+    /// contain erased rows still await deletion.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn purge(&self, stream: &str) -> Result<bool, MoverError> {
-        let stream = self.shared.named(stream)?;
+    /// See [`LakeService::flush`].
+    pub(crate) fn purge(&self, stream: &str) -> Result<bool, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
-            holes::publish_holes(&self.shared, &stream).await?;
-            purge::purge(&self.shared, &stream, purge::Waiting::Look).await
+            holes::publish_holes(&self.context, &stream).await?;
+            purge::purge(&self.context, &stream, purge::ObsoleteFileAction::ExpireSnapshots).await
         })
     }
 
-    /// Waits until the rows of a stream below `end` are in its published table, `until` at the latest; `None` if the stream is not
-    /// here. The rows have to be in the journal.
-    pub fn published(
+    /// Returns a future that resolves when the stream's rows below `end` are published, or fails at `deadline`. The
+    /// rows must be in the journal. Returns `None` if the stream is not registered.
+    pub fn wait_until_published(
         &self,
         stream: u32,
         end: i64,
-        until: Instant,
-    ) -> Option<impl Future<Output = Result<(), MoverError>> + Send + 'static> {
-        let moved = self.shared.stream(stream)?;
-        let passing = self.runtime.as_ref()?.spawn(boxed(acknowledge::through(
-            Arc::clone(&self.shared),
-            moved,
+        deadline: Instant,
+    ) -> Option<impl Future<Output = Result<(), MaintenanceError>> + Send + 'static> {
+        let state = self.context.stream(stream)?;
+        let task = self.runtime.as_ref()?.spawn(boxed(acknowledge::wait_until_published(
+            Arc::clone(&self.context),
+            state,
             end,
-            until.into(),
+            deadline.into(),
         )));
-        Some(async { passing.await.unwrap_or_else(|error| Err(MoverError::Broken(error.to_string()))) })
+        Some(async { task.await.unwrap_or_else(|error| Err(MaintenanceError::Aborted(error.to_string()))) })
     }
 
-    /// Rows of a stream were erased: its files are purged soon. For a stream that is not here nothing happens.
-    pub fn purge_soon(&self, stream: u32) {
-        if let Some(stream) = self.shared.stream(stream) {
-            stream.erased.notify_one();
+    /// Wakes the stream's purge task after an erasure. Ignored if the stream is not registered.
+    pub fn schedule_purge(&self, stream: u32) {
+        if let Some(stream) = self.context.stream(stream) {
+            stream.purge_wakeup.notify_one();
         }
     }
 
-    /// The latest erasure of a stream of whose rows, and of those of all erasures before it, nothing is left in files, as
-    /// far as this process has found out.
+    /// Returns the offset through which this process has confirmed that all erasures of the stream are purged from
+    /// files.
     #[must_use]
     pub fn purged_through(&self, stream: u32) -> Option<i64> {
-        let through = self.shared.stream(stream)?.purged_through.load(Relaxed);
+        let through = self.context.stream(stream)?.purged_through.load(Relaxed);
         Some(through).filter(|through| *through != i64::MIN)
     }
 
-    /// The offsets of matching rows of a stream that are not erased and that no replay gives, because they are in logs
-    /// that are over or only in the table; ascending, and no more than `most` of them. Waits for the table's store.
+    /// Returns up to `limit` ascending offsets of unerased rows that match `filter` and that replays cannot reach:
+    /// those in finished logs or only in the table. May block on the object store.
     ///
     /// # Errors
-    /// As [`Lake::flush`], and when a file is damaged.
-    pub fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, MoverError> {
-        let stream = self.shared.stream(stream).ok_or_else(|| MoverError::Unknown(format!("number {stream}")))?;
-        self.block_on(find::find(&self.shared, &stream, filter, most))
+    /// As [`LakeService::flush`], or if a file is corrupt.
+    pub fn find_unreplayable(
+        &self,
+        stream: u32,
+        filter: Arc<CompiledFilter>,
+        limit: usize,
+    ) -> Result<Vec<i64>, MaintenanceError> {
+        let stream = self
+            .context
+            .stream(stream)
+            .ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("number {stream}")))?;
+        self.block_on(find::find_unreplayable(&self.context, &stream, filter, limit))
     }
 
-    /// What all tasks share.
+    /// Returns the state shared by all maintenance tasks.
     #[cfg(test)]
-    pub(super) fn shared(&self) -> Arc<Shared> {
-        Arc::clone(&self.shared)
+    pub(super) fn context(&self) -> Arc<MaintenanceContext> {
+        Arc::clone(&self.context)
     }
 
-    /// A stream that is here.
+    /// Returns the maintenance state of a registered stream.
     #[cfg(test)]
-    pub(super) fn moved(&self, stream: &str) -> Arc<Moved> {
-        self.shared.named(stream).expect("it is here")
+    pub(super) fn stream_state(&self, stream: &str) -> Arc<MaintainedStream> {
+        self.context.stream_by_name(stream).expect("it is here")
     }
 
-    /// Finds files that nothing refers to, in the table's store and here, and deletes them unless it is a dry run.
+    /// Finds orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
     ///
     /// # Errors
-    /// As [`Lake::flush`].
-    pub fn sweep(&self, stream: &str, dry_run: bool) -> Result<(Swept, Vec<PathBuf>), MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(clean::sweep_all(&self.shared, &stream, dry_run))
+    /// See [`LakeService::flush`].
+    pub(crate) fn sweep(
+        &self,
+        stream: &str,
+        dry_run: bool,
+    ) -> Result<(OrphanScanResult, Vec<PathBuf>), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(clean::sweep_orphans(&self.context, &stream, dry_run))
     }
 
-    /// The URIs of the files in the trash, of all streams, that would be deleted now.
+    /// Returns the URIs of the trashed files, of all streams, that are due for deletion.
     ///
     /// # Errors
-    /// When the catalog cannot be read.
-    pub fn due_trash(&self) -> Result<Vec<String>, MoverError> {
-        self.block_on(clean::due_trash(&self.shared))
+    /// Fails if the catalog cannot be read.
+    pub(crate) fn due_trash(&self) -> Result<Vec<String>, MaintenanceError> {
+        self.block_on(clean::due_trash(&self.context))
     }
 
-    /// Runs something on the lake's threads and waits for it.
+    /// Runs a future to completion on the calling thread, within the maintenance runtime.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        // Without a result the runtime's part is compiled once.
-        let (future, mut outcome) = (boxed_local(future), None);
-        self.runtime().block_on(boxed_local(async { outcome = Some(future.await) }));
-        // panics: the runtime returns when the future is through.
-        outcome.expect("a result")
+        // Pass the output through a variable, so `Runtime::block_on` is instantiated only once.
+        let (future, mut result) = (boxed_local(future), None);
+        self.runtime().block_on(boxed_local(async { result = Some(future.await) }));
+        // panics: never, `block_on` returns only after the future has stored its output
+        result.expect("a result")
     }
 
     fn runtime(&self) -> &Runtime {
         match &self.runtime {
             Some(runtime) => runtime,
-            // panics: never, the runtime is only taken when the lake is dropped
+            // panics: never, the runtime is taken only in `drop`
             None => unreachable!("the lake is dropped"),
         }
     }
 
-    /// Seals and publishes everything, purges what was erased, and ends all work, until `deadline` at the latest. The writer
-    /// must have committed everything by now, and still run. Returns the streams whose rows are not in their tables.
-    pub fn stop(&self, deadline: Instant) -> Vec<Unfinished> {
-        for stream in self.shared.all() {
+    /// Stops all tasks, then seals, publishes and purges until `deadline`. The writer must have committed all rows and
+    /// still be running. Returns the streams that could not be fully published.
+    pub fn stop(&self, deadline: Instant) -> Vec<UnflushedStream> {
+        for stream in self.context.all_streams() {
             stream.stopped.store(true, Relaxed);
         }
         self.stop.send_replace(true);
         let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
-        let unfinished = stop::finish_in_time(self.runtime().handle(), &self.shared, tasks, deadline);
-        self.shared.close_readers();
+        let unfinished = stop::finish_with_watchdog(self.runtime().handle(), &self.context, tasks, deadline);
+        self.context.close_readers();
         unfinished
     }
 
-    fn start_tasks(&self, stream: &Arc<Moved>) {
+    fn start_tasks(&self, stream: &Arc<MaintainedStream>) {
         if !stream.has_tasks() {
             return;
         }
-        if stream.documents_due.is_due() {
-            // What the start has left to do in the bucket does not wait for the usual time.
-            stream.erased.notify_one();
+        if stream.metadata_dirty.is_set() {
+            // Wake the purge task, so the metadata sync deferred at startup runs immediately.
+            stream.purge_wakeup.notify_one();
         }
         let Some(runtime) = &self.runtime else { return };
         let _entered = runtime.enter();
         let stop = self.stop.subscribe();
         let started = if stream.settings.maintain {
-            tasks::start(&self.shared, stream, &stop)
+            tasks::start(&self.context, stream, &stop)
         } else {
-            vec![tasks::start_purging(&self.shared, stream, &stop)]
+            vec![tasks::start_purging(&self.context, stream, &stop)]
         };
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push((stream.id, started));
     }
 }
 
-impl Drop for Lake {
+impl Drop for LakeService {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         if let Some(runtime) = self.runtime.take() {
-            // A merge may be under way; nobody waits for it, the next start deletes what it leaves.
+            // Do not wait for a running compaction; the next startup deletes its leftovers.
             runtime.shutdown_timeout(TASK_GRACE);
         }
     }

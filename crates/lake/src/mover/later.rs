@@ -1,45 +1,46 @@
-//! Files of a later time than the catalog and the journal. No crash leaves one, for a file is noted before it has its name; a backup
-//! that is put back does, and no table need know of its rows.
+//! Finds Parquet files that are newer than the catalog and the journal. A crash cannot leave such a file, because a
+//! write intent precedes every rename; restoring a backup over the data root can.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use streamcast_sys::disk::may_exist;
-use streamcast_table::columns::{FileName, Layout};
+use streamcast_table::columns::{FileNameFormat, TableLayout};
 
-use super::clean::{list, offsets_in};
-use super::error::MoverError;
-use crate::catalog::{Catalog, LogId};
+use super::clean::{list_data_files, read_offset_range};
+use super::error::MaintenanceError;
+use crate::catalog::{FileCatalog, LogId};
 
-/// A file in the `data` directory of a `log` that the catalog does not know and that has offsets from `end` on, with the last of them.
-/// Rows may be sealed and gathered meanwhile.
+/// Returns an uncataloged file in the `data` directory that has offsets at or above `end`, with its last offset. Safe
+/// to call during seals and compactions.
 ///
 /// # Errors
-/// When that cannot be told of one, or the catalog cannot be read.
-pub fn later_file(
-    catalog: &Catalog,
+/// Fails if a candidate file or the catalog cannot be read.
+pub fn find_newer_file(
+    catalog: &FileCatalog,
     log: Option<LogId>,
     data: &Path,
-    layout: &Layout,
+    layout: &TableLayout,
     end: i64,
-) -> Result<Option<(PathBuf, i64)>, MoverError> {
-    let listed = list(data)?;
-    // In the order in which a file becomes these, and then it is gone.
-    let noted = catalog.intents()?;
+) -> Result<Option<(PathBuf, i64)>, MaintenanceError> {
+    let listed = list_data_files(data)?;
+    // Read intents, live files and trash in the order a file passes through these states, so none is missed.
+    let intents = catalog.intents()?;
     let view = log.and_then(|log| catalog.log(log));
     let trash = log.map(|log| catalog.trash_of(log)).transpose()?.unwrap_or_default();
     let recorded = view.iter().flat_map(|view| &view.files).map(|file| Path::new(&file.uri));
     let discarded = trash.iter().map(|trash| Path::new(&trash.uri));
-    let known = noted.iter().map(|intent| intent.path.as_path()).chain(recorded).chain(discarded);
-    // By their names, which have a random part: behind a link a directory is spelled in two ways.
+    let known = intents.iter().map(|intent| intent.path.as_path()).chain(recorded).chain(discarded);
+    // Compare file names, which have a random part, because symlinks can give one directory two paths.
     let known: HashSet<_> = known.filter_map(Path::file_name).collect();
     for (file, _) in listed {
         if file.extension() != Some("parquet".as_ref()) || file.file_name().is_some_and(|name| known.contains(name)) {
             continue;
         }
-        // Most were merged away and wait for old states of the table to expire. Only the name of a sealed one tells its end.
-        let found = match FileName::sealed_offsets(&file) {
-            None => offsets_in(layout, &file)?,
+        // Most candidates are compaction inputs awaiting snapshot expiry. Only sealed files have their end offset in
+        // the name; others must be opened.
+        let found = match FileNameFormat::sealed_offsets(&file) {
+            None => read_offset_range(layout, &file)?,
             named => named,
         };
         if let Some(found) = found.filter(|found| found.end > end && may_exist(&file)) {

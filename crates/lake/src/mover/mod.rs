@@ -1,5 +1,5 @@
-//! Moving rows: from the journal into sealed files, into the table, and out of where they are not needed any more
-//! (docs/storage.md, "Moving rows").
+//! Table maintenance: sealing journal rows into Parquet files, publishing them to Iceberg, compaction, purging and
+//! garbage collection (docs/internals/storage-format.md#maintenance).
 
 mod acknowledge;
 mod background;
@@ -30,12 +30,12 @@ mod stop;
 mod stream;
 mod tasks;
 
-pub use error::MoverError;
-pub use lake::{Flushed, Lake};
-pub use later::later_file;
-pub use settings::{LakeSettings, MoverSettings};
-pub use stop::Unfinished;
-pub use stream::LakeStream;
+pub use error::MaintenanceError;
+pub use lake::{FlushOutcome, LakeService};
+pub use later::find_newer_file;
+pub use settings::{LakeSettings, MaintenanceSettings};
+pub use stop::UnflushedStream;
+pub use stream::StreamRegistration;
 
 #[cfg(test)]
 mod tests;

@@ -1,48 +1,51 @@
-//! Which files are merged: a decision without I/O.
+//! Size-tiered compaction planning. No I/O.
 //!
-//! Files are sorted into tiers by size, each `min_files` times as large as the one below, up to the full size. As soon
-//! as `min_files` neighbours are in one tier or below it, and none outweighs the others, they become one file, usually of
-//! the next tier. So a row is rewritten about once a tier, and a log has few files of each tier beside its full ones.
+//! Each size tier is `min_files` times larger than the one below, up to the target size. A run of at least `min_files`
+//! adjacent files in one tier or below is merged, unless one file is larger than the others combined. A row is
+//! therefore rewritten about once per tier.
 
 use std::ops::Range;
 
-/// Files of this size and below are one tier.
+/// Upper size limit of the smallest compaction tier.
 const SMALLEST_TIER_BYTES: u64 = 64 << 10;
 
-/// Files that are merged at a time, at most.
+/// Maximum number of input files of one merge.
 pub(super) const MAX_INPUTS: usize = 64;
 
-/// What the decision needs of a file.
+/// The properties of a file that compaction planning uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct MergeCandidate {
     pub size_bytes: u64,
-    /// Files are merged only with neighbours of the same kind: in the table or not, and never one that is not here.
-    pub kind: Kind,
+    /// Only adjacent files of the same group are merged.
+    pub kind: MergeGroup,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MergeGroup {
     Published,
     Unpublished,
-    /// It is not on this machine, or the caller wants to leave it alone.
-    Fixed,
+    /// The file is not local or must not be merged for another reason.
+    Excluded,
 }
 
-/// The files to merge next, by place, in the smallest tier that has enough of them.
-pub(super) fn next_merge(parts: &[Part], target_bytes: u64, min_files: usize) -> Option<Range<usize>> {
+/// Returns the index range of the next files to merge, from the smallest size tier that has enough of them.
+pub(super) fn next_merge(candidates: &[MergeCandidate], target_bytes: u64, min_files: usize) -> Option<Range<usize>> {
     let min_files = min_files.max(2);
-    let tiers: Vec<_> = parts.iter().map(|part| tier(part.size_bytes, target_bytes, min_files as u64)).collect();
+    let tiers: Vec<_> =
+        candidates.iter().map(|candidate| size_tier(candidate.size_bytes, target_bytes, min_files as u64)).collect();
     let highest = tiers.iter().flatten().max().copied()?;
-    (0..=highest).find_map(|wanted| {
+    (0..=highest).find_map(|max_tier| {
         let mut start = 0;
-        while start < parts.len() {
-            let kind = parts[start].kind;
-            let fits = |place: &usize| {
-                parts[*place].kind == kind && kind != Kind::Fixed && tiers[*place].is_some_and(|tier| tier <= wanted)
+        while start < candidates.len() {
+            let kind = candidates[start].kind;
+            let fits = |index: &usize| {
+                candidates[*index].kind == kind
+                    && kind != MergeGroup::Excluded
+                    && tiers[*index].is_some_and(|tier| tier <= max_tier)
             };
-            let end = (start..parts.len()).take_while(fits).last().map_or(start, |last| last + 1);
-            if let Some(run) = balanced(parts, start..end, min_files) {
-                let end = bounded(parts, run.clone(), target_bytes);
+            let end = (start..candidates.len()).take_while(fits).last().map_or(start, |last| last + 1);
+            if let Some(run) = balanced_run(candidates, start..end, min_files) {
+                let end = bounded_end(candidates, run.clone(), target_bytes);
                 return Some(run.start..end);
             }
             start = end.max(start + 1);
@@ -51,8 +54,8 @@ pub(super) fn next_merge(parts: &[Part], target_bytes: u64, min_files: usize) ->
     })
 }
 
-/// The tier of a file, from 0; `None` if it is full.
-fn tier(size_bytes: u64, target_bytes: u64, factor: u64) -> Option<u32> {
+/// Returns the zero-based size tier of a file, or `None` if it has reached the target size.
+fn size_tier(size_bytes: u64, target_bytes: u64, factor: u64) -> Option<u32> {
     if size_bytes >= target_bytes {
         return None;
     }
@@ -64,27 +67,28 @@ fn tier(size_bytes: u64, target_bytes: u64, factor: u64) -> Option<u32> {
     Some(tier)
 }
 
-/// The part of a run that is worth merging: no file in it is larger than the others together, for such a file would be
-/// rewritten again and again for little.
-fn balanced(parts: &[Part], run: Range<usize>, min_files: usize) -> Option<Range<usize>> {
+/// Returns a sub-run of at least `min_files` in which no file is larger than the others combined. Rewriting such a file
+/// repeatedly would gain little.
+fn balanced_run(candidates: &[MergeCandidate], run: Range<usize>, min_files: usize) -> Option<Range<usize>> {
     if run.len() < min_files {
         return None;
     }
-    let largest = run.clone().max_by_key(|place| parts[*place].size_bytes)?;
-    let total: u64 = parts[run.clone()].iter().map(|part| part.size_bytes).sum();
-    if parts[largest].size_bytes <= total - parts[largest].size_bytes {
+    let largest = run.clone().max_by_key(|index| candidates[*index].size_bytes)?;
+    let total: u64 = candidates[run.clone()].iter().map(|candidate| candidate.size_bytes).sum();
+    if candidates[largest].size_bytes <= total - candidates[largest].size_bytes {
         return Some(run);
     }
-    balanced(parts, run.start..largest, min_files).or_else(|| balanced(parts, largest + 1..run.end, min_files))
+    balanced_run(candidates, run.start..largest, min_files)
+        .or_else(|| balanced_run(candidates, largest + 1..run.end, min_files))
 }
 
-/// Cuts a run where it becomes a full file, or has as many inputs as one merge may have.
-fn bounded(parts: &[Part], run: Range<usize>, target_bytes: u64) -> usize {
+/// Returns the end index at which a run reaches the target size or [`MAX_INPUTS`] files.
+fn bounded_end(candidates: &[MergeCandidate], run: Range<usize>, target_bytes: u64) -> usize {
     let mut total = 0;
-    for place in run.clone().take(MAX_INPUTS) {
-        total += parts[place].size_bytes;
-        if total >= target_bytes && place > run.start {
-            return place + 1;
+    for index in run.clone().take(MAX_INPUTS) {
+        total += candidates[index].size_bytes;
+        if total >= target_bytes && index > run.start {
+            return index + 1;
         }
     }
     run.end.min(run.start + MAX_INPUTS)
@@ -98,12 +102,12 @@ mod tests {
 
     const TARGET: u64 = 512 << 20;
 
-    fn published(sizes: &[u64]) -> Vec<Part> {
-        sizes.iter().map(|size| Part { size_bytes: *size, kind: Kind::Published }).collect()
+    fn published(sizes: &[u64]) -> Vec<MergeCandidate> {
+        sizes.iter().map(|size| MergeCandidate { size_bytes: *size, kind: MergeGroup::Published }).collect()
     }
 
     #[test]
-    fn enough_neighbours_of_one_size_are_merged_and_full_files_never() {
+    fn merges_adjacent_files_of_one_tier_but_not_full_files() {
         let small = 1 << 20;
         assert_eq!(next_merge(&published(&[small; 7]), TARGET, 8), None);
         assert_eq!(next_merge(&published(&[small; 8]), TARGET, 8), Some(0..8));
@@ -112,26 +116,26 @@ mod tests {
         sizes.extend([200 << 20, 30 << 20]);
         sizes.extend([small; 8]);
         assert_eq!(next_merge(&published(&sizes), TARGET, 8), Some(22..30));
-        // Large ones stop where the result is full.
+        // A run of large files ends where the output reaches the target size.
         assert_eq!(next_merge(&published(&[100 << 20; 9]), TARGET, 8), Some(0..6));
         assert_eq!(next_merge(&published(&[10; 100]), TARGET, 8), Some(0..64));
     }
 
     #[test]
-    fn kinds_are_not_mixed_and_fixed_files_stay() {
-        let mut parts = published(&[10; 12]);
-        parts[4].kind = Kind::Fixed;
-        assert_eq!(next_merge(&parts, TARGET, 8), None);
-        assert_eq!(next_merge(&parts, TARGET, 4), Some(0..4));
-        for part in &mut parts[5..] {
-            part.kind = Kind::Unpublished;
+    fn groups_are_not_mixed_and_excluded_files_stay() {
+        let mut candidates = published(&[10; 12]);
+        candidates[4].kind = MergeGroup::Excluded;
+        assert_eq!(next_merge(&candidates, TARGET, 8), None);
+        assert_eq!(next_merge(&candidates, TARGET, 4), Some(0..4));
+        for candidate in &mut candidates[5..] {
+            candidate.kind = MergeGroup::Unpublished;
         }
-        assert_eq!(next_merge(&parts, TARGET, 7), Some(5..12));
+        assert_eq!(next_merge(&candidates, TARGET, 7), Some(5..12));
     }
 
     proptest! {
         #[test]
-        fn files_that_come_one_by_one_stay_few_and_are_rewritten_seldom(
+        fn file_count_and_write_amplification_stay_bounded(
             sizes in prop::collection::vec(1_u64..3 << 20, 200..600),
             min_files in 2_usize..10,
         ) {

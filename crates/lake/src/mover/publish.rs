@@ -1,161 +1,178 @@
-//! Publishing: sealed files become part of the Iceberg table.
+//! Publishing: commits sealed files to the Iceberg table.
 //!
-//! Files are uploaded under their own names where the table is elsewhere, then one commit adds all of them, then the
-//! catalog marks them. Every step can be made again: an upload overwrites the same bytes, and the table leaves out
-//! files whose offsets it has.
+//! Files are uploaded if the table is in a bucket, added in one commit, and then marked as published in the catalog.
+//! Each step is idempotent: an upload writes the same bytes, and the table skips files whose offsets it already has.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::steps::step;
-use streamcast_table::columns::{Source, describe};
-use streamcast_table::table::{Commit, Table};
+use streamcast_sys::steps::failpoint;
+use streamcast_table::columns::{ParquetSource, read_data_file};
+use streamcast_table::table::{CommitOptions, IcebergTable};
 
-use super::error::MoverError;
-use super::seal::view_numbers;
-use super::shared::{Shared, blocking};
-use super::stream::Moved;
+use super::error::MaintenanceError;
+use super::seal::view_metrics;
+use super::shared::{MaintenanceContext, run_blocking};
+use super::stream::MaintainedStream;
 use super::{holes, recall};
-use crate::catalog::{LogView, SealedFile};
+use crate::catalog::{CatalogFile, LogView};
 
-/// Files that one commit adds, at most.
+/// Maximum number of files added by one table commit.
 const MAX_FILES_PER_COMMIT: usize = 512;
 
-/// Bytes of them, about: none of the files counts as published, and can leave the disk, before the last is uploaded.
+/// Approximate byte limit of one table commit. No file of a commit can be evicted until all of them are uploaded.
 const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 
-/// Publishes everything that is sealed when its turn comes, and notes since when the rest waits.
-pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Publishes all files that are sealed when the table lock is acquired, then updates the lag metrics.
+pub(super) async fn publish(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
     let mut table = stream.table.lock().await;
-    // Files may be sealed faster than they are committed.
-    let end = stream.view(&shared.catalog)?.sealed_end;
-    while stream.view(&shared.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
-        let outcome = publish_next(shared, stream, &mut table).await;
-        stream.reachable.store(outcome.is_ok(), Relaxed);
-        // Whatever it was, the next attempt looks at the table anew.
-        outcome.inspect_err(|_| *table = None)?;
-        // What an outage has left can take hours, and evictions are what makes room on the disk meanwhile.
+    // Fix the end offset first, because files may be sealed faster than they are committed.
+    let end = stream.view(&context.catalog)?.sealed_end;
+    while stream.view(&context.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
+        let result = publish_next(context, stream, &mut table).await;
+        stream.reachable.store(result.is_ok(), Relaxed);
+        // After any error, reopen the table on the next attempt.
+        result.inspect_err(|_| *table = None)?;
+        // Release the lock between commits: the backlog of an outage can take hours, and evictions must be able to free
+        // disk space.
         drop(table);
         table = stream.table.lock().await;
     }
     stream.reachable.store(true, Relaxed);
-    look_at_lag(shared, stream)
+    update_lag_metrics(context, stream)
 }
 
-/// The first files that wait, as many as one commit takes.
-fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<SealedFile>> {
+/// Returns the oldest unpublished files that fit in one commit.
+fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<CatalogFile>> {
     let mut bytes = 0;
-    let fits = move |file: &&Arc<SealedFile>| {
+    let fits = move |file: &&Arc<CatalogFile>| {
         bytes += file.size_bytes;
         bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
     };
     view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT).take_while(fits)
 }
 
-/// Whether more wait.
+/// Whether the unpublished files need more than one commit.
 pub(super) fn has_backlog(view: &LogView) -> bool {
     view.files.iter().filter(|file| !file.published).count() > next_commit(view).count()
 }
 
-/// Publishes the files of the next commit.
-async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
-    // Files that the table lacks go before those that it never had.
-    recall::find(shared, stream, slot).await?;
-    let view = stream.view(&shared.catalog)?;
-    let waiting: Vec<_> = next_commit(&view).cloned().collect();
-    let Some(last) = waiting.last() else { return Ok(()) };
+/// Uploads and commits the next batch of unpublished files.
+async fn publish_next(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &mut Option<IcebergTable>,
+) -> Result<(), MaintenanceError> {
+    // Detect files that the table has lost first, so they are republished before newer ones.
+    recall::open_table(context, stream, slot).await?;
+    let view = stream.view(&context.catalog)?;
+    let batch: Vec<_> = next_commit(&view).cloned().collect();
+    let Some(last) = batch.last() else { return Ok(()) };
     let published_end = last.end;
-    let starts: Vec<i64> = waiting.iter().map(|file| file.start).collect();
-    // Nothing is uploaded to somebody else's table, or for one that `open` would refuse to make afterwards.
+    let starts: Vec<i64> = batch.iter().map(|file| file.start).collect();
+    // Validate before uploading, so nothing is uploaded to a table that has another owner or cannot be created.
     if let Some(table) = slot.as_ref() {
         table.check_owner(stream.owner.as_ref())?;
-        super::in_step::check_table(shared, stream, table)?;
+        super::in_step::check_table_not_ahead(context, stream, table)?;
     } else {
-        holes::name_log(shared, stream).await?;
+        holes::sync_copy_before_table(context, stream).await?;
     }
-    for file in &waiting {
-        // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
-        if file.is_shared() && shared.store.size(&file.uri).await? != Some(file.size_bytes) {
-            return Err(MoverError::FileGone { uri: file.uri.clone() });
+    for file in &batch {
+        // One missing file or corrupt footer would make the whole table unreadable, so verify each file first.
+        if file.is_in_local_table() && context.store.size(&file.uri).await? != Some(file.size_bytes) {
+            return Err(MaintenanceError::UnpublishedFileMissing { uri: file.uri.clone() });
         }
         let Some(path) = &file.path else { continue };
-        let (worker, here) = (Arc::clone(stream), path.clone());
-        blocking(move || Ok(describe(Source::file(&here)?, &worker.layout, "")?)).await?;
-        // An attempt that fails at a later file, or that the catalog had no room to note, is made again every few seconds.
-        let may_be_sent = file.end <= stream.told_end.load(Relaxed) || !stream.reachable.load(Relaxed);
-        if !(file.is_shared() || may_be_sent && shared.store.size(&file.uri).await? == Some(file.size_bytes)) {
-            shared.store.upload_awaited(path, &file.uri, stream.acknowledging.try_lock().is_err()).await?;
-            step("publish: a file is uploaded");
+        let (worker, local_path) = (Arc::clone(stream), path.clone());
+        run_blocking(move || Ok(read_data_file(ParquetSource::from_path(&local_path)?, &worker.layout, "")?)).await?;
+        // A failed attempt is retried every few seconds, so skip files that it already uploaded.
+        let may_be_uploaded = file.end <= stream.commit_attempted_end.load(Relaxed) || !stream.reachable.load(Relaxed);
+        if !(file.is_in_local_table()
+            || may_be_uploaded && context.store.size(&file.uri).await? == Some(file.size_bytes))
+        {
+            context.store.upload_with_priority(path, &file.uri, stream.awaited_flush_lock.try_lock().is_err()).await?;
+            failpoint("publish: a file is uploaded");
         }
     }
-    let mut files = shared.catalog.data_files(stream.log, &starts)?;
-    for (file, known) in files.iter_mut().zip(&waiting) {
+    let mut files = context.catalog.data_files(stream.log, &starts)?;
+    for (file, known) in files.iter_mut().zip(&batch) {
         file.uri.clone_from(&known.uri);
     }
-    if files.len() != waiting.len() {
-        return Err(MoverError::Broken(format!(
+    if files.len() != batch.len() {
+        return Err(MaintenanceError::Aborted(format!(
             "the catalog describes {} of {} files of log {:?}",
             files.len(),
-            waiting.len(),
+            batch.len(),
             stream.log_name
         )));
     }
-    let table = open(shared, stream, slot).await?;
-    stream.told_end.fetch_max(published_end, Relaxed);
-    table.append(&files, &commit(shared, stream)).await?;
-    step("publish: the table has the files");
-    let view = shared.catalog.mark_published(stream.log, &starts, published_end)?;
-    step("publish: the catalog knows");
-    stream.counters.lake.saw(&view_numbers(&view));
+    let table = open_or_create_table(context, stream, slot).await?;
+    stream.commit_attempted_end.fetch_max(published_end, Relaxed);
+    table.append(&files, &commit_options(context, stream)).await?;
+    failpoint("publish: the table has the files");
+    let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
+    failpoint("publish: the catalog knows");
+    stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }
 
-/// The table, opened or created.
-pub(super) async fn open<'a>(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    slot: &'a mut Option<Table>,
-) -> Result<&'a mut Table, MoverError> {
-    recall::find(shared, stream, slot).await?;
+/// Returns the stream's Iceberg table, opening or creating it if `slot` is empty.
+pub(super) async fn open_or_create_table<'a>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &'a mut Option<IcebergTable>,
+) -> Result<&'a mut IcebergTable, MaintenanceError> {
+    recall::open_table(context, stream, slot).await?;
     let table = match slot.take() {
         Some(table) => table,
         None => {
-            stream.check_home(shared)?;
-            holes::name_log(shared, stream).await?;
-            Table::create_or_open(&shared.store, &stream.table_spec()?).await?
+            stream.check_directory_mounted(context)?;
+            holes::sync_copy_before_table(context, stream).await?;
+            IcebergTable::create_or_open(&context.store, &stream.table_spec()?).await?
         }
     };
     Ok(slot.insert(table))
 }
 
-/// Makes sure that the table is not somebody else's, before a file is written for it.
-pub(super) async fn check_owner(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    Ok(open(shared, stream, &mut *stream.table.lock().await).await?.check_owner(stream.owner.as_ref())?)
+/// Checks that this data root still owns the table, before a file is written for it.
+pub(super) async fn check_owner(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    Ok(open_or_create_table(context, stream, &mut *stream.table.lock().await)
+        .await?
+        .check_owner(stream.owner.as_ref())?)
 }
 
-/// What goes with every change of the table.
-pub(super) fn commit(shared: &Shared, stream: &Moved) -> Commit {
-    Commit {
-        issued_through: Some(stream.undisputed_end() - 1).filter(|issued| *issued >= 0),
-        writer_epoch: Some(shared.catalog.writer_epoch()),
+/// Returns the values recorded with every table commit: highest assigned offset, writer epoch and fencing token.
+pub(super) fn commit_options(context: &MaintenanceContext, stream: &MaintainedStream) -> CommitOptions {
+    CommitOptions {
+        issued_through: Some(stream.trusted_end() - 1).filter(|issued| *issued >= 0),
+        writer_epoch: Some(context.catalog.writer_epoch()),
         owner: stream.owner.clone(),
-        ..Commit::default()
+        ..CommitOptions::default()
     }
 }
 
-/// Notes since when rows wait to be in the table.
-pub(super) fn look_at_lag(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    let view = stream.view(&shared.catalog)?;
-    let mut numbers = view_numbers(&view);
+/// Updates the stream's file metrics, including the timestamp of its oldest unpublished row.
+pub(super) fn update_lag_metrics(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
+    let mut numbers = view_metrics(&view);
     if numbers.unpublished_since_us.is_none() {
         let sealed_end = view.sealed_end;
         let since_us = if stream.has_unsealed() {
-            shared.read(|reader| Ok(reader.ts_us_at(stream.id, sealed_end)?))?
+            context.read_journal(|reader| Ok(reader.ts_us_at(stream.id, sealed_end)?))?
         } else {
             None
         };
         numbers.unpublished_since_us = Some(since_us.unwrap_or(0));
     }
-    stream.counters.lake.saw(&numbers);
+    stream.counters.lake.update(&numbers);
     Ok(())
 }

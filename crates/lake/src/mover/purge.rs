@@ -1,10 +1,10 @@
-//! Purging: files with erased rows are written anew without them, here and in the table (docs/storage.md, "Purging").
+//! Purging: rewrites Parquet files without their erased rows, locally and in the table
+//! (docs/internals/storage-format.md#purging).
 //!
-//! A file has such rows as long as it has more rows than offsets that are no holes: nothing else has to be known of it.
-//! The rest is written, noted and uploaded before the table is told; the table takes it for the file in one commit; then
-//! the catalog does. A crash in between is settled as that of a merge is. When no file of the log has such rows any more,
-//! everything else that lies below the table is condemned: superseded files may hold them until they are deleted, which
-//! is when no reader can be using them any more. The rows are gone when the last condemned file is.
+//! A file contains erased rows if it has more rows than non-hole offsets. Its replacement is written, recorded as an
+//! intent, uploaded and committed like a compaction output. Once all live files are clean, every obsolete file of the
+//! log is recorded as *condemned*, since it may hold erased rows until snapshot expiry deletes it. An erasure is purged
+//! when the last condemned file is gone.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -13,72 +13,78 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use streamcast_journal::RowReader;
-use streamcast_proto::stream::place::is_in_bucket;
-use streamcast_sys::disk::{may_exist, sync_directory, unless_gone};
-use streamcast_sys::steps::step;
-use streamcast_sys::telemetry::is_obstacle_news;
-use streamcast_table::columns::omit;
+use streamcast_journal::JournalRowReader;
+use streamcast_proto::stream::place::is_s3_uri;
+use streamcast_sys::disk::{ignore_not_found, may_exist, sync_directory};
+use streamcast_sys::steps::failpoint;
+use streamcast_sys::telemetry::should_log_blocker;
+use streamcast_table::columns::rewrite_without_rows;
 use streamcast_table::data_file::DataFile;
 use streamcast_table::store::local_uri;
-use streamcast_table::table::Table;
+use streamcast_table::table::IcebergTable;
 use tokio::runtime::Handle;
 
-use super::clean::{claimed, empty_trash, expire, list, sweep_all, sweep_here};
+use super::clean::{empty_trash, expire_snapshots, list_data_files, referenced_uris, sweep_local, sweep_orphans};
 use super::compact;
-use super::error::MoverError;
-use super::finished::{self, Finished};
-use super::publish::{check_owner, commit, open, publish};
-use super::repair::{Asks, conclude, left, repair};
-use super::seal::{delete_failed, view_numbers};
-use super::shared::{Shared, blocking};
-use super::source::source_of;
-use super::stream::Moved;
-use crate::catalog::{Intent, SealedFile, Tier};
-use crate::documents::local_path;
+use super::error::MaintenanceError;
+use super::finished::{self, FinishedLogs};
+use super::publish::{check_owner, commit_options, open_or_create_table, publish};
+use super::repair::{IntentRecoveryMode, record_replacement, recover_intents, unresolved_intents};
+use super::seal::{delete_failed_seals, view_metrics};
+use super::shared::{MaintenanceContext, run_blocking};
+use super::source::open_source;
+use super::stream::MaintainedStream;
+use crate::catalog::{CatalogFile, FileOrigin, WriteIntent};
+use crate::documents::file_uri_to_path;
 
-/// Files of failed attempts that may wait to be given up. Each is as large as the one that is purged.
-const MAX_UNSETTLED: usize = 3;
+/// Maximum number of failed purge attempts whose output files are kept. Each is about as large as the file being
+/// purged.
+const MAX_ATTEMPTS_IN_DOUBT: usize = 3;
 
-/// What a pass does about a log that was written anew before, and whose condemned files are still there.
+/// What a purge pass does about obsolete files that remain after a log was rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Waiting {
-    /// Nothing.
-    Leave,
-    /// It has old states of the table expire, and looks which files are gone.
-    Look,
-    /// It deletes those that nothing refers to as well.
-    Sweep,
+pub(super) enum ObsoleteFileAction {
+    /// Leave the obsolete files for a later pass.
+    Skip,
+    /// Expire old snapshots and check which obsolete files are gone.
+    ExpireSnapshots,
+    /// Expire old snapshots and also delete orphan files.
+    SweepOrphans,
 }
 
-/// Purges every log of a stream as far as it can be done now. Returns whether anything is left to do.
-pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, waiting: Waiting) -> Result<bool, MoverError> {
+/// Purges all logs of a stream as far as currently possible. Returns whether work remains.
+pub(super) async fn purge(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    action: ObsoleteFileAction,
+) -> Result<bool, MaintenanceError> {
     let id = stream.id;
-    let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
-    let Finished { logs, is_retired, has_dropped, cut_below, untold } = finished::find(shared, stream, newest).await?;
+    let Some(newest) = context.read_journal(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
+    let FinishedLogs { logs, is_retired, has_pending_deletion, deleting_below, incomplete } =
+        finished::find_unpurged(context, stream, newest).await?;
     let (mut through, mut failed) = (newest, None);
-    let over = logs.into_iter().map(|log| (log, true));
-    for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
-        // Its table may get another state, which leaves something behind.
-        stream.cleared().remove(&log.log_name);
-        match purge_log(shared, &log, (newest, cut_below), (waiting, is_over)).await {
+    let finished_states = logs.into_iter().map(|log| (log, true));
+    for (log, is_finished) in [(Arc::clone(stream), is_retired)].into_iter().chain(finished_states) {
+        // A purge may add a snapshot, so the log needs garbage collection again.
+        stream.collected_logs().remove(&log.log_name);
+        match purge_log(context, &log, (newest, deleting_below), (action, is_finished)).await {
             Ok(purged) => through = through.min(purged),
-            // The others are in the same store.
+            // Stop on a transient error, because the other logs use the same store.
             Err(error) if error.is_transient() => return Err(failed.unwrap_or(error)),
-            // A file that is damaged keeps no erased rows in other logs.
+            // A corrupt file must not block purging of the other logs.
             Err(error) => failed = failed.or(Some(error)),
         }
     }
-    failed.or(untold).map_or(Ok(()), Err)?;
-    // Logs that retention has dropped are neither searched nor written anew: what they have goes when they are deleted.
-    if has_dropped {
+    failed.or(incomplete).map_or(Ok(()), Err)?;
+    // Logs dropped by retention are not rewritten, so the purge is incomplete until they are deleted.
+    if has_pending_deletion {
         return Ok(true);
     }
     if through > stream.purged_through.load(Relaxed) {
-        shared.cursors.close(id);
-        let worker = Arc::clone(shared);
-        if !blocking(move || Ok(worker.catalog.empty_log()?)).await? {
-            if is_obstacle_news("reader", "lake.db") {
+        context.cursors.close(id);
+        let worker = Arc::clone(context);
+        if !run_blocking(move || Ok(worker.catalog.truncate_wal()?)).await? {
+            if should_log_blocker("reader", "lake.db") {
                 tracing::warn!(
                     "no erasure counts as purged while another process has a transaction open on lake.db; end that"
                 );
@@ -90,105 +96,126 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, waiting: Wa
     Ok(through < newest)
 }
 
-/// Purges one log. Returns the latest erasure of whose rows nothing is left in its files.
+/// Purges one log. Returns the offset through which all erasures are gone from its files.
 async fn purge_log(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    (newest, cut_below): (i64, Option<i64>),
-    (waiting, is_over): (Waiting, bool),
-) -> Result<i64, MoverError> {
-    // Files that are away would count as deleted.
-    stream.check_home(shared)?;
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    (newest, deleting_below): (i64, Option<i64>),
+    (action, is_finished): (ObsoleteFileAction, bool),
+) -> Result<i64, MaintenanceError> {
+    // Files on an unmounted volume would be mistaken for deleted.
+    stream.check_directory_mounted(context)?;
     let log = stream.log;
-    let begun = shared.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
-    if !begun {
-        rewrite_all(shared, stream, is_over).await?;
-        if is_over {
-            // What a crash left half written. A start looks only after the log that takes rows.
-            let rewriting = stream.rewriting.lock().await;
-            sweep_here(shared, stream, Duration::ZERO, false).await?;
+    let is_rewritten = context.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
+    if !is_rewritten {
+        rewrite_all(context, stream, is_finished).await?;
+        if is_finished {
+            // Delete temporary files left by a crash; startup does this only for the live log.
+            let rewriting = stream.rewrite_lock.lock().await;
+            sweep_local(context, stream, Duration::ZERO, false).await?;
             drop(rewriting);
-            finished::after(shared, stream).await?;
+            finished::after_purge(context, stream).await?;
         }
-        condemn(shared, stream, newest, cut_below).await?;
+        condemn_obsolete_files(context, stream, newest, deleting_below).await?;
     }
-    if (waiting != Waiting::Leave || !begun) && shared.catalog.first_condemned(log)?.is_some() {
-        // What a failed attempt has written is condemned, and kept for a while. Where no rows move nobody else comes back for it.
-        let rewriting = stream.rewriting.lock().await;
-        repair(shared, stream, Asks::Table).await?;
-        if is_over && begun {
-            // Copies are condemned, and wait in the trash, by paths that a data root which was moved does not have.
-            sweep_here(shared, stream, Duration::ZERO, false).await?;
+    if (action != ObsoleteFileAction::Skip || !is_rewritten) && context.catalog.oldest_condemned_marker(log)?.is_some()
+    {
+        // Outputs of failed attempts are condemned too. Resolve them here, because a stream without compaction has no
+        // other task that does.
+        let rewriting = stream.rewrite_lock.lock().await;
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        if is_finished && is_rewritten {
+            // After a data root move, the recorded paths of condemned and trashed copies are outdated, so sweep the
+            // directory.
+            sweep_local(context, stream, Duration::ZERO, false).await?;
         }
         drop(rewriting);
-        empty_trash(shared).await?;
-        // Nothing expires in a table that has lost rows, but what is gone from a bucket is gone. On disk it may have been moved.
-        let lost = match expire(shared, stream).await {
-            Err(lost @ MoverError::Lost { .. }) if !stream.is_local() => Some(lost),
+        empty_trash(context).await?;
+        // A table that has lost rows cannot expire snapshots, but files missing from a bucket are truly deleted. Local
+        // files may merely have been moved.
+        let lost = match expire_snapshots(context, stream).await {
+            Err(lost @ MaintenanceError::TableLostRows { .. }) if !stream.is_local() => Some(lost),
             expired => expired.map(|_| None)?,
         };
-        acquit(shared, stream, cut_below).await?;
-        tell_strays(shared, stream)?;
+        release_deleted_files(context, stream, deleting_below).await?;
+        warn_stray_files(context, stream)?;
         if let Some(lost) = lost {
-            return shared.catalog.first_condemned(log)?.map_or(Ok(newest), |_| Err(lost));
+            return context.catalog.oldest_condemned_marker(log)?.map_or(Ok(newest), |_| Err(lost));
         }
-        // What a commit that was cut off has left goes with no state. A log that is over gets no more states to wait for.
-        let is_last = |slot: &Option<Table>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
-        let is_due = waiting == Waiting::Sweep || (is_over && is_last(&*stream.table.lock().await));
-        if is_due && shared.catalog.first_condemned(log)?.is_some() {
-            sweep_all(shared, stream, false).await?;
+        // Leftovers of an interrupted commit belong to no snapshot and need an orphan sweep. A finished log with one
+        // snapshot is swept at once.
+        let is_last = |slot: &Option<IcebergTable>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
+        let is_due =
+            action == ObsoleteFileAction::SweepOrphans || (is_finished && is_last(&*stream.table.lock().await));
+        if is_due && context.catalog.oldest_condemned_marker(log)?.is_some() {
+            sweep_orphans(context, stream, false).await?;
         }
     }
-    Ok(shared.catalog.first_condemned(log)?.map_or(newest, |marker| marker - 1))
+    Ok(context.catalog.oldest_condemned_marker(log)?.map_or(newest, |marker| marker - 1))
 }
 
-/// Writes every file anew that has erased rows, also of erasures that are made meanwhile.
-async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -> Result<(), MoverError> {
-    let (lake, log) = (Arc::clone(shared), Arc::clone(stream));
-    // A seal that read rows before they were erased records its file before this goes on, or has failed.
-    blocking(move || delete_failed(&lake, &log, &log.sealing.lock().unwrap_or_else(PoisonError::into_inner))).await?;
-    let sealed_end = stream.view(&shared.catalog)?.sealed_end;
-    // A file that the table may or may not have cannot be exchanged.
-    publish(shared, stream).await?;
+/// Rewrites every file that has erased rows, including rows erased while this runs.
+async fn rewrite_all(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    is_finished: bool,
+) -> Result<(), MaintenanceError> {
+    let (lake, log) = (Arc::clone(context), Arc::clone(stream));
+    // Wait for a running seal, which may have read rows before they were erased.
+    run_blocking(move || {
+        delete_failed_seals(&lake, &log, &log.seal_lock.lock().unwrap_or_else(PoisonError::into_inner))
+    })
+    .await?;
+    let sealed_end = stream.view(&context.catalog)?.sealed_end;
+    // Publish first: a file whose table commit is in doubt cannot be replaced.
+    publish(context, stream).await?;
     let (mut from, mut changed) = (i64::MIN, false);
     loop {
-        let rewriting = stream.rewriting.lock().await;
-        repair(shared, stream, Asks::Table).await?;
-        let Some(file) = next_with_holes(shared, stream, from, sealed_end).await? else { return Ok(()) };
+        let rewriting = stream.rewrite_lock.lock().await;
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        let Some(file) = next_with_erased_rows(context, stream, from, sealed_end).await? else { return Ok(()) };
         if !file.published {
-            // The table was found to lack it since.
+            // The file was marked as unpublished meanwhile, because the table had lost it.
             drop(rewriting);
-            publish(shared, stream).await?;
+            publish(context, stream).await?;
             continue;
         }
-        if left(shared, stream)?.len() >= MAX_UNSETTLED {
-            return Err(MoverError::Unsettled { location: stream.location.clone(), attempts: MAX_UNSETTLED });
+        if unresolved_intents(context, stream)?.len() >= MAX_ATTEMPTS_IN_DOUBT {
+            return Err(MaintenanceError::PurgeInDoubt {
+                location: stream.location.clone(),
+                attempts: MAX_ATTEMPTS_IN_DOUBT,
+            });
         }
-        if is_over && !changed {
-            finished::before(shared, stream).await?;
+        if is_finished && !changed {
+            finished::before_purge(context, stream).await?;
         }
-        rewrite(shared, stream, &file).await?;
+        rewrite_file(context, stream, &file).await?;
         (from, changed) = (file.end, true);
     }
 }
 
-/// Whether a file has more `rows` than `offsets` that are no holes.
-fn has_erased(reader: &RowReader, stream: &Moved, offsets: Range<i64>, rows: u64) -> Result<bool, MoverError> {
+/// Whether a file contains erased rows, that is, has more `rows` than `offsets` outside holes.
+fn has_erased(
+    reader: &JournalRowReader,
+    stream: &MaintainedStream,
+    offsets: Range<i64>,
+    rows: u64,
+) -> Result<bool, MaintenanceError> {
     let holes = reader.skipped_between(stream.id, offsets.start, offsets.end)?;
     Ok(rows.saturating_add(holes) > offsets.end.abs_diff(offsets.start))
 }
 
-/// The next file that reaches beyond `from` and has erased rows, of those that are published or begin before `sealed_end`.
-async fn next_with_holes(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Returns the next file after the offset `from` that has erased rows and is published or starts below `sealed_end`.
+async fn next_with_erased_rows(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     from: i64,
     sealed_end: i64,
-) -> Result<Option<Arc<SealedFile>>, MoverError> {
-    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
-    blocking(move || {
-        let view = stream.view(&shared.catalog)?;
-        shared.read(|reader| {
+) -> Result<Option<Arc<CatalogFile>>, MaintenanceError> {
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        let view = stream.view(&context.catalog)?;
+        context.read_journal(|reader| {
             for file in view.files.iter().filter(|file| file.end > from && (file.published || file.start < sealed_end))
             {
                 if has_erased(reader, &stream, file.start..file.end, file.rows)? {
@@ -201,128 +228,145 @@ async fn next_with_holes(
     .await
 }
 
-/// Exchanges a file for one without the rows in holes, or for none.
-pub(super) async fn rewrite(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    file: &Arc<SealedFile>,
-) -> Result<(), MoverError> {
-    check_owner(shared, stream).await?;
-    // A table on this machine has files without a path, too: those that the catalog knows from the table alone.
-    let rest = if file.path.is_some() || !is_in_bucket(&file.uri) {
-        shared.merging(write_rest(shared, stream, file)).await?
+/// Replaces a file with a copy without its erased rows, or removes it if no row survives.
+pub(super) async fn rewrite_file(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    file: &Arc<CatalogFile>,
+) -> Result<(), MaintenanceError> {
+    check_owner(context, stream).await?;
+    // A file of a local table can also lack a path, if its catalog entry was loaded from the table.
+    let survivors = if file.path.is_some() || !is_s3_uri(&file.uri) {
+        context.with_merge_permit(write_survivors(context, stream, file)).await?
     } else {
-        let _permit = shared.far_purges.acquire().await;
-        write_rest(shared, stream, file).await?
+        let _permit = context.bucket_purge_permits.acquire().await;
+        write_survivors(context, stream, file).await?
     };
-    if let Some(((data, path), bucket)) = rest.as_ref().zip(stream.bucket()) {
-        shared.upload_merged(bucket, path, &data.uri).await?;
-        step("purge: the rest is uploaded");
+    if let Some(((data, path), bucket)) = survivors.as_ref().zip(stream.bucket()) {
+        context.upload_merged(bucket, path, &data.uri).await?;
+        failpoint("purge: the rest is uploaded");
     }
     let range = (file.start, file.end);
     let mut slot = stream.table.lock().await;
-    let table = open(shared, stream, &mut slot).await?;
-    let files: Vec<DataFile> = rest.iter().map(|(data, _)| data.clone()).collect();
-    if let Err(error) = table.purge(range.0..range.1, &files, &commit(shared, stream)).await {
-        // What became of it is found out before the next attempt.
+    let table = open_or_create_table(context, stream, &mut slot).await?;
+    let files: Vec<DataFile> = survivors.iter().map(|(data, _)| data.clone()).collect();
+    if let Err(error) = table.purge(range.0..range.1, &files, &commit_options(context, stream)).await {
+        // The commit may have succeeded; intent recovery checks that before the next attempt.
         *slot = None;
         return Err(error.into());
     }
-    step("purge: the table has the rest");
-    let view = match rest {
-        Some((data, path)) => conclude(shared, stream, range, (data, Tier::Compacted, &path), Duration::ZERO)?,
-        None => shared.catalog.replace(stream.log, range, &[], super::evict::due_us(Duration::ZERO))?,
+    failpoint("purge: the table has the rest");
+    let view = match survivors {
+        Some((data, path)) => {
+            record_replacement(context, stream, range, (data, FileOrigin::Compacted, &path), Duration::ZERO)?
+        }
+        None => context.catalog.replace(stream.log, range, &[], super::evict::deadline_us(Duration::ZERO))?,
     };
-    step("purge: the catalog has the rest");
-    stream.counters.lake.saw(&view_numbers(&view));
+    failpoint("purge: the catalog has the rest");
+    stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }
 
-/// Has the catalog forget files of which a purge has left nothing in the table, if a crash came before it did. Without a rest
-/// nothing was noted that would tell. The caller holds `rewriting`.
-pub(super) async fn forget_emptied(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    for file in stream.view(&shared.catalog)?.files.iter().filter(|file| file.published) {
-        let holes = shared.read(|reader| Ok(reader.skipped_between(stream.id, file.start, file.end)?))?;
+/// Removes catalog entries of fully erased files that an interrupted purge already removed from the table. Such a purge
+/// writes no file, so it leaves no intent. The caller holds `rewrite_lock`.
+pub(super) async fn remove_emptied_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    for file in stream.view(&context.catalog)?.files.iter().filter(|file| file.published) {
+        let holes = context.read_journal(|reader| Ok(reader.skipped_between(stream.id, file.start, file.end)?))?;
         if holes < file.end.abs_diff(file.start) {
             continue;
         }
-        let named = open(shared, stream, &mut *stream.table.lock().await).await?.files().await?;
-        if named.iter().all(|there| there.end <= file.start || there.start >= file.end) {
-            shared.catalog.replace(stream.log, (file.start, file.end), &[], super::evict::due_us(Duration::ZERO))?;
+        let table_files = open_or_create_table(context, stream, &mut *stream.table.lock().await).await?.files().await?;
+        if table_files.iter().all(|there| there.end <= file.start || there.start >= file.end) {
+            context.catalog.replace(
+                stream.log,
+                (file.start, file.end),
+                &[],
+                super::evict::deadline_us(Duration::ZERO),
+            )?;
         }
     }
     Ok(())
 }
 
-/// Writes the rows of a file that are not in holes, and notes in the catalog what came of it; `None` if there are none.
-async fn write_rest(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    file: &Arc<SealedFile>,
-) -> Result<Option<(DataFile, PathBuf)>, MoverError> {
-    stream.check_home(shared)?;
-    shared.store.check_there(&stream.location)?;
-    let source = source_of(&shared.store, Some(&Handle::current()), file)?;
-    let (lake, log, into) = (Arc::clone(shared), Arc::clone(stream), stream.directory(Tier::Compacted));
-    let rest = blocking(move || {
-        lake.read(|reader| {
+/// Writes the unerased rows of `file` to a new file and records its write intent. Returns `None` if no row survives.
+async fn write_survivors(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    file: &Arc<CatalogFile>,
+) -> Result<Option<(DataFile, PathBuf)>, MaintenanceError> {
+    stream.check_directory_mounted(context)?;
+    context.store.check_available(&stream.location)?;
+    let source = open_source(&context.store, Some(&Handle::current()), file)?;
+    let (lake, log, into) = (Arc::clone(context), Arc::clone(stream), stream.directory(FileOrigin::Compacted));
+    let survivors = run_blocking(move || {
+        lake.read_journal(|reader| {
             let mut in_hole = reader.in_hole(log.id);
             let mut is_erased = |offset| in_hole(offset).map_err(|error| error.to_string());
-            Ok(omit(&source, &log.layout, &into, &log.options, &mut is_erased)?)
+            Ok(rewrite_without_rows(&source, &log.layout, &into, &log.options, &mut is_erased)?)
         })
     })
     .await?;
-    if rest.omitted == 0 {
-        return Err(MoverError::Broken(format!("{} has more rows than the stream has offsets there", file.uri)));
+    if survivors.omitted == 0 {
+        return Err(MaintenanceError::Aborted(format!("{} has more rows than the stream has offsets there", file.uri)));
     }
-    let found = rest.omitted + rest.file.as_ref().map_or(0, |rest| rest.file().rows);
+    let found = survivors.omitted + survivors.file.as_ref().map_or(0, |survivors| survivors.file().rows);
     if found != file.rows {
-        return Err(MoverError::Broken(format!("{} has {found} rows and was written with {}", file.uri, file.rows)));
+        return Err(MaintenanceError::Aborted(format!(
+            "{} has {found} rows and was written with {}",
+            file.uri, file.rows
+        )));
     }
-    step("purge: the rest is written");
-    let Some(unnamed) = rest.file else { return Ok(None) };
-    compact::name(shared, stream, unnamed, (file.start, file.end), "purge").await.map(Some)
+    failpoint("purge: the rest is written");
+    let Some(staged) = survivors.file else { return Ok(None) };
+    compact::install_output(context, stream, staged, (file.start, file.end), "purge").await.map(Some)
 }
 
-/// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
-async fn condemn(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Records all obsolete files of the log as possibly containing rows erased up to `newest`.
+async fn condemn_obsolete_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     newest: i64,
-    cut_below: Option<i64>,
-) -> Result<(), MoverError> {
-    let _rewriting = stream.rewriting.lock().await;
-    // Nothing is gathered meanwhile.
+    deleting_below: Option<i64>,
+) -> Result<(), MaintenanceError> {
+    let _rewriting = stream.rewrite_lock.lock().await;
+    // Hold the table lock to exclude pre-publish compaction.
     let mut slot = stream.table.lock().await;
-    let found = lying_about(shared, stream, &mut slot, cut_below).await;
-    // The next attempt looks at the table anew: where no rows move nobody else does.
+    let found = list_obsolete_files(context, stream, &mut slot, deleting_below).await;
+    // On error, reopen the table next time; a stream without maintenance has no other task that would.
     let Some(mut found) = found.inspect_err(|_| *slot = None)? else { return Ok(()) };
-    // Asked afterwards: a file is noted before it has its name.
-    let view = stream.view(&shared.catalog)?;
+    // Read the catalog after the listing: a new file has its intent recorded before it becomes visible.
+    let view = stream.view(&context.catalog)?;
     let mut needed: HashSet<String> =
         view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
-    // What merges have left may hold erased rows as well: none is under way.
-    let is_made = |intent: &&Intent| intent.log == stream.log && intent.tier != Tier::Compacted;
-    for intent in shared.catalog.intents()?.iter().filter(is_made) {
+    // No compaction is running, so compaction intents are leftovers, which may contain erased rows.
+    let is_made = |intent: &&WriteIntent| intent.log == stream.log && intent.tier != FileOrigin::Compacted;
+    for intent in context.catalog.intents()?.iter().filter(is_made) {
         needed.insert(local_uri(&intent.path));
         needed.insert(stream.uri(intent.tier, &intent.path));
     }
     needed.extend(view.files.iter().map(|file| file.uri.clone()));
     found.retain(|uri| !needed.contains(uri));
-    shared.catalog.condemn(stream.log, newest, &found)?;
-    step("purge: what may hold erased rows is noted");
+    context.catalog.record_condemned(stream.log, newest, &found)?;
+    failpoint("purge: what may hold erased rows is noted");
     Ok(())
 }
 
-/// Makes sure that those `files` of the table which the catalog does not know, and which so were not written anew, have no erased
-/// rows. A data root that was set back seals rows again that the table has, and the table keeps its own file of them.
-async fn check_unknown(shared: &Arc<Shared>, stream: &Arc<Moved>, files: Vec<DataFile>) -> Result<(), MoverError> {
-    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
-    blocking(move || {
-        shared.read(|reader| {
+/// Checks that table files unknown to the catalog, which were therefore not rewritten, have no erased rows. Such files
+/// arise when a stale data root seals rows that the table already has.
+async fn check_uncataloged_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    files: Vec<DataFile>,
+) -> Result<(), MaintenanceError> {
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        context.read_journal(|reader| {
             for file in files {
                 if has_erased(reader, &stream, file.start..file.end, file.rows)? {
-                    return Err(MoverError::Unpurgeable { uri: file.uri });
+                    return Err(MaintenanceError::UnpurgeableFile { uri: file.uri });
                 }
             }
             Ok(())
@@ -331,39 +375,45 @@ async fn check_unknown(shared: &Arc<Shared>, stream: &Arc<Moved>, files: Vec<Dat
     .await
 }
 
-/// Forgets condemned files that are deleted.
-async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>, cut_below: Option<i64>) -> Result<(), MoverError> {
-    let Some(there) = lying_about(shared, stream, &mut *stream.table.lock().await, cut_below).await? else {
+/// Removes condemned files that no longer exist from the catalog.
+async fn release_deleted_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deleting_below: Option<i64>,
+) -> Result<(), MaintenanceError> {
+    let Some(there) = list_obsolete_files(context, stream, &mut *stream.table.lock().await, deleting_below).await?
+    else {
         return Ok(());
     };
     let there: HashSet<String> = there.into_iter().collect();
     let gone: Vec<String> =
-        shared.catalog.condemned(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
+        context.catalog.condemned_files(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
     if gone.is_empty() {
         return Ok(());
     }
-    let directories = gone.iter().filter_map(|uri| Some(local_path(uri)?.parent()?.to_owned())).collect();
-    blocking(move || sync_directories(directories)).await?;
-    Ok(shared.catalog.forget_condemned(stream.log, &gone)?)
+    let directories = gone.iter().filter_map(|uri| Some(file_uri_to_path(uri)?.parent()?.to_owned())).collect();
+    run_blocking(move || sync_directories(directories)).await?;
+    Ok(context.catalog.remove_condemned(stream.log, &gone)?)
 }
 
-/// Tells of condemned files below the table that no sweep takes: it looks into two directories, and goes by the names of files.
-fn tell_strays(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+/// Warns about condemned files that orphan removal will never delete: those outside `data/` and `metadata/`, and those
+/// named like a live file.
+fn warn_stray_files(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
     fn name(uri: &str) -> &str {
         uri.rsplit('/').next().unwrap_or(uri)
     }
-    let (view, table) = (stream.view(&shared.catalog)?, format!("{}/", stream.location));
-    // One that is named by another path to the table would pass for a copy of itself.
+    let (view, table) = (stream.view(&context.catalog)?, format!("{}/", stream.location));
+    // Skip files referenced through another path to the table, which would look like copies of themselves.
     let own = view.files.iter().filter(|file| file.uri.starts_with(table.as_str()));
     let in_use: HashMap<&str, &str> = own.map(|file| (name(&file.uri), file.uri.as_str())).collect();
-    let mut strays = shared.catalog.condemned(stream.log)?;
+    let mut strays = context.catalog.condemned_files(stream.log)?;
     strays.retain(|uri| {
         let Some(path) = uri.strip_prefix(table.as_str()) else { return false };
         let is_copy = in_use.get(name(uri)).is_some_and(|original| *original != uri.as_str());
         is_copy || !(path.starts_with("data/") || path.starts_with("metadata/"))
     });
     if let Some(first) = strays.first()
-        && is_obstacle_news("stray", first)
+        && should_log_blocker("stray", first)
     {
         tracing::warn!(
             stream = stream.name,
@@ -376,66 +426,77 @@ fn tell_strays(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     Ok(())
 }
 
-/// Makes it last that files are missing in `directories`: whoever deleted them may have been killed before the sync.
-fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MoverError> {
+/// Syncs `directories` to make deletions durable, since the deleting process may have been killed before its own sync.
+fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MaintenanceError> {
     for path in directories.into_iter().filter(|path| may_exist(path)) {
-        unless_gone(sync_directory(&path)).map_err(|source| MoverError::Io { action: "sync", path, source })?;
+        ignore_not_found(sync_directory(&path)).map_err(|source| MaintenanceError::Io {
+            action: "sync",
+            path,
+            source,
+        })?;
     }
     Ok(())
 }
 
-/// The files of a log that its table does not need, in the table's store and here; those here that are in use included. `None` while
-/// retention is half through with those below `cut_below`: they were not written anew, and are not superseded yet.
-async fn lying_about(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    slot: &mut Option<Table>,
-    cut_below: Option<i64>,
-) -> Result<Option<Vec<String>>, MoverError> {
-    // One that has lost rows is looked through all the same, and not kept for others to add to.
-    let mut short = match super::recall::find(shared, stream, slot).await {
-        Err(MoverError::Lost { .. }) => Table::open(&shared.store, &stream.location).await?,
+/// Lists the table's obsolete files and, for a bucket table, all local copies including live ones. Returns `None` while
+/// retention has removed files below `deleting_below` from the catalog but not yet from the table.
+async fn list_obsolete_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &mut Option<IcebergTable>,
+    deleting_below: Option<i64>,
+) -> Result<Option<Vec<String>>, MaintenanceError> {
+    // A table that has lost rows is still searched, but is not cached for other tasks to append to.
+    let mut lossy_table = match super::recall::open_table(context, stream, slot).await {
+        Err(MaintenanceError::TableLostRows { .. }) => IcebergTable::open(&context.store, &stream.location).await?,
         opened => opened.map(|()| None)?,
     };
-    let mut found = match slot.as_mut().or(short.as_mut()) {
+    let mut found = match slot.as_mut().or(lossy_table.as_mut()) {
         Some(table) => {
-            let superseded = table.superseded().await?;
+            let superseded = table.superseded_files().await?;
             table.check_owner(stream.owner.as_ref())?;
-            let (mut unknown, known) = (table.files().await?, claimed(shared, stream)?);
+            let (mut unknown, known) = (table.files().await?, referenced_uris(context, stream)?);
             unknown.retain(|file| !known.contains(&file.uri));
-            if cut_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
+            if deleting_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
                 return Ok(None);
             }
-            // A table that was set back names files again that are condemned, or were deleted before.
-            check_unknown(shared, stream, unknown).await?;
+            // A rolled-back table can reference files again that were condemned or deleted.
+            check_uncataloged_files(context, stream, unknown).await?;
             superseded
         }
-        None => without_table(shared, stream).await?,
+        None => files_without_table(context, stream).await?,
     };
     if !stream.is_local() {
         let worker = Arc::clone(stream);
-        let here = blocking(move || list(&worker.data)).await?;
-        found.extend(here.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
-        // The upload of a merge that has failed may yet arrive. Nobody settles it while the table is held.
-        found.extend(left(shared, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
+        let local_files = run_blocking(move || list_data_files(&worker.data_dir)).await?;
+        found.extend(local_files.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
+        // Include the outputs of failed compactions, whose upload may still complete. The table lock keeps their
+        // intents from being resolved meanwhile.
+        found.extend(unresolved_intents(context, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
     }
     Ok(Some(found))
 }
 
-/// The data files at a place that has no table, all of which the catalog has to know: others have outlasted their table, and
-/// nobody would look into them or delete them.
-async fn without_table(shared: &Shared, stream: &Moved) -> Result<Vec<String>, MoverError> {
-    let found = data_files(shared, &stream.location).await?;
-    let known = claimed(shared, stream)?;
+/// Lists the data files at a location without a table. Fails on an uncataloged file, which nothing would ever purge or
+/// delete.
+async fn files_without_table(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<Vec<String>, MaintenanceError> {
+    let found = list_table_data(context, &stream.location).await?;
+    let known = referenced_uris(context, stream)?;
     match found.iter().find(|uri| !known.contains(*uri)) {
-        Some(uri) => Err(MoverError::Outlasted { location: stream.location.clone(), uri: uri.clone() }),
+        Some(uri) => Err(MaintenanceError::FilesWithoutTable { location: stream.location.clone(), uri: uri.clone() }),
         None => Ok(found),
     }
 }
 
-/// The data files at the place of a table, whether or not there is one.
-pub(super) async fn data_files(shared: &Shared, location: &str) -> Result<Vec<String>, MoverError> {
-    let (listing, mut found) = (shared.store.list(&format!("{location}/data"))?, Vec::new());
+/// Lists the Parquet files under `<location>/data`, whether or not a table exists there.
+pub(super) async fn list_table_data(
+    context: &MaintenanceContext,
+    location: &str,
+) -> Result<Vec<String>, MaintenanceError> {
+    let (listing, mut found) = (context.store.list(&format!("{location}/data"))?, Vec::new());
     listing.for_each(|object| found.extend(object.uri.ends_with(".parquet").then_some(object.uri))).await?;
     Ok(found)
 }

@@ -1,79 +1,84 @@
-//! A table that does not have what it had: it was deleted, or an earlier state of it was brought back. What is still here
-//! goes to it once more, and nothing is added behind rows that nobody has.
+//! Handles a table that was deleted or rolled back. Files that still exist locally are published again; if any rows are
+//! unrecoverable, publishing stops.
 
 use std::sync::Arc;
 
-use streamcast_sys::steps::step;
-use streamcast_table::columns::{Source, describe};
-use streamcast_table::table::{Table, TableError};
+use streamcast_sys::steps::failpoint;
+use streamcast_table::columns::{ParquetSource, read_data_file};
+use streamcast_table::table::{IcebergTable, TableError};
 
-use super::error::MoverError;
+use super::error::MaintenanceError;
 use super::in_step;
-use super::seal::view_numbers;
-use super::shared::{Shared, blocking};
-use super::stream::Moved;
+use super::seal::view_metrics;
+use super::shared::{MaintenanceContext, run_blocking};
+use super::stream::MaintainedStream;
 
-/// Opens the table of a stream, if there is one and it is not open. Files that count as published and that it does not have
-/// wait to be published again.
+/// Opens the stream's table into `slot` if it exists and is not open yet. Published files that the table lacks are
+/// marked as unpublished.
 ///
 /// # Errors
-/// [`MoverError::Lost`] when some of them are not here either; when the data root is an older copy, or something cannot be read.
-pub(super) async fn find(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    slot: &mut Option<Table>,
-) -> Result<(), MoverError> {
+/// [`MaintenanceError::TableLostRows`] if such a file has no local copy, a stale data root, or a read error.
+pub(super) async fn open_table(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &mut Option<IcebergTable>,
+) -> Result<(), MaintenanceError> {
     if slot.is_none() {
-        let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
-        // A table that is compared now tells whose it is. Without one, a stream that has files is about to make it.
+        let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
+        // The first staleness check also verifies ownership. Check it separately on a reopen, or when a table is about
+        // to be created.
         let is_in_doubt =
-            if table.is_some() { stream.is_compared() } else { !stream.view(&shared.catalog)?.files.is_empty() };
-        in_step::compare(shared, stream, table.as_ref()).await?;
+            if table.is_some() { stream.is_verified() } else { !stream.view(&context.catalog)?.files.is_empty() };
+        in_step::verify_not_stale(context, stream, table.as_ref()).await?;
         if is_in_doubt {
-            in_step::check_place(shared, stream).await?;
+            in_step::check_location_owner(context, stream).await?;
         }
-        recall(shared, stream, table.as_mut()).await?;
+        unpublish_lost_files(context, stream, table.as_mut()).await?;
         *slot = table;
     }
     Ok(())
 }
 
-/// Makes sure that the table has, now, the files that are copies here and begin at or below `through`: they are about to be the
-/// only ones. An object that is missing or of another size is uploaded again. The caller keeps others from rewriting files.
+/// Verifies that the bucket has every published file starting at or below `through`, before its local copy is evicted.
+/// Missing or truncated objects are uploaded again. The caller holds `rewrite_lock`.
 ///
 /// # Errors
-/// As [`find`], and when the table is somebody else's, is damaged, or lacks an object that is not here.
-pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: i64) -> Result<(), MoverError> {
+/// As [`open_table`], or if the table is fenced, is corrupt or lacks an object that has no local copy.
+pub(super) async fn verify_uploaded(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    through: i64,
+) -> Result<(), MaintenanceError> {
     if stream.is_local() {
         return Ok(());
     }
-    let named = {
+    let table_files = {
         let mut slot = stream.table.lock().await;
         if let Some(table) = slot.as_mut()
-            && !table.is_as_known().await
+            && !table.is_unchanged().await
         {
             *slot = None;
         }
-        find(shared, stream, &mut slot).await?;
+        open_table(context, stream, &mut slot).await?;
         let Some(table) = slot.as_mut() else { return Ok(()) };
         table.check_owner(stream.owner.as_ref())?;
         table.check_readable().await?;
         table.files().await?
     };
-    let view = stream.view(&shared.catalog)?;
+    let view = stream.view(&context.catalog)?;
     for file in view.files.iter().filter(|file| file.start <= through && file.published) {
         let Some(path) = file.path.as_deref() else { continue };
-        // Its own object, unless somebody else has written the table anew or set it back.
-        let first = named.partition_point(|there| there.end <= file.start);
-        for there in named[first..].iter().take_while(|there| there.start < file.end) {
-            if shared.store.size(&there.uri).await? == Some(there.size_bytes) {
+        // Normally this finds the file's own object, unless another program rewrote or rolled back the table.
+        let first = table_files.partition_point(|table_file| table_file.end <= file.start);
+        for table_file in table_files[first..].iter().take_while(|table_file| table_file.start < file.end) {
+            if context.store.size(&table_file.uri).await? == Some(table_file.size_bytes) {
                 continue;
             }
-            if there.uri != file.uri || !path.metadata().is_ok_and(|found| found.len() == there.size_bytes) {
-                let what = format!("it is missing or cut, and {} is kept for that", path.display());
-                return Err(TableError::Damaged { uri: there.uri.clone(), what }.into());
+            if table_file.uri != file.uri || !path.metadata().is_ok_and(|found| found.len() == table_file.size_bytes) {
+                let reason = format!("it is missing or cut, and {} is kept for that", path.display());
+                return Err(TableError::Corrupt { uri: table_file.uri.clone(), reason }.into());
             }
-            shared.store.upload(path, &file.uri).await?;
+            context.store.upload(path, &file.uri).await?;
             tracing::warn!(
                 stream = stream.name,
                 file = file.uri,
@@ -84,8 +89,12 @@ pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: 
     Ok(())
 }
 
-async fn recall(shared: &Arc<Shared>, stream: &Arc<Moved>, table: Option<&mut Table>) -> Result<(), MoverError> {
-    let view = stream.view(&shared.catalog)?;
+async fn unpublish_lost_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    table: Option<&mut IcebergTable>,
+) -> Result<(), MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
     let Some(published) = view.files.iter().rev().find(|file| file.published).map(|file| file.end) else {
         return Ok(());
     };
@@ -98,10 +107,10 @@ async fn recall(shared: &Arc<Shared>, stream: &Arc<Moved>, table: Option<&mut Ta
         return Ok(());
     }
     let missing: Vec<_> = view.files.iter().filter(|file| file.published && file.end > end).cloned().collect();
-    let (worker, lake) = (Arc::clone(stream), Arc::clone(shared));
-    let (here, lost) = blocking(move || {
-        // One whose rows were all purged is not missed.
-        let missing = lake.read(|reader| {
+    let (worker, lake) = (Arc::clone(stream), Arc::clone(context));
+    let (recoverable, lost) = run_blocking(move || {
+        // A file whose rows were all erased is not lost.
+        let missing = lake.read_journal(|reader| {
             let mut with_rows = Vec::new();
             for file in missing {
                 let start = file.start.max(end);
@@ -111,24 +120,25 @@ async fn recall(shared: &Arc<Shared>, stream: &Arc<Moved>, table: Option<&mut Ta
             }
             Ok(with_rows)
         })?;
-        let (mut here, mut lost) = (Vec::new(), None);
+        let (mut recoverable, mut lost) = (Vec::new(), None);
         for file in missing {
             match file.path.as_deref().filter(|path| file.start >= end && path.exists()) {
-                Some(path) => here.push((file.start, describe(Source::file(path)?, &worker.layout, &file.uri)?)),
+                Some(path) => recoverable
+                    .push((file.start, read_data_file(ParquetSource::from_path(path)?, &worker.layout, &file.uri)?)),
                 None => lost = Some((lost.map_or(file.start.max(end), |(from, _)| from), file.end)),
             }
         }
-        Ok((here, lost))
+        Ok((recoverable, lost))
     })
     .await?;
-    if !here.is_empty() {
-        let view = shared.catalog.recall(stream.log, &here)?;
-        step("recall: the catalog knows what the table lacks");
-        stream.counters.lake.saw(&view_numbers(&view));
-        // Where files went, documents may have gone as well.
-        stream.holes_due.ask();
-        stream.documents_may_differ();
-        let (table, files) = (&stream.location, here.len());
+    if !recoverable.is_empty() {
+        let view = context.catalog.mark_unpublished(stream.log, &recoverable)?;
+        failpoint("recall: the catalog knows what the table lacks");
+        stream.counters.lake.update(&view_metrics(&view));
+        // Whatever deleted the table's files may have deleted the metadata copy too.
+        stream.holes_dirty.set();
+        stream.mark_metadata_dirty();
+        let (table, files) = (&stream.location, recoverable.len());
         tracing::warn!(
             stream = stream.name,
             table,
@@ -137,7 +147,7 @@ async fn recall(shared: &Arc<Shared>, stream: &Arc<Moved>, table: Option<&mut Ta
         );
     }
     match lost {
-        Some((from, to)) => Err(MoverError::Lost { location: stream.location.clone(), from, to }),
+        Some((from, to)) => Err(MaintenanceError::TableLostRows { location: stream.location.clone(), from, to }),
         None => Ok(()),
     }
 }

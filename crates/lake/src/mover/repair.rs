@@ -1,4 +1,5 @@
-//! What a crash left half: files that were noted and not recorded.
+//! Resolves write intents left by a crash or a failed compaction: each file is either recorded in the catalog or
+//! deleted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,149 +8,173 @@ use std::time::Duration;
 use streamcast_sys::disk::may_exist;
 use streamcast_sys::telemetry::now_us;
 use streamcast_table::data_file::DataFile;
-use streamcast_table::table::Table;
+use streamcast_table::table::IcebergTable;
 
-use super::clean::{is_kept, remove};
-use super::error::MoverError;
-use super::evict::{LOCAL_GRACE, due_us};
-use super::publish::commit;
-use super::shared::Shared;
-use super::stream::Moved;
-use crate::catalog::{Intent, LogView, NewFile, Tier};
+use super::clean::{is_kept_for_recovery, remove_file_durably};
+use super::error::MaintenanceError;
+use super::evict::{LOCAL_DELETE_DELAY, deadline_us};
+use super::publish::commit_options;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
+use crate::catalog::{FileOrigin, LogView, NewCatalogFile, WriteIntent};
 
-/// Who may be asked what became of a file.
+/// Whether intent recovery may read the Iceberg table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asks {
-    /// The table.
-    Table,
-    /// Nobody: files that only the table can judge are left as they are.
-    Nobody,
+pub(super) enum IntentRecoveryMode {
+    /// Read the table to resolve commits that are in doubt.
+    CheckTable,
+    /// Do not read the table. Intents that need it stay unresolved.
+    LocalOnly,
 }
 
-/// How long a file of a merge that has failed is kept: the store is in trouble, and the upload may yet arrive.
-const GIVEN_UP: Duration = Duration::from_secs(120);
+/// Time for which the output of a failed merge is kept, because a request to a struggling store may still take effect.
+const FAILED_MERGE_GRACE: Duration = Duration::from_secs(120);
 
-/// Settles every file of a stream's log that an earlier process noted, or a merge that has failed. Merging begins only after
-/// this, because a merge that the table knows and the catalog does not has to be completed first. Returns false while the table
-/// may still come to know a file that it does not have.
+/// Resolves the log's write intents from earlier processes and failed merges. Must precede any compaction, since the
+/// table may have a merge that the catalog lacks. Returns false while a table commit may still take effect.
 ///
-/// The caller holds `rewriting`.
-pub(super) async fn repair(shared: &Arc<Shared>, stream: &Arc<Moved>, asks: Asks) -> Result<bool, MoverError> {
-    let mut settled = true;
-    if left(shared, stream)?.is_empty() {
-        return Ok(settled);
+/// The caller holds `rewrite_lock`.
+pub(super) async fn recover_intents(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    mode: IntentRecoveryMode,
+) -> Result<bool, MaintenanceError> {
+    let mut resolved = true;
+    if unresolved_intents(context, stream)?.is_empty() {
+        return Ok(resolved);
     }
-    // With that and `rewriting` nobody else is merging.
+    // Holding both the table lock and `rewrite_lock` guarantees that no merge is running.
     let _table = stream.table.lock().await;
-    for intent in left(shared, stream)? {
-        if asks == Asks::Table || (intent.file.is_none() && !may_be_named(stream, &intent)) {
-            settled &= settle(shared, stream, &intent).await?;
+    for intent in unresolved_intents(context, stream)? {
+        if mode == IntentRecoveryMode::CheckTable || (intent.file.is_none() && !may_be_in_table(stream, &intent)) {
+            resolved &= resolve_intent(context, stream, &intent).await?;
         }
     }
-    Ok(settled)
+    Ok(resolved)
 }
 
-/// What is noted and may be a leftover: rows are sealed at any time, and only an earlier process can have left that half.
-pub(super) fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, MoverError> {
-    let mut intents = shared.catalog.intents()?;
-    intents.retain(|intent| intent.log == stream.log && (intent.is_inherited || intent.tier == Tier::Compacted));
+/// Returns the intents to resolve: all from earlier processes, plus this process's compaction intents. Its own seal
+/// intents may belong to a running seal.
+pub(super) fn unresolved_intents(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<Vec<WriteIntent>, MaintenanceError> {
+    let mut intents = context.catalog.intents()?;
+    intents.retain(|intent| {
+        intent.log == stream.log && (intent.from_previous_process || intent.tier == FileOrigin::Compacted)
+    });
     Ok(intents)
 }
 
-/// Whether the table may name a file of which, by the catalog, it was never told: the data root may be a snapshot of a disk, taken
-/// while the file was noted.
-pub(super) fn may_be_named(stream: &Moved, intent: &Intent) -> bool {
-    intent.is_inherited && stream.is_local() && may_exist(&intent.path)
+/// Whether a local table may reference the file although its intent shows no commit. This happens if the data root is a
+/// disk snapshot taken while the intent was pending.
+pub(super) fn may_be_in_table(stream: &MaintainedStream, intent: &WriteIntent) -> bool {
+    intent.from_previous_process && stream.is_local() && may_exist(&intent.path)
 }
 
-/// Records a file that the table has in the place of those of `range`. It is kept here if any of these is: the first may have
-/// been evicted while a merge was in doubt, and replays need the others.
-pub(super) fn conclude(
-    shared: &Shared,
-    stream: &Moved,
+/// Records in the catalog a file that replaced the offsets in `range` in the table. The local copy is kept if any input
+/// is still in the local tier; others may have been evicted while the commit was in doubt.
+pub(super) fn record_replacement(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
     range: (i64, i64),
-    (file, tier, path): (DataFile, Tier, &Path),
+    (file, origin, path): (DataFile, FileOrigin, &Path),
     grace: Duration,
-) -> Result<Arc<LogView>, MoverError> {
-    let view = stream.view(&shared.catalog)?;
+) -> Result<Arc<LogView>, MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
     let mut replaced = view.files.iter().filter(|file| file.start < range.1 && file.end > range.0);
     let local = replaced.any(|file| file.local);
     let kept = local || stream.is_local();
-    let new = NewFile { file, path: kept.then(|| path.to_owned()), tier, local, published: true };
-    let view = shared.catalog.replace(stream.log, range, &[new], due_us(grace))?;
+    let new = NewCatalogFile { file, path: kept.then(|| path.to_owned()), tier: origin, local, published: true };
+    let view = context.catalog.replace(stream.log, range, &[new], deadline_us(grace))?;
     if !kept {
-        remove(path)?;
-        shared.catalog.forget_intent(path)?;
+        remove_file_durably(path)?;
+        context.catalog.remove_intent(path)?;
     }
     Ok(view)
 }
 
-async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> Result<bool, MoverError> {
-    // A file on a disk that is away would come back without its note, and pass for one of a later time.
-    shared.store.check_there(&stream.location)?;
+async fn resolve_intent(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    intent: &WriteIntent,
+) -> Result<bool, MaintenanceError> {
+    // Keep the intent while the volume is unmounted, or the file would reappear without it and look newer than the
+    // catalog.
+    context.store.check_available(&stream.location)?;
     if let Some(file) = &intent.file {
-        // The table was about to be told of it. Only the table knows whether it was.
-        let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
-        let mut known = has(table.as_mut(), &file.uri).await?;
-        if !known && !stream.is_local() {
-            if !intent.is_inherited && Duration::from_micros(now_us().abs_diff(intent.created_us)) < GIVEN_UP {
+        // A described intent means a table commit may have been attempted; only the table shows whether it succeeded.
+        let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
+        let mut is_committed = table_has_file(table.as_mut(), &file.uri).await?;
+        if !is_committed && !stream.is_local() {
+            if !intent.from_previous_process
+                && Duration::from_micros(now_us().abs_diff(intent.created_us)) < FAILED_MERGE_GRACE
+            {
                 return Ok(false);
             }
-            // A request has no time by which it is carried out or never, and outlives the process that made it.
+            // A request in flight can take effect at any later time, even after its process died. Commit a new version
+            // to fence it, then check again.
             if let Some(table) = &mut table {
-                table.fence(&commit(shared, stream)).await?;
+                table.fence(&commit_options(context, stream)).await?;
             }
-            known = has(table.as_mut(), &file.uri).await?;
+            is_committed = table_has_file(table.as_mut(), &file.uri).await?;
         }
         let (start, end) = intent.range;
-        let is_left_to_table = if known {
-            // Retention has taken what it replaces out of the catalog, and is about to take it out of the table.
-            stream.view(&shared.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end)
+        let is_left_to_table = if is_committed {
+            // Retention has removed the inputs from the catalog and is about to remove this file from the table.
+            stream.view(&context.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end)
         } else if let Some(table) = table.as_ref().filter(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
-            // Whoever has restored the stream may have replaced it since, and keeps it for readers of the state before.
+            // A new owner may have replaced the file since, and keeps it for readers of older snapshots.
             table.refers_to(&file.uri).await?
         } else {
             false
         };
         if is_left_to_table {
             if !stream.is_local() {
-                remove(&intent.path)?;
+                remove_file_durably(&intent.path)?;
             }
-            shared.catalog.forget_intent(&intent.path)?;
+            context.catalog.remove_intent(&intent.path)?;
             return Ok(true);
         }
-        if known {
-            conclude(shared, stream, intent.range, (file.clone(), intent.tier, &intent.path), LOCAL_GRACE)?;
+        if is_committed {
+            record_replacement(
+                context,
+                stream,
+                intent.range,
+                (file.clone(), intent.tier, &intent.path),
+                LOCAL_DELETE_DELAY,
+            )?;
             tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
             return Ok(true);
         }
         if !stream.is_local() {
-            match shared.store.delete(&file.uri).await {
-                // Keys that may not delete would keep all merges and purges waiting, and each attempt would add a version.
+            match context.store.delete(&file.uri).await {
+                // Tolerate credentials without delete permission. Failing would block all merges and purges, and each
+                // retry would add a table version.
                 Err(error) if table.is_some() => {
                     tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
                 }
                 deleted => deleted?,
             }
         }
-    } else if may_be_named(stream, intent) {
-        let mut table = Table::look(&shared.store, &stream.location).await?;
-        if has(table.as_mut(), &stream.uri(intent.tier, &intent.path)).await? {
-            shared.catalog.forget_intent(&intent.path)?;
+    } else if may_be_in_table(stream, intent) {
+        let mut table = IcebergTable::open_for_read(&context.store, &stream.location).await?;
+        if table_has_file(table.as_mut(), &stream.uri(intent.tier, &intent.path)).await? {
+            context.catalog.remove_intent(&intent.path)?;
             return Ok(true);
         }
     }
-    let recorded = stream.view(&shared.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
-    // The sweep takes one that is kept when what it was to replace is back.
-    if !recorded && !is_kept(shared, stream, &intent.path).await? {
-        remove(&intent.path)?;
+    let recorded = stream.view(&context.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
+    // A file kept to recover missing rows is deleted later, as an orphan.
+    if !recorded && !is_kept_for_recovery(context, stream, &intent.path).await? {
+        remove_file_durably(&intent.path)?;
         tracing::info!(stream = stream.name, path = %intent.path.display(), "a file that was left over is deleted");
     }
-    shared.catalog.forget_intent(&intent.path)?;
+    context.catalog.remove_intent(&intent.path)?;
     Ok(true)
 }
 
-async fn has(table: Option<&mut Table>, uri: &str) -> Result<bool, MoverError> {
+async fn table_has_file(table: Option<&mut IcebergTable>, uri: &str) -> Result<bool, MaintenanceError> {
     let Some(table) = table else { return Ok(false) };
-    Ok(table.files().await?.iter().any(|known| known.uri == uri))
+    Ok(table.files().await?.iter().any(|file| file.uri == uri))
 }

@@ -1,260 +1,274 @@
-//! Rows that have left the journal, read back from files for replays.
+//! Reads rows that have left the journal from Parquet files, for replays.
 //!
-//! A replay asks for a page at a time, and a page is a small part of a file. So the place where a page ended is kept
-//! open for the next one, which usually begins there.
+//! A replay reads one page at a time, and a page is a small part of a file. The cursor at the end of each page is
+//! cached, because the next page usually starts there.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::Archive;
-use streamcast_table::columns::{ColumnsError, FileRows};
+use streamcast_journal::RowArchive;
+use streamcast_table::columns::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
 
-use super::shared::Shared;
-use super::source::source_of;
-use super::stream::Moved;
-use crate::catalog::{LogView, SealedFile};
+use super::shared::MaintenanceContext;
+use super::source::open_source;
+use super::stream::MaintainedStream;
+use crate::catalog::{CatalogFile, LogView};
 
-/// Places that are kept, at most.
+/// Maximum number of cached replay positions.
 pub(super) const MAX_CURSORS: usize = 256;
 
-/// Bytes of decoded rows that their open files may hold together, unless memory is short. One holds much of a row group where a few
-/// rows are far wider than the others, and all of it where a file is sorted by something else.
-const MAX_HELD_BYTES: usize = 512 << 20;
+/// Default limit on decoded rows held by all cached cursors, in bytes. A cursor can hold a whole row group if the file
+/// is not sorted by offset.
+const MAX_DECODED_BYTES: usize = 512 << 20;
 
-/// For so many of these bytes one file may be open: its pages come on top.
+/// One file may stay open per this many bytes of the cache limit. Parquet page buffers are not counted.
 const OPEN_FILE_BYTES: usize = 8 << 20;
 
-/// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
-const AHEAD_BYTES: usize = 2 << 20;
+/// Maximum bytes of upcoming rows kept by a cursor that had to close its file, so the row group is not decoded again
+/// for every page.
+const READ_AHEAD_BYTES: usize = 2 << 20;
 
-/// Files that stay open for those who have had a single page. Most of them, such as who looks at one row, do not come back.
-const MAX_FIRST_PAGES: usize = 8;
+/// Maximum number of open cursors of readers that have fetched only one page. Most such readers, like single-row
+/// lookups, never return.
+const MAX_FIRST_PAGE_CURSORS: usize = 8;
 
-/// How often a page starts over because its file was deleted between looking for it and opening it.
+/// Maximum attempts to open a file that may be deleted between the catalog lookup and the open.
 const MAX_ATTEMPTS: usize = 3;
 
-/// How long a place is kept open that nobody goes on from.
+/// Idle time after which a cached replay position is dropped.
 const MAX_IDLE: Duration = Duration::from_secs(30);
 
-/// The one place that all directories outside of the data root count as: several may be on a disk that hangs. No bucket is called so.
-const DIRECTORIES: &str = "/";
+/// Concurrency key shared by all local directories outside the data root, since several may be on one hung disk. Not a
+/// valid bucket name.
+const EXTERNAL_DIRECTORIES_KEY: &str = "/";
 
-/// The files of all streams of a lake.
-pub(super) struct LakeArchive {
-    shared: Arc<Shared>,
-    /// For reading objects from threads that may wait.
+/// [`RowArchive`] implementation over the Parquet files of all registered streams.
+pub(super) struct ParquetArchive {
+    context: Arc<MaintenanceContext>,
+    /// Runtime that performs object store reads for the blocking reader threads.
     handle: Option<Handle>,
 }
 
-/// An open file at the row where a page ended.
-struct Cursor {
+/// Open Parquet file positioned at the row where a replay page ended.
+struct ReplayFileCursor {
     stream: u32,
     next: i64,
-    /// The offset from which another has to go on: that after the file's last row, unless the file was let go.
+    /// Offset at which this cursor is exhausted: the end of the file, or of the read-ahead if the file was closed.
     end: i64,
-    file: Arc<SealedFile>,
-    rows: FileRows,
-    /// Whether its reader has come back for another page.
-    is_followed: bool,
+    file: Arc<CatalogFile>,
+    rows: ParquetRowReader,
+    /// Whether the reader has come back for a second page.
+    is_resumed: bool,
 }
 
-/// Where a page ended.
-struct Place {
+/// Stream and offset at which a replay page ended, with its cursor if that is still cached.
+struct SavedReplayPosition {
     since: Instant,
     stream: u32,
     next: i64,
-    /// `None` if nothing is kept but that somebody was here.
-    cursor: Option<Cursor>,
+    /// `None` if the cursor was dropped. The position alone still identifies a returning reader.
+    cursor: Option<ReplayFileCursor>,
 }
 
-impl Place {
+impl SavedReplayPosition {
     fn is_first_page(&self) -> bool {
-        self.cursor.as_ref().is_some_and(|cursor| !cursor.is_followed)
+        self.cursor.as_ref().is_some_and(|cursor| !cursor.is_resumed)
     }
 }
 
-/// Places that are kept open between pages. They hold files on disk that were deleted meanwhile, so they are few and are
-/// not kept for long.
-pub(super) struct Cursors {
-    kept: Mutex<VecDeque<Place>>,
-    max_held_bytes: usize,
+/// Cache of replay cursors between pages. Open cursors pin deleted files on disk, so the cache is small and entries
+/// expire quickly.
+pub(super) struct ReplayCursorCache {
+    positions: Mutex<VecDeque<SavedReplayPosition>>,
+    max_bytes: usize,
 }
 
-impl Cursors {
-    pub(super) fn new(max_held_bytes: Option<usize>) -> Self {
-        Self { kept: Mutex::default(), max_held_bytes: max_held_bytes.unwrap_or(MAX_HELD_BYTES) }
+impl ReplayCursorCache {
+    pub(super) fn new(max_bytes: Option<usize>) -> Self {
+        Self { positions: Mutex::default(), max_bytes: max_bytes.unwrap_or(MAX_DECODED_BYTES) }
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Place>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn positions(&self) -> MutexGuard<'_, VecDeque<SavedReplayPosition>> {
+        self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last that was left there, which is the most likely to have its file.
-    fn take(&self, stream: u32, next: i64) -> Option<Place> {
-        let mut kept = self.kept();
-        let place = kept.iter().rposition(|place| place.stream == stream && place.next == next)?;
-        kept.remove(place)
+    /// Removes and returns the newest entry at this offset, which is the most likely to still have its cursor.
+    fn take(&self, stream: u32, next: i64) -> Option<SavedReplayPosition> {
+        let mut positions = self.positions();
+        let position = positions.iter().rposition(|position| position.stream == stream && position.next == next)?;
+        positions.remove(position)
     }
 
-    /// What every place may keep, however many others there are.
-    fn least_bytes(&self) -> usize {
-        self.max_held_bytes / MAX_CURSORS
+    /// Bytes that each cursor may keep regardless of the others.
+    fn min_bytes_per_cursor(&self) -> usize {
+        self.max_bytes / MAX_CURSORS
     }
 
-    /// Bytes of rows that one more place may keep in place of its file. Where memory is short, the first ones get more than the last.
-    fn ahead_bytes(&self) -> usize {
-        (self.max_held_bytes.saturating_sub(self.sum(FileRows::printed_bytes)) / 4)
-            .max(self.least_bytes())
-            .min(AHEAD_BYTES)
+    /// Returns the read-ahead allowance for a cursor that must close its file. It shrinks as the cache fills.
+    fn read_ahead_bytes(&self) -> usize {
+        (self.max_bytes.saturating_sub(self.sum(ParquetRowReader::printed_bytes)) / 4)
+            .max(self.min_bytes_per_cursor())
+            .min(READ_AHEAD_BYTES)
     }
 
-    /// Closes the file that was left longest ago after a first page; whether there was one.
+    /// Closes the oldest cursor that has served only one page. Returns whether there was one.
     fn close_first_page(&self) -> bool {
-        self.kept().iter_mut().find(|place| place.is_first_page()).map(|place| place.cursor = None).is_some()
+        self.positions()
+            .iter_mut()
+            .find(|position| position.is_first_page())
+            .map(|position| position.cursor = None)
+            .is_some()
     }
 
-    /// Whether one more file may stay open, with so many `bytes` decoded.
-    fn has_room(&self, bytes: usize) -> bool {
-        let kept = self.kept();
-        let open = kept.iter().filter_map(|place| place.cursor.as_ref()?.rows.decoded_bytes());
-        open.clone().count() < (self.max_held_bytes / OPEN_FILE_BYTES).max(2)
-            && (bytes <= self.least_bytes() || open.sum::<usize>() + bytes <= self.max_held_bytes)
+    /// Whether another file with `bytes` of decoded rows may stay open.
+    fn has_capacity(&self, bytes: usize) -> bool {
+        let positions = self.positions();
+        let open = positions.iter().filter_map(|position| position.cursor.as_ref()?.rows.decoded_bytes());
+        open.clone().count() < (self.max_bytes / OPEN_FILE_BYTES).max(2)
+            && (bytes <= self.min_bytes_per_cursor() || open.sum::<usize>() + bytes <= self.max_bytes)
     }
 
-    fn keep(&self, mut cursor: Cursor) {
+    fn save(&self, mut cursor: ReplayFileCursor) {
         let (stream, next) = (cursor.stream, cursor.next);
-        // Not the oldest gives way: where replays take turns, that is the next to go on.
-        let has_room = || cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_room(bytes));
-        while cursor.is_followed && !has_room() && self.close_first_page() {}
-        let fits = has_room();
-        if !fits && cursor.is_followed {
-            // The page that comes to the damage tells of it.
-            let Ok(rest) = cursor.rows.let_go(self.ahead_bytes()) else { return };
+        // Do not evict the least recently used cursor: with replays in round-robin, that one is needed next.
+        let has_capacity = || cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_capacity(bytes));
+        while cursor.is_resumed && !has_capacity() && self.close_first_page() {}
+        let fits = has_capacity();
+        if !fits && cursor.is_resumed {
+            // On a read error, drop the cursor; the page that reaches the corrupt row reports it.
+            let Ok(rest) = cursor.rows.release_file(self.read_ahead_bytes()) else { return };
             cursor.end = rest.unwrap_or(cursor.end);
         }
-        let cursor = (fits || cursor.is_followed).then_some(cursor);
-        let mut kept = self.kept();
-        kept.push_back(Place { since: Instant::now(), stream, next, cursor });
-        if let Some(oldest) = kept.iter_mut().rev().filter(|place| place.is_first_page()).nth(MAX_FIRST_PAGES) {
+        let cursor = (fits || cursor.is_resumed).then_some(cursor);
+        let mut positions = self.positions();
+        positions.push_back(SavedReplayPosition { since: Instant::now(), stream, next, cursor });
+        if let Some(oldest) =
+            positions.iter_mut().rev().filter(|position| position.is_first_page()).nth(MAX_FIRST_PAGE_CURSORS)
+        {
             oldest.cursor = None;
         }
-        if kept.len() > MAX_CURSORS {
-            kept.pop_front();
+        if positions.len() > MAX_CURSORS {
+            positions.pop_front();
         }
     }
 
-    /// Bytes of rows that they hold, decoded or printed.
-    pub(super) fn held_bytes(&self) -> usize {
+    /// Returns the bytes of decoded and encoded rows held by all cached cursors.
+    pub(super) fn cached_bytes(&self) -> usize {
         self.sum(|rows| rows.decoded_bytes().unwrap_or(0) + rows.printed_bytes())
     }
 
-    fn sum(&self, bytes: fn(&FileRows) -> usize) -> usize {
-        self.kept().iter().filter_map(|place| Some(bytes(&place.cursor.as_ref()?.rows))).sum()
+    fn sum(&self, bytes: fn(&ParquetRowReader) -> usize) -> usize {
+        self.positions().iter().filter_map(|position| Some(bytes(&position.cursor.as_ref()?.rows))).sum()
     }
 
-    /// Closes those of a stream.
+    /// Drops all cached cursors of a stream.
     pub(super) fn close(&self, stream: u32) {
-        self.kept().retain(|place| place.stream != stream);
+        self.positions().retain(|position| position.stream != stream);
     }
 
-    /// Closes those that nobody went on from for a while.
+    /// Drops the cursors that have been idle for [`MAX_IDLE`].
     pub(super) fn close_idle(&self) {
-        self.kept().retain(|place| place.since.elapsed() < MAX_IDLE);
+        self.positions().retain(|position| position.since.elapsed() < MAX_IDLE);
     }
 }
 
-impl LakeArchive {
-    pub(super) fn new(shared: Arc<Shared>, handle: Option<Handle>) -> Self {
-        Self { shared, handle }
+impl ParquetArchive {
+    pub(super) fn new(context: Arc<MaintenanceContext>, handle: Option<Handle>) -> Self {
+        Self { context, handle }
     }
 
-    fn view(&self, stream: u32) -> Option<(Arc<Moved>, Arc<LogView>)> {
-        let stream = self.shared.stream(stream)?;
-        let view = self.shared.catalog.log(stream.log)?;
+    fn view(&self, stream: u32) -> Option<(Arc<MaintainedStream>, Arc<LogView>)> {
+        let stream = self.context.stream(stream)?;
+        let view = self.context.catalog.log(stream.log)?;
         Some((stream, view))
     }
 
-    /// The place at which reading goes on from `from`: one that was kept, or a newly opened file. `None` where no file
-    /// reaches that far. `is_followed` is set if a page had ended there.
-    fn cursor(&self, stream: u32, from: i64, is_followed: &mut bool) -> Result<Option<Cursor>, String> {
-        // A file that was merged or purged is deleted after a while, however slowly it is read.
-        let is_in_log = |kept: &Cursor| {
+    /// Returns a cached or newly opened cursor at `from`, or `None` if no file reaches that offset. Sets `is_resumed`
+    /// if a previous page ended there.
+    fn cursor(&self, stream: u32, from: i64, is_resumed: &mut bool) -> Result<Option<ReplayFileCursor>, String> {
+        // Discard a cursor whose file was compacted or purged, so a slow replay does not keep the deleted file open.
+        let is_in_log = |saved: &ReplayFileCursor| {
             let view = self.view(stream);
-            view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == kept.file.uri).is_some())
+            view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == saved.file.uri).is_some())
         };
-        let place = self.shared.cursors.take(stream, from);
-        *is_followed |= place.is_some();
-        let is_followed = *is_followed;
-        if let Some(kept) = place.and_then(|place| place.cursor).filter(is_in_log) {
-            return Ok(Some(Cursor { is_followed, ..kept }));
+        let position = self.context.cursors.take(stream, from);
+        *is_resumed |= position.is_some();
+        let is_resumed = *is_resumed;
+        if let Some(saved) = position.and_then(|position| position.cursor).filter(is_in_log) {
+            return Ok(Some(ReplayFileCursor { is_resumed, ..saved }));
         }
         let mut failure = String::new();
         for _ in 0..MAX_ATTEMPTS {
-            let Some((moved, view)) = self.view(stream) else { return Ok(None) };
-            let readable = readable(&moved);
-            let Some((_, file)) = view.file_at_or_above(from, readable) else { return Ok(None) };
-            match self.open(&moved, file, from) {
+            let Some((state, view)) = self.view(stream) else { return Ok(None) };
+            let is_replayable = replayable_filter(&state);
+            let Some((_, file)) = view.file_at_or_above(from, is_replayable) else { return Ok(None) };
+            match self.open(&state, file, from) {
                 Ok(rows) => {
                     let (end, file) = (file.end, Arc::clone(file));
-                    return Ok(Some(Cursor { stream, next: from, end, file, rows, is_followed }));
+                    return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
                 }
-                // It may have been merged or evicted meanwhile: then the catalog names another.
+                // The file may have been compacted or evicted meanwhile, so retry with a fresh view.
                 Err(error) => failure = error.to_string(),
             }
         }
         Err(failure)
     }
 
-    fn open(&self, moved: &Moved, file: &SealedFile, from: i64) -> Result<FileRows, ColumnsError> {
-        let source = source_of(&self.shared.store, self.handle.as_ref(), file)?;
-        FileRows::open(source, &moved.layout, from, i64::MAX)?.expecting(file.rows)
+    fn open(
+        &self,
+        state: &MaintainedStream,
+        file: &CatalogFile,
+        from: i64,
+    ) -> Result<ParquetRowReader, ParquetCodecError> {
+        let source = open_source(&self.context.store, self.handle.as_ref(), file)?;
+        ParquetRowReader::open(source, &state.layout, from, i64::MAX)?.expect_row_count(file.rows)
     }
 }
 
-/// Whether a replay of the stream reads a file.
-pub(super) fn readable(stream: &Moved) -> impl Fn(&SealedFile) -> bool + use<> {
+/// Returns a predicate for the files that replays may read: the local tier, or all files with `replay_published`.
+pub(super) fn replayable_filter(stream: &MaintainedStream) -> impl Fn(&CatalogFile) -> bool + use<> {
     let published = stream.replay_published.load(Relaxed);
     move |file| file.local || published
 }
 
-impl Archive for LakeArchive {
-    fn stretch_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
-        let Some((moved, view)) = self.view(stream) else { return Ok(None) };
-        Ok(view.file_at_or_above(offset, readable(&moved)).map(|(_, file)| (file.start, file.end)))
+impl RowArchive for ParquetArchive {
+    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
+        let Some((state, view)) = self.view(stream) else { return Ok(None) };
+        Ok(view.file_at_or_above(offset, replayable_filter(&state)).map(|(_, file)| (file.start, file.end)))
     }
 
-    fn is_far(&self, stream: u32, offset: i64) -> bool {
-        let Some((moved, view)) = self.view(stream) else { return false };
-        view.file_at_or_above(offset, readable(&moved)).is_some_and(|(_, file)| file.path.is_none())
+    fn is_remote(&self, stream: u32, offset: i64) -> bool {
+        let Some((state, view)) = self.view(stream) else { return false };
+        view.file_at_or_above(offset, replayable_filter(&state)).is_some_and(|(_, file)| file.path.is_none())
     }
 
-    fn far_place(&self, stream: u32, offset: i64) -> String {
-        let Some((moved, view)) = self.view(stream) else { return String::new() };
-        match view.file_at_or_above(offset, readable(&moved)) {
-            Some((_, file)) if file.path.is_none() => moved.bucket().unwrap_or(DIRECTORIES).to_owned(),
-            Some(_) if !moved.seals_at_home => DIRECTORIES.to_owned(),
-            // The data root.
+    fn remote_location(&self, stream: u32, offset: i64) -> String {
+        let Some((state, view)) = self.view(stream) else { return String::new() };
+        match view.file_at_or_above(offset, replayable_filter(&state)) {
+            Some((_, file)) if file.path.is_none() => state.bucket().unwrap_or(EXTERNAL_DIRECTORIES_KEY).to_owned(),
+            Some(_) if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
+            // The empty key stands for the data root's disk.
             _ => String::new(),
         }
     }
 
-    fn rows(
+    fn read_rows(
         &self,
         stream: u32,
         from: i64,
         until: i64,
         take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
     ) -> Result<(), String> {
-        let (first, was_far) = (from, self.is_far(stream, from));
-        let (mut from, mut is_followed) = (from, false);
+        let (first, was_remote) = (from, self.is_remote(stream, from));
+        let (mut from, mut is_resumed) = (from, false);
         while from < until {
-            if from > first && !was_far && self.is_far(stream, from) {
+            if from > first && !was_remote && self.is_remote(stream, from) {
                 return Ok(());
             }
-            let Some(mut cursor) = self.cursor(stream, from, &mut is_followed)? else { return Ok(()) };
+            let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
             while let Some(row) = cursor.rows.peek().map_err(|error| error.to_string())? {
                 let offset = row.offset;
                 if offset >= cursor.end {
@@ -267,7 +281,7 @@ impl Archive for LakeArchive {
                     return Ok(());
                 }
                 if !take(offset, row.ts_us, row.line) {
-                    self.shared.cursors.keep(cursor);
+                    self.context.cursors.save(cursor);
                     return Ok(());
                 }
                 cursor.rows.advance();

@@ -1,43 +1,43 @@
-//! When rows are moved, how large files get, and how long they are kept (docs/storage.md, "Moving rows").
+//! Maintenance settings: intervals, file sizes and local retention (docs/internals/storage-format.md#maintenance).
 
 use std::time::Duration;
 
 use streamcast_table::store::StoreConfig;
 
-/// What is chosen for one stream.
+/// Maintenance settings of one stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct MoverSettings {
-    /// Whether this process moves rows by itself.
+pub struct MaintenanceSettings {
+    /// Whether to seal, publish, compact and clean up in the background.
     pub maintain: bool,
-    /// Whether this process purges files of erased rows by itself, and publishes which offsets hold no rows.
+    /// Whether to purge erased rows and publish `holes.json` in the background.
     pub purge: bool,
-    /// Every row is sealed, and then published, at least this often; `None` for only when there are enough.
+    /// Interval at which all rows are sealed, even if they do not fill a file. With `None`, only full files are sealed.
     pub flush_every: Option<Duration>,
-    /// How often is looked whether there are enough rows for a file.
+    /// Interval between checks for enough rows to fill a file.
     pub seal_every: Duration,
-    /// How often sealed files are published.
+    /// Interval between table commits of sealed files.
     pub publish_every: Duration,
-    /// How often is looked for files to merge.
+    /// Interval between checks for files to compact.
     pub compact_every: Duration,
-    /// How often what is not needed any more is deleted.
+    /// Interval between garbage collection passes.
     pub clean_every: Duration,
-    /// A sealed file is ended when its rows take this many bytes as Arrow.
+    /// Target size of a sealed file, in uncompressed Arrow bytes.
     pub target_seal_bytes: u64,
-    /// A sealed file is ended at this many rows, if that comes first.
+    /// Optional row limit of a sealed file.
     pub target_seal_rows: Option<u64>,
-    /// Files of this size are not merged any more, and a load ends its files there.
+    /// Target file size for compaction and bulk loads, in bytes on disk.
     pub target_compact_bytes: u64,
-    /// Files of about one size that are merged at a time, at least 2.
+    /// Minimum number of similar-sized files per merge. Values below 2 count as 2.
     pub compact_min_files: usize,
-    /// Bytes of files that are kept here, the newest; older ones only when they are published elsewhere.
+    /// Size limit of the local tier, in bytes. Only files published to a bucket are evicted.
     pub local_max_bytes: Option<u64>,
-    /// How long files are kept here after their last row; only when they are published elsewhere.
+    /// Maximum age of a local file, measured from its newest row. Only files published to a bucket are evicted.
     pub local_retention: Option<Duration>,
-    /// How long a state of the table that was superseded stays readable.
+    /// Time for which a superseded Iceberg snapshot stays readable.
     pub snapshot_retention: Duration,
 }
 
-impl Default for MoverSettings {
+impl Default for MaintenanceSettings {
     fn default() -> Self {
         Self {
             maintain: true,
@@ -58,19 +58,19 @@ impl Default for MoverSettings {
     }
 }
 
-/// What is chosen for all streams.
+/// Settings shared by all streams of a [`LakeService`](crate::maintenance::LakeService).
 #[derive(Debug, Clone, Default)]
 pub struct LakeSettings {
-    /// How object stores are reached.
+    /// Object store endpoint and credentials.
     pub store: StoreConfig,
-    /// The cores that background work may run on; anywhere if empty.
+    /// CPU cores for maintenance threads. Unpinned if empty.
     pub cores: Vec<usize>,
-    /// Whether a shard or the writer runs on one of them.
+    /// Whether a shard or the writer also runs on one of `cores`.
     pub shares_cores: bool,
-    /// Bytes of decoded rows that the files of replays may hold between pages; `None` for the usual.
+    /// Limit on decoded rows cached between replay pages, in bytes. `None` selects the default.
     pub max_replay_file_bytes: Option<usize>,
-    /// Bytes of a row group as Arrow, if the usual may be too many.
+    /// Upper limit on a Parquet row group, in Arrow bytes, for machines with little memory.
     pub max_row_group_bytes: Option<u64>,
-    /// The streams whose whole history is guarded.
-    pub guarded: Vec<String>,
+    /// Names of streams that are exempt from retention.
+    pub guarded_streams: Vec<String>,
 }

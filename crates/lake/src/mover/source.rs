@@ -1,19 +1,24 @@
-//! Where the bytes of a file of the catalog come from.
+//! Opens a cataloged Parquet file for reading.
 
 use std::path::Path;
 
-use streamcast_table::columns::{ColumnsError, Source};
-use streamcast_table::store::Store;
+use streamcast_table::columns::{ParquetCodecError, ParquetSource};
+use streamcast_table::store::ObjectStoreClient;
 use tokio::runtime::Handle;
 
-use crate::catalog::SealedFile;
+use crate::catalog::CatalogFile;
 use crate::remote;
 
-/// The file on this machine, or the object, which is read through `handle` from threads that may wait.
-pub(super) fn source_of(store: &Store, handle: Option<&Handle>, file: &SealedFile) -> Result<Source, ColumnsError> {
+/// Returns a source for the local file if there is one, else for the object, read through `handle` from a blocking
+/// thread.
+pub(super) fn open_source(
+    store: &ObjectStoreClient,
+    handle: Option<&Handle>,
+    file: &CatalogFile,
+) -> Result<ParquetSource, ParquetCodecError> {
     match (&file.path, handle) {
-        (Some(path), _) => Source::file(path),
-        (None, Some(handle)) => Ok(remote::source(store, handle.clone(), &file.uri, file.size_bytes)),
-        (None, None) => Source::file(Path::new(&file.uri)),
+        (Some(path), _) => ParquetSource::from_path(path),
+        (None, Some(handle)) => Ok(remote::object_source(store, handle.clone(), &file.uri, file.size_bytes)),
+        (None, None) => ParquetSource::from_path(Path::new(&file.uri)),
     }
 }

@@ -1,4 +1,4 @@
-//! The end of the work: what is left is sealed, published and purged within the time of a stop.
+//! Graceful shutdown: seals, publishes and purges what is pending within the shutdown deadline.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -13,194 +13,222 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::error::MoverError;
-use super::shared::Shared;
-use super::stream::Moved;
+use super::error::MaintenanceError;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
 use super::{holes, publish, purge, seal};
 use crate::boxed::boxed_local;
 
-/// How long a task that works when it is told to stop may go on, beyond the deadline of the stop.
+/// Time beyond the shutdown deadline that a running task gets before it is aborted.
 pub(super) const TASK_GRACE: Duration = Duration::from_millis(500);
 
-/// Time for what is left of the streams of a place when there is none any more.
-const LAST_WORK: Duration = Duration::from_secs(1);
+/// Minimum time for the final flush of one bucket's streams, or the local ones, even if the deadline has passed.
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
 
-/// So long after its deadline a stop is given up that has not ended by itself.
-const HUNG: Duration = Duration::from_secs(10);
+/// Time after the deadline at which a shutdown is considered hung and is abandoned.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A bucket is asked whether it is there after so long a wait for it, and counts as silent after so long a wait for that.
-const ASK_AFTER: Duration = Duration::from_secs(1);
-const SILENCE: Duration = Duration::from_secs(10);
+/// Interval between liveness probes of a bucket. A probe that takes `PROBE_TIMEOUT` marks the bucket as unresponsive.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Streams of one place whose tables are finished at the same time: most of that is waiting for a disk or a bucket.
-const FINISHING_STREAMS: usize = 16;
+/// Maximum concurrent final flushes per bucket. They mostly wait for I/O.
+const MAX_CONCURRENT_FLUSHES: usize = 16;
 
-/// What a stop could not finish.
+/// A stream that could not be fully published before shutdown.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished {
-    /// The stream.
+pub struct UnflushedStream {
+    /// Name of the stream.
     pub stream: String,
-    /// Rows that are in no file.
+    /// Number of rows that are only in the journal.
     pub unsealed_rows: u64,
-    /// Rows that are not in the table.
+    /// Number of rows that are not in the Iceberg table.
     pub unpublished_rows: u64,
-    /// What failed.
+    /// Message of the error that stopped the flush.
     pub error: String,
 }
 
-/// The streams whose tables are in one bucket, or on this machine, and their tasks.
+/// Streams whose tables share a bucket or are all local, with their tasks.
 #[derive(Default)]
-struct Place {
-    streams: Vec<Arc<Moved>>,
+struct ShutdownGroup {
+    streams: Vec<Arc<MaintainedStream>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// Finishes all streams, whose `tasks` have been told to end. The caller only keeps the time: a directory that hangs holds whatever
-/// thread asks it, the lake's own with all its timers too. The work has a new one, because the lake's stands back for others.
-pub(super) fn finish_in_time(
+/// Flushes all streams after their `tasks` were signalled to stop. The calling thread only enforces the timeout,
+/// because a hung mount can block the runtime and its timers. The work runs on a new thread, since the maintenance
+/// threads have reduced priority.
+pub(super) fn finish_with_watchdog(
     runtime: &Handle,
-    shared: &Arc<Shared>,
+    context: &Arc<MaintenanceContext>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
     deadline: Instant,
-) -> Vec<Unfinished> {
-    let ((give, given), (tell, told), (work, given_up)) = (bounded(1), bounded(1), AbortHandle::new_pair());
-    let (handle, finished) = (runtime.clone(), Arc::clone(shared));
-    let finish = move || {
-        let finishing = finish_all(&finished, given.recv().unwrap_or_default(), deadline);
-        tell.send(handle.block_on(Abortable::new(boxed_local(finishing), given_up)))
+) -> Vec<UnflushedStream> {
+    let ((task_sender, task_receiver), (result_sender, result_receiver), (abort_handle, abort_registration)) =
+        (bounded(1), bounded(1), AbortHandle::new_pair());
+    let (handle, finished) = (runtime.clone(), Arc::clone(context));
+    let run = move || {
+        let finishing = finish_all(&finished, task_receiver.recv().unwrap_or_default(), deadline);
+        result_sender.send(handle.block_on(Abortable::new(boxed_local(finishing), abort_registration)))
     };
-    let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(finish) else {
-        return runtime.block_on(boxed_local(finish_all(shared, tasks, deadline)));
+    let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(run) else {
+        return runtime.block_on(boxed_local(finish_all(context, tasks, deadline)));
     };
-    // It waits for them.
-    let _ = give.send(tasks);
-    let answer = told.recv_deadline(deadline.max(Instant::now()) + HUNG);
+    // The thread is blocked on this channel, so the send cannot fail.
+    let _ = task_sender.send(tasks);
+    let answer = result_receiver.recv_deadline(deadline.max(Instant::now()) + HANG_TIMEOUT);
     if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
-        // It must not be the last to have the catalog, which the process would end without closing.
-        let _told = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        // Join the thread: if it held the last reference to the catalog, the process could exit without closing it.
+        let _sent = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
         return answer.ok().and_then(Result::ok).unwrap_or_default();
     }
-    work.abort();
+    abort_handle.abort();
     tracing::warn!("a directory or a disk does not answer; what is left to publish or purge waits for the next start");
-    let maintained = shared.all().into_iter().filter(|stream| stream.settings.maintain);
-    let left = maintained.filter_map(|stream| unfinished(shared, &stream, &time_was_up()));
+    let maintained = context.all_streams().into_iter().filter(|stream| stream.settings.maintain);
+    let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &shutdown_timeout()));
     left.filter(|left| left.unpublished_rows > 0).collect()
 }
 
-/// Each place goes at its own pace: a bucket that does not answer uses up the time of its own streams and of no others.
+/// Finishes each bucket's streams concurrently, so an unresponsive bucket delays only its own streams.
 pub(super) async fn finish_all(
-    shared: &Arc<Shared>,
+    context: &Arc<MaintenanceContext>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
     deadline: Instant,
-) -> Vec<Unfinished> {
-    let bucket = |stream: &Moved| stream.bucket().map(str::to_owned);
-    let mut places: BTreeMap<Option<String>, Place> = BTreeMap::new();
-    for stream in shared.all() {
-        places.entry(bucket(&stream)).or_default().streams.push(stream);
+) -> Vec<UnflushedStream> {
+    let bucket = |stream: &MaintainedStream| stream.bucket().map(str::to_owned);
+    let mut groups: BTreeMap<Option<String>, ShutdownGroup> = BTreeMap::new();
+    for stream in context.all_streams() {
+        groups.entry(bucket(&stream)).or_default().streams.push(stream);
     }
     for (id, tasks) in tasks {
-        places.entry(shared.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
+        groups.entry(context.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
     }
-    join_all(places.into_values().map(|place| boxed_local(finish_place(shared, place, deadline)))).await.concat()
+    join_all(groups.into_values().map(|group| boxed_local(finish_group(context, group, deadline)))).await.concat()
 }
 
-async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, deadline: Instant) -> Vec<Unfinished> {
-    end(tasks, deadline).await;
-    // One short time for all of them if there is none left: what is on this machine is done in it.
-    let last = deadline.max(Instant::now() + LAST_WORK);
+async fn finish_group(
+    context: &Arc<MaintenanceContext>,
+    ShutdownGroup { streams, tasks }: ShutdownGroup,
+    deadline: Instant,
+) -> Vec<UnflushedStream> {
+    join_or_abort(tasks, deadline).await;
+    // If the deadline has passed, the group shares one short extension, which suffices for local tables.
+    let last = deadline.max(Instant::now() + MIN_FLUSH_TIME);
     let maintained = streams.iter().filter(|stream| stream.settings.maintain);
     let finishing = futures_util::stream::iter(maintained)
-        .map(async |stream| unfinished(shared, stream, &finish(shared, stream, last).await.err()?));
-    let unfinished: Vec<_> = finishing.buffer_unordered(FINISHING_STREAMS).collect().await;
+        .map(async |stream| unflushed_report(context, stream, &final_flush(context, stream, last).await.err()?));
+    let unflushed: Vec<_> = finishing.buffer_unordered(MAX_CONCURRENT_FLUSHES).collect().await;
     for stream in streams.iter().filter(|stream| stream.settings.purge) {
-        finish_purging(shared, stream, deadline).await;
+        finish_purging(context, stream, deadline).await;
     }
-    unfinished.into_iter().flatten().collect()
+    unflushed.into_iter().flatten().collect()
 }
 
-/// Does `work` for as long as the stream's bucket answers a small request in time, however long uploads take. Left to themselves
-/// its requests would find out after minutes, each behind the one before.
-pub(super) async fn unless_silent<T>(
-    shared: &Shared,
-    stream: &Moved,
-    work: impl Future<Output = Result<T, MoverError>>,
-) -> Result<T, MoverError> {
-    let silence = async {
+/// Runs `work` for as long as the stream's bucket answers HEAD probes in time, however long uploads take. Sequential
+/// request timeouts would take minutes to detect an outage.
+pub(super) async fn unless_bucket_unresponsive<T>(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    work: impl Future<Output = Result<T, MaintenanceError>>,
+) -> Result<T, MaintenanceError> {
+    let watchdog = async {
         loop {
-            sleep(ASK_AFTER).await;
-            if timeout(SILENCE, shared.store.head(&stream.location)).await.is_err() {
-                return MoverError::Silent { location: stream.location.clone(), seconds: SILENCE.as_secs() };
+            sleep(PROBE_INTERVAL).await;
+            if timeout(PROBE_TIMEOUT, context.store.head(&stream.location)).await.is_err() {
+                return MaintenanceError::BucketUnresponsive {
+                    location: stream.location.clone(),
+                    seconds: PROBE_TIMEOUT.as_secs(),
+                };
             }
         }
     };
     tokio::select! {
         done = boxed_local(work) => done,
-        silent = silence, if !stream.is_local() => Err(silent),
+        error = watchdog, if !stream.is_local() => Err(error),
     }
 }
 
-/// Waits until tasks have ended, and breaks off those that have not in time.
-pub(super) async fn end(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
+/// Waits for `tasks` to finish and aborts those that miss the deadline.
+pub(super) async fn join_or_abort(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
     for mut task in tasks {
         if timeout_at((deadline + TASK_GRACE).into(), &mut task).await.is_err() {
             task.abort();
-            // It is dropped where it waits. Until then it may go on.
-            let _broken_off = task.await;
+            // An aborted task keeps running until its next await point, so wait for it.
+            let _aborted = task.await;
         }
     }
 }
 
-async fn finish(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
+async fn final_flush(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) -> Result<(), MaintenanceError> {
     let work = async {
-        // Without `flush_every` rows are only ever sealed when there are enough.
+        // Without `flush_every` only full files are sealed, even at shutdown.
         if stream.settings.flush_every.is_some() && stream.has_unsealed() {
-            seal::seal_all(shared, stream, i64::MAX, true).await?;
+            seal::seal_all(context, stream, i64::MAX, true).await?;
         }
-        publish::publish(shared, stream).await?;
-        holes::publish_holes(shared, stream).await
+        publish::publish(context, stream).await?;
+        holes::publish_holes(context, stream).await
     };
-    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(time_was_up()))
+    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
 }
 
-fn unfinished(shared: &Shared, stream: &Moved, error: &MoverError) -> Option<Unfinished> {
+fn unflushed_report(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    error: &MaintenanceError,
+) -> Option<UnflushedStream> {
     let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
-    let view = stream.view(&shared.catalog).ok()?;
+    let view = stream.view(&context.catalog).ok()?;
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
-    Some(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
+    Some(UnflushedStream { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
 }
 
-/// Whether the table has all rows of a stream, and none that are erased.
-pub(super) fn is_finished(shared: &Shared, stream: &Moved) -> Result<bool, MoverError> {
-    let view = stream.view(&shared.catalog)?;
+/// Whether all rows of the stream are published and all erasures are purged.
+pub(super) fn is_fully_published(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<bool, MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
     let is_published = !stream.has_unsealed() && view.files.iter().all(|file| file.published);
-    Ok(is_published && shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_none())
+    Ok(is_published && context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_none())
 }
 
-/// Purges what was erased since the last pass, if there is time. What is not done is for the next start.
-pub(super) async fn finish_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) {
-    let Err(error) = purge_by(shared, stream, deadline).await else { return };
-    // A restore leaves a hole, too.
-    if matches!(shared.read(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
+/// Purges pending erasures until `deadline`. The remainder is purged after the next startup.
+pub(super) async fn finish_purging(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) {
+    let Err(error) = purge_by(context, stream, deadline).await else { return };
+    // With no unpurged erasure, only `holes.json` was pending; a restore also creates a hole.
+    if matches!(context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
         tracing::warn!(stream = stream.name, %error, "the document of holes is looked at again after the next start");
     } else {
         tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start");
     }
 }
 
-async fn purge_by(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
+async fn purge_by(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) -> Result<(), MaintenanceError> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
-        let unpurged = shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?;
-        return unpurged.map_or(Ok(()), |_| Err(time_was_up()));
+        let unpurged = context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?;
+        return unpurged.map_or(Ok(()), |_| Err(shutdown_timeout()));
     }
     let work = async {
-        holes::publish_holes(shared, stream).await?;
-        purge::purge(shared, stream, purge::Waiting::Leave).await.map(drop)
+        holes::publish_holes(context, stream).await?;
+        purge::purge(context, stream, purge::ObsoleteFileAction::Skip).await.map(drop)
     };
-    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(time_was_up()))
+    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
 }
 
-fn time_was_up() -> MoverError {
-    MoverError::Broken("the time for stopping was up".to_owned())
+fn shutdown_timeout() -> MaintenanceError {
+    MaintenanceError::Aborted("the time for stopping was up".to_owned())
 }

@@ -1,4 +1,4 @@
-//! A stream whose rows are moved.
+//! Per-stream maintenance state.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -9,283 +9,290 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use streamcast_proto::schema::Schema;
-use streamcast_proto::stream::place::{bucket_and_key, is_in_bucket};
+use streamcast_proto::stream::place::{is_s3_uri, split_s3_uri};
 use streamcast_proto::stream::record::StreamRecord;
 use streamcast_sys::disk::is_missing_or_empty;
 use streamcast_sys::telemetry::StreamCounters;
-use streamcast_table::Owner;
-use streamcast_table::columns::{Layout, WriteOptions};
-use streamcast_table::table::{Table, TableSpec};
+use streamcast_table::StreamOwner;
+use streamcast_table::columns::{ParquetWriteOptions, TableLayout};
+use streamcast_table::table::{IcebergTable, TableSpec};
 use tokio::task::JoinHandle;
 
-use super::compact::Unreadable;
-use super::due::Due;
-use super::error::MoverError;
-use super::in_step::noted_end;
-use super::settings::MoverSettings;
-use super::shared::Shared;
-use crate::LakeError;
-use crate::catalog::{Catalog, LogId, LogView, NewLog, Tier};
-use crate::documents::{Documents, below, data_directory, lies_in, local_path};
+use super::compact::UnreadableFiles;
+use super::due::DirtyFlag;
+use super::error::MaintenanceError;
+use super::in_step::read_stale_marker;
+use super::settings::MaintenanceSettings;
+use super::shared::MaintenanceContext;
+use crate::MetadataError;
+use crate::catalog::{FileCatalog, FileOrigin, LogId, LogRegistration, LogView};
+use crate::documents::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
 
-/// A stream as it comes into the lake.
-pub struct LakeStream<'a> {
-    /// What the journal records of it.
+/// Parameters for registering a stream with the lake service.
+pub struct StreamRegistration<'a> {
+    /// The stream's journal record.
     pub record: &'a StreamRecord,
-    /// Its columns.
+    /// Schema of the live log.
     pub schema: &'a Schema,
-    /// The published prefix of its current log, as its document has it.
+    /// Table prefix of the live log, from the stream metadata.
     pub published: &'a str,
-    /// The first offset of its current log, as its document has it.
+    /// First offset of the live log, from the stream metadata.
     pub start_offset: i64,
-    /// Whether replays read the published table, too (wire.md section 7.2).
+    /// Whether replays may read files outside the local tier (docs/reference/protocol.md#replay).
     pub replay_published: bool,
-    /// What is chosen for it.
-    pub settings: MoverSettings,
-    /// What is counted of it.
+    /// Maintenance settings of the stream.
+    pub settings: MaintenanceSettings,
+    /// Metrics and end offset, shared with the writer.
     pub counters: Arc<StreamCounters>,
 }
 
-/// A stream and everything that is needed to move its rows.
-pub(super) struct Moved {
+/// Maintenance state of one log of a registered stream: settings, locks, cached table and progress.
+pub(super) struct MaintainedStream {
     pub id: u32,
     pub name: String,
     pub stream_id: String,
     pub log: LogId,
     pub log_name: String,
-    /// Who the data root is to the tables, if it has restored the stream.
-    pub owner: Option<Owner>,
-    pub layout: Layout,
-    pub options: WriteOptions,
-    pub settings: MoverSettings,
+    /// Fencing token of this data root, if it restored the stream.
+    pub owner: Option<StreamOwner>,
+    pub layout: TableLayout,
+    pub options: ParquetWriteOptions,
+    pub settings: MaintenanceSettings,
     pub location: String,
-    /// The directory above the files' own, `data/` of the table or of the log.
-    pub data: PathBuf,
-    /// Whether that is in the stream's directory, and this had documents when it came into the lake.
-    pub seals_at_home: bool,
+    /// Local `data/` directory, inside the table if that is local, else inside the log's directory.
+    pub data_dir: PathBuf,
+    /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
+    pub seals_in_data_root: bool,
     pub replay_published: AtomicBool,
     pub counters: Arc<StreamCounters>,
-    /// Bytes of frames that were counted before rows began to be counted as unsealed, less what is unsealed.
+    /// Value of `frame_bytes_total` up to which rows are sealed. Starts negative if the journal has unsealed rows at
+    /// registration.
     pub sealed_frame_bytes: AtomicI64,
-    /// Held while rows are sealed.
-    pub sealing: Arc<Mutex<()>>,
-    /// Held while rows are published whose senders wait for that.
-    pub acknowledging: Arc<tokio::sync::Mutex<()>>,
-    /// What is done for them, which ends with the other work on the stream.
-    pub acknowledger: Mutex<Option<JoinHandle<()>>>,
-    /// Held while files are merged or leave the local tier.
-    pub rewriting: tokio::sync::Mutex<()>,
-    /// The table once it is open; held while it is changed.
-    pub table: tokio::sync::Mutex<Option<Table>>,
-    /// The table may have been told of files before this offset, whether or not an answer came: until the catalog has
-    /// them as published, they stay as they are. Files that an earlier process left count as told.
-    pub told_end: AtomicI64,
-    /// The offset of the next row when it came into the lake; `i64::MAX` once its table was found not to be ahead of that.
-    opened_end: AtomicI64,
-    /// Offsets that had left the journal when it came into the lake, for files that the catalog does not know.
-    pub forgotten: OnceLock<Range<i64>>,
-    /// Whether the table could be reached when it was last tried.
+    /// Held while a file is sealed.
+    pub seal_lock: Arc<Mutex<()>>,
+    /// Held during a flush that a client is waiting for.
+    pub awaited_flush_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Task of the current awaited flush, joined when the stream is unregistered.
+    pub awaited_flush_task: Mutex<Option<JoinHandle<()>>>,
+    /// Held while files are compacted, purged, expired or evicted.
+    pub rewrite_lock: tokio::sync::Mutex<()>,
+    /// Cached Iceberg table, locked during commits. `None` until opened and after an error.
+    pub table: tokio::sync::Mutex<Option<IcebergTable>>,
+    /// Files below this offset may be in the table even if the catalog says unpublished, so they must not be merged.
+    /// Initially covers all files sealed by earlier processes.
+    pub commit_attempted_end: AtomicI64,
+    /// End offset at registration, or `i64::MAX` once the staleness check has passed.
+    unverified_end: AtomicI64,
+    /// Offsets that, at registration, were in neither the journal nor any cataloged file.
+    pub uncataloged_range: OnceLock<Range<i64>>,
+    /// Whether the last publish attempt succeeded.
     pub reachable: AtomicBool,
-    /// Whether rows that are too old are to be looked for at the next turn.
-    pub retain_due: AtomicBool,
-    /// Whether the last sweep has found more than it takes at once.
+    /// Whether the next cleanup pass should apply retention ahead of schedule.
+    pub retention_due: AtomicBool,
+    /// Whether the last orphan sweep hit its limit, so another should follow.
     pub sweep_due: AtomicBool,
-    expiry_rests_until: Mutex<Option<Instant>>,
-    /// How long rows are kept, in microseconds, as the last such look has found it; 0 for ever.
-    pub retained_us: AtomicI64,
-    /// The latest erasure of whose rows nothing is left in files, as far as this process has found out.
+    expiry_paused_until: Mutex<Option<Instant>>,
+    /// Retention period in microseconds as of the last retention pass. Zero means unlimited.
+    pub retention_us: AtomicI64,
+    /// Offset through which this process has confirmed that all erasures are purged.
     pub purged_through: AtomicI64,
-    /// Finished logs of whose tables nothing superseded is left, by name, as far as this process has found out.
-    cleared: Mutex<HashSet<String>>,
-    unreadable: Mutex<Unreadable>,
-    /// Tells the task that purges that there is something to do.
-    pub erased: tokio::sync::Notify,
-    /// Whether its documents have a copy beside its tables.
+    /// Names of finished logs whose garbage this process has fully collected.
+    collected_logs: Mutex<HashSet<String>>,
+    unreadable: Mutex<UnreadableFiles>,
+    /// Wakes the purge task.
+    pub purge_wakeup: tokio::sync::Notify,
+    /// Whether the stream keeps a metadata copy next to its tables.
     pub has_copy: bool,
-    /// Whether that copy was found not to be later. It has what this process writes from then on.
-    pub is_copy_compared: AtomicBool,
-    /// Whether the data root may be another one than that which wrote the stream last.
+    /// Whether the metadata copy was verified not to be newer than the data root.
+    pub is_copy_verified: AtomicBool,
+    /// Whether the data root may be a copy or backup of the one that last wrote the stream.
     pub may_be_copied: bool,
-    /// Whether the place of its tables may lack what the documents in the data root say: their copy, or the mark of a finished log.
-    pub documents_due: Due,
-    /// The end of the last hole that the document of holes has, as far as this process knows. Held while it is written.
+    /// Set when the metadata copy or the retired mark of a finished table may be out of date.
+    pub metadata_dirty: DirtyFlag,
+    /// End of the last hole that this process wrote to `holes.json`. Locked during the write.
     pub holes_published: tokio::sync::Mutex<i64>,
-    /// Whether that document may be gone.
-    pub holes_due: Due,
-    /// Whether its tasks are ending.
+    /// Set when `holes.json` may be missing and must be rewritten.
+    pub holes_dirty: DirtyFlag,
+    /// Set when the stream is being unregistered or the service is shutting down.
     pub stopped: AtomicBool,
-    /// Tells tasks that wait for their next turn that there is none.
-    pub left: tokio::sync::Notify,
+    /// Wakes sleeping tasks when the stream is unregistered.
+    pub unregistered: tokio::sync::Notify,
 }
 
-impl Moved {
-    pub(super) fn new(shared: &Shared, stream: &LakeStream<'_>) -> Result<Self, MoverError> {
-        let (root, catalog, record) = (&shared.root, &shared.catalog, stream.record);
+impl MaintainedStream {
+    pub(super) fn new(context: &MaintenanceContext, stream: &StreamRegistration<'_>) -> Result<Self, MaintenanceError> {
+        let (root, catalog, record) = (&context.root, &context.catalog, stream.record);
         let log_name = &record.log;
-        let location = below(stream.published, log_name);
-        if local_path(&location).is_none() && !is_in_bucket(&location) {
-            let why = "is neither file:///… nor s3://…";
-            return Err(MoverError::Location { stream: record.name.clone(), location, why });
+        let location = join_uri(stream.published, log_name);
+        if file_uri_to_path(&location).is_none() && !is_s3_uri(&location) {
+            let reason = "is neither file:///… nor s3://…";
+            return Err(MaintenanceError::InvalidLocation { stream: record.name.clone(), location, reason });
         }
         let data = data_directory(root, &record.name, log_name, &location);
-        let view = catalog.ensure_log(&NewLog {
+        let view = catalog.ensure_log(&LogRegistration {
             stream: &record.name,
             stream_id: &record.stream_id,
             name: log_name,
             location: &location,
             start_offset: stream.start_offset,
         })?;
-        let document = Documents::read_home(root, &record.name).map_err(MoverError::documents)?;
-        if let Some(current) = &document {
-            current.document.require_directory(&shared.store);
+        let metadata = MetadataStore::read_local(root, &record.name).map_err(MaintenanceError::metadata)?;
+        if let Some(current) = &metadata {
+            current.metadata.require_directory(&context.store);
         }
         let has_copy =
-            is_in_bucket(stream.published) || document.as_ref().is_some_and(|current| current.document.has_copy(root));
-        let seals_at_home = document.is_some() && (is_in_bucket(&location) || lies_in(&location, root, &record.name));
-        // A crash may have come before the mark on its table.
-        let is_retired = document.as_ref().is_some_and(|current| current.document.retirement.is_some());
-        let opened_end = noted_end(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
-        let layout = Layout::new(stream.schema)?;
-        layout.sort_places(&record.sort_by)?;
+            is_s3_uri(stream.published) || metadata.as_ref().is_some_and(|current| current.metadata.has_copy(root));
+        let seals_in_data_root =
+            metadata.is_some() && (is_s3_uri(&location) || is_inside(&location, root, &record.name));
+        // A crash may have left a retired stream's table unmarked.
+        let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
+        let unverified_end =
+            read_stale_marker(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
+        let layout = TableLayout::new(stream.schema)?;
+        layout.sort_indices(&record.sort_by)?;
         Ok(Self {
             id: record.id,
             name: record.name.clone(),
             stream_id: record.stream_id.clone(),
             log: view.id,
             log_name: log_name.clone(),
-            owner: document.and_then(|current| current.document.owner),
-            options: WriteOptions {
-                required: shared.store.required_above(&data),
-                ..WriteOptions::new(&record.sort_by).within(shared.max_row_group_bytes)
+            owner: metadata.and_then(|current| current.metadata.owner),
+            options: ParquetWriteOptions {
+                required_directory: context.store.required_ancestor(&data),
+                ..ParquetWriteOptions::new(&record.sort_by).with_max_row_group_bytes(context.max_row_group_bytes)
             },
             layout,
             settings: stream.settings.clone(),
-            data,
-            seals_at_home,
+            data_dir: data,
+            seals_in_data_root,
             location,
             replay_published: AtomicBool::new(stream.replay_published),
             counters: Arc::clone(&stream.counters),
             sealed_frame_bytes: AtomicI64::new(0),
-            sealing: shared.sealing(view.id),
-            acknowledging: Arc::default(),
-            acknowledger: Mutex::default(),
-            rewriting: tokio::sync::Mutex::new(()),
+            seal_lock: context.seal_lock(view.id),
+            awaited_flush_lock: Arc::default(),
+            awaited_flush_task: Mutex::default(),
+            rewrite_lock: tokio::sync::Mutex::new(()),
             table: tokio::sync::Mutex::new(None),
-            told_end: AtomicI64::new(view.sealed_end),
-            opened_end: AtomicI64::new(opened_end),
-            forgotten: OnceLock::new(),
+            commit_attempted_end: AtomicI64::new(view.sealed_end),
+            unverified_end: AtomicI64::new(unverified_end),
+            uncataloged_range: OnceLock::new(),
             reachable: AtomicBool::new(true),
-            retain_due: AtomicBool::new(false),
+            retention_due: AtomicBool::new(false),
             sweep_due: AtomicBool::new(false),
-            expiry_rests_until: Mutex::default(),
-            retained_us: AtomicI64::new(0),
+            expiry_paused_until: Mutex::default(),
+            retention_us: AtomicI64::new(0),
             purged_through: AtomicI64::new(i64::MIN),
-            cleared: Mutex::default(),
+            collected_logs: Mutex::default(),
             unreadable: Mutex::default(),
-            erased: tokio::sync::Notify::new(),
+            purge_wakeup: tokio::sync::Notify::new(),
             has_copy,
-            is_copy_compared: AtomicBool::new(!has_copy),
-            may_be_copied: streamcast_journal::may_be_copied(root, record),
-            documents_due: Due::new(has_copy || is_retired),
+            is_copy_verified: AtomicBool::new(!has_copy),
+            may_be_copied: streamcast_journal::may_be_stale_copy(root, record),
+            metadata_dirty: DirtyFlag::new(has_copy || is_retired),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
-            holes_due: Due::new(false),
+            holes_dirty: DirtyFlag::new(false),
             stopped: AtomicBool::new(false),
-            left: tokio::sync::Notify::new(),
+            unregistered: tokio::sync::Notify::new(),
         })
     }
 
-    /// Refuses work on its files while the directory that has them is away. It may have a disk of its own, and whatever is made in the
-    /// mount point would pass for that: its return would hide the rows that are sealed from then on.
-    pub(super) fn check_home(&self, shared: &Shared) -> Result<(), MoverError> {
-        let home = shared.root.join(&self.name);
-        if self.seals_at_home && is_missing_or_empty(&home) {
-            return Err(MoverError::documents(LakeError::Empty { stream: self.name.clone(), path: home }));
+    /// Fails if the stream's directory is missing or empty, as with an unmounted volume. Files sealed into the mount
+    /// point would be hidden by a later mount.
+    pub(super) fn check_directory_mounted(&self, context: &MaintenanceContext) -> Result<(), MaintenanceError> {
+        let stream_dir = context.root.join(&self.name);
+        if self.seals_in_data_root && is_missing_or_empty(&stream_dir) {
+            return Err(MaintenanceError::metadata(MetadataError::StreamDirectoryMissing {
+                stream: self.name.clone(),
+                path: stream_dir,
+            }));
         }
         Ok(())
     }
 
-    /// Whether its table was found to be of no later time than the data root.
-    pub(super) fn is_compared(&self) -> bool {
-        self.opened_end.load(Relaxed) == i64::MAX
+    /// Whether the staleness check has confirmed that the table is not ahead of the data root.
+    pub(super) fn is_verified(&self) -> bool {
+        self.unverified_end.load(Relaxed) == i64::MAX
     }
 
-    pub(super) fn note_compared(&self) {
-        self.opened_end.store(i64::MAX, Relaxed);
+    pub(super) fn mark_verified(&self) {
+        self.unverified_end.store(i64::MAX, Relaxed);
     }
 
-    /// The offset of its next row. Until its table is compared, the rows of this process do not count: an older copy of a data root
-    /// does not catch up by giving out offsets again.
-    pub(super) fn undisputed_end(&self) -> i64 {
-        self.counters.end_offset.load(Relaxed).min(self.opened_end.load(Relaxed))
+    /// Returns the stream's next offset. Until the staleness check passes, rows accepted since registration are
+    /// excluded, so a stale data root cannot catch up by reusing offsets.
+    pub(super) fn trusted_end(&self) -> i64 {
+        self.counters.end_offset.load(Relaxed).min(self.unverified_end.load(Relaxed))
     }
 
-    /// Waits until it is taken out of the lake.
-    pub(super) async fn has_left(&self) {
-        let left = self.left.notified();
+    /// Resolves when the stream is unregistered.
+    pub(super) async fn wait_unregistered(&self) {
+        let left = self.unregistered.notified();
         if !self.stopped.load(SeqCst) {
             left.await;
         }
     }
 
-    /// Whether anything is done for it by itself.
+    /// Whether the stream has any background task.
     pub(super) fn has_tasks(&self) -> bool {
         self.settings.maintain || self.settings.purge
     }
 
-    /// Whether the journal may have rows that are in no file. It is not asked: that takes the longer the more streams it has.
+    /// Whether the journal may have unsealed rows. Uses counters, because querying the journal gets slower with the
+    /// number of streams.
     pub(super) fn has_unsealed(&self) -> bool {
         self.counters.lake.sealed_end() != Some(self.counters.end_offset.load(Acquire))
     }
 
-    /// The finished logs that need not be looked at for what they have left behind. Whoever changes a table takes its
-    /// log out.
-    pub(super) fn cleared(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.cleared.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the set of finished logs that need no more garbage collection. Code that modifies a table must remove its
+    /// log from the set.
+    pub(super) fn collected_logs(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.collected_logs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The files that a merge could not read.
-    pub(super) fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
+    /// Locks the set of files that compaction could not read.
+    pub(super) fn unreadable(&self) -> MutexGuard<'_, UnreadableFiles> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Before when no state of its table expires, after that has been slow and in vain.
-    pub(super) fn expiry_rests_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.expiry_rests_until.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the time until which snapshot expiry is paused after a slow, failed attempt.
+    pub(super) fn expiry_paused_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.expiry_paused_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where files of a tier are written.
-    pub(super) fn directory(&self, tier: Tier) -> PathBuf {
-        self.data.join(tier.as_str())
+    /// Returns the local directory for files of the given origin.
+    pub(super) fn directory(&self, origin: FileOrigin) -> PathBuf {
+        self.data_dir.join(origin.as_str())
     }
 
-    /// Where the table has the file that is at `path` here.
-    pub(super) fn uri(&self, tier: Tier, path: &Path) -> String {
+    /// Returns the URI under which the table references the local file at `path`.
+    pub(super) fn uri(&self, origin: FileOrigin, path: &Path) -> String {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        format!("{}/data/{}/{name}", self.location, tier.as_str())
+        format!("{}/data/{}/{name}", self.location, origin.as_str())
     }
 
-    /// The copy may have other documents than the data root, and gets these again.
-    pub(super) fn documents_may_differ(&self) {
+    /// Schedules a rewrite of the metadata copy, which may differ from the data root.
+    pub(super) fn mark_metadata_dirty(&self) {
         if self.has_copy {
-            self.documents_due.ask();
+            self.metadata_dirty.set();
         }
     }
 
-    /// Whether the table names the files as they lie here.
+    /// Whether the table is on the local file system, so sealed files need no upload.
     pub(super) fn is_local(&self) -> bool {
         self.location.starts_with("file://")
     }
 
-    /// The bucket of its table, unless that is on this machine.
+    /// Returns the name of the table's bucket, or `None` for a local table.
     pub(super) fn bucket(&self) -> Option<&str> {
-        bucket_and_key(&self.location).map(|(bucket, _)| bucket)
+        split_s3_uri(&self.location).map(|(bucket, _)| bucket)
     }
 
-    pub(super) fn view(&self, catalog: &Catalog) -> Result<Arc<LogView>, MoverError> {
-        catalog.log(self.log).ok_or_else(|| MoverError::Unknown(self.name.clone()))
+    pub(super) fn view(&self, catalog: &FileCatalog) -> Result<Arc<LogView>, MaintenanceError> {
+        catalog.log(self.log).ok_or_else(|| MaintenanceError::StreamNotRegistered(self.name.clone()))
     }
 
-    pub(super) fn table_spec(&self) -> Result<TableSpec, MoverError> {
+    pub(super) fn table_spec(&self) -> Result<TableSpec, MaintenanceError> {
         Ok(TableSpec {
             location: self.location.clone(),
             schema: self.layout.iceberg_schema()?,

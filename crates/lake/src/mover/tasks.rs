@@ -1,4 +1,5 @@
-//! The tasks of a stream: one for each kind of work, each on its own clock, started again when it fails.
+//! Periodic background tasks of a stream: sealing, publishing, compaction, cleanup and purging, each with its own
+//! interval and retry backoff.
 
 use std::future::Future;
 use std::ops::RangeInclusive;
@@ -8,18 +9,18 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
-use streamcast_sys::telemetry::Reminder;
+use streamcast_sys::telemetry::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::error::MoverError;
-use super::purge::Waiting;
-use super::shared::Shared;
-use super::stream::Moved;
+use super::error::MaintenanceError;
+use super::purge::ObsoleteFileAction;
+use super::shared::MaintenanceContext;
+use super::stream::MaintainedStream;
 use super::{clean, compact, evict, gather, holes, publish, purge, remains, seal};
 use crate::boxed::boxed;
 
-/// Waits after a first, second, … failure in a row.
+/// Retry delays after consecutive failures. The last one repeats.
 const BACKOFF: [Duration; 5] = [
     Duration::from_millis(500),
     Duration::from_secs(1),
@@ -28,165 +29,177 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_secs(10),
 ];
 
-/// How many times states of the table are looked through while one of them is kept.
+/// Number of snapshot expiry runs per snapshot retention period.
 const EXPIRIES_PER_RETENTION: u32 = 12;
 
-/// How often states of the table are looked through, at the most and at the least.
-const EXPIRE_EVERY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
+/// Bounds of the interval between snapshot expiry runs.
+const EXPIRY_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
 
-/// How often what a purge waits for is looked at, at the least.
-const PURGE_LOOK_EVERY: Duration = Duration::from_secs(60);
+/// Maximum interval between checks whether the obsolete files of a purge are gone.
+const MAX_PURGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often files that nothing refers to are looked for.
-const SWEEP_EVERY: Duration = Duration::from_secs(4 * 3600);
+/// Interval between orphan file sweeps.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 
-/// The task that seals.
-pub(super) const SEALING: &str = "sealing";
+/// Name of the seal task in logs and in the stream's status.
+pub(super) const SEAL_TASK: &str = "sealing";
 
-/// The task that is told when there is something to do.
-const PURGING: &str = "purging";
+/// Name of the purge task, the only one that can be woken early.
+const PURGE_TASK: &str = "purging";
 
-/// While a purge waits for files to be deleted, those that nothing refers to are looked for once in so many of its looks.
-const PURGE_LOOKS_PER_SWEEP: u32 = 10;
+/// While a purge waits for deletions, one in this many checks also sweeps orphan files.
+const PURGE_CHECKS_PER_SWEEP: u32 = 10;
 
-/// How often is looked for rows that are kept no longer, at the most and at the least; in between twelve times while one is
-/// kept.
-const RETAIN_EVERY: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3600);
+/// Bounds of the interval between retention passes, which is a twelfth of the retention period.
+const RETENTION_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3600);
 
-/// Starts the tasks of a stream; they end when `stop` becomes true.
-pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Receiver<bool>) -> Vec<JoinHandle<()>> {
+/// Spawns all background tasks of a stream. They exit when `stop` becomes true.
+pub(super) fn start(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+) -> Vec<JoinHandle<()>> {
     let every = &stream.settings;
-    let mut slots = Slots::new(every.flush_every);
+    let mut schedule = FlushSchedule::new(every.flush_every);
     let mut flushes = false;
-    let sealing = run_when(shared, stream, stop, SEALING, every.seal_every, move |shared, stream, again| {
-        flushes = slots.begun() || (flushes && again);
-        (stream.has_unsealed() && (flushes || seal::is_enough(&stream))).then_some(async move {
-            if flushes {
-                seal::seal_all(&shared, &stream, i64::MAX, false).await.map(drop)
-            } else {
-                seal::seal_full(&shared, &stream).await
+    let sealing =
+        spawn_periodic_if(context, stream, stop, SEAL_TASK, every.seal_every, move |context, stream, is_retry| {
+            flushes = schedule.advance() || (flushes && is_retry);
+            (stream.has_unsealed() && (flushes || seal::has_full_file(&stream))).then_some(async move {
+                if flushes {
+                    seal::seal_all(&context, &stream, i64::MAX, false).await.map(drop)
+                } else {
+                    seal::seal_full(&context, &stream).await
+                }
+            })
+        });
+    let publishing =
+        spawn_periodic(context, stream, stop, "publishing", every.publish_every, |context, stream, _| async move {
+            let merged = gather::compact_unpublished(&context, &stream).await;
+            // Publish even if pre-publish compaction failed, and report that failure afterwards.
+            publish::publish(&context, &stream).await?;
+            merged.map(|_| ())
+        });
+    let merging =
+        spawn_periodic(context, stream, stop, "merging", every.compact_every, |context, stream, _| async move {
+            let mut more = true;
+            while more && !stream.stopped.load(Relaxed) {
+                more = compact::compact_once(&context, &stream).await?;
             }
-        })
-    });
-    let publishing = run(shared, stream, stop, "publishing", every.publish_every, |shared, stream, _| async move {
-        let gathered = gather::gather(&shared, &stream).await;
-        // Where files cannot be gathered they are published as they are.
-        publish::publish(&shared, &stream).await?;
-        gathered.map(|_| ())
-    });
-    let merging = run(shared, stream, stop, "merging", every.compact_every, |shared, stream, _| async move {
-        let mut more = true;
-        while more && !stream.stopped.load(Relaxed) {
-            more = compact::compact(&shared, &stream).await?;
-        }
-        Ok(())
-    });
+            Ok(())
+        });
     let expire_every = expire_every(stream);
     let mut expired = None;
     let mut swept = None;
     let mut retained = None;
     let ending = stop.clone();
-    let cleaning = run(shared, stream, stop, "cleaning", every.clean_every, move |shared, stream, again| {
-        let expire = is_due(&mut expired, expire_every) || again;
-        let sweep = is_due(&mut swept, SWEEP_EVERY) || stream.sweep_due.load(Relaxed) || again;
-        if sweep && clean::is_resting(&stream) {
-            // It is left out now, and stays due.
-            swept = None;
-        }
-        let asked = stream.retain_due.swap(false, Relaxed);
-        // Retention that fails has a pace of its own.
-        let was_left_out = again && !stream.counters.lake.is_failing(clean::CUTTING);
-        let retain = is_due(&mut retained, retain_every(&stream)) || asked || was_left_out;
-        let ending = ending.clone();
-        async move {
-            shared.evict_journal(&stream, stream.view(&shared.catalog)?.sealed_end);
-            clean::empty_trash(&shared).await?;
-            shared.tidy();
-            if retain {
-                clean::retain(&shared, &stream).await;
+    let cleaning =
+        spawn_periodic(context, stream, stop, "cleaning", every.clean_every, move |context, stream, is_retry| {
+            let expire = is_due(&mut expired, expire_every) || is_retry;
+            let sweep = is_due(&mut swept, SWEEP_INTERVAL) || stream.sweep_due.load(Relaxed) || is_retry;
+            if sweep && clean::is_expiry_paused(&stream) {
+                // The sweep is skipped while expiry is paused, so keep it due.
+                swept = None;
             }
-            tokio::select! {
-                evicted = boxed(evict::evict_by_policy(&shared, &stream)) => evicted.map(drop)?,
-                // It asks the bucket, and can as well be done another time.
-                () = ended(&stream, ending) => return Ok(()),
+            let requested = stream.retention_due.swap(false, Relaxed);
+            // Failed retention has its own retry interval.
+            let was_skipped = is_retry && !stream.counters.lake.is_failing(clean::RETENTION_TASK);
+            let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
+            let ending = ending.clone();
+            async move {
+                context.evict_journal(&stream, stream.view(&context.catalog)?.sealed_end);
+                clean::empty_trash(&context).await?;
+                context.housekeeping();
+                if retain {
+                    clean::apply_retention(&context, &stream).await;
+                }
+                tokio::select! {
+                    evicted = boxed(evict::evict_by_policy(&context, &stream)) => evicted.map(drop)?,
+                    // Eviction can wait for the bucket and is not urgent, so cancel it on shutdown.
+                    () = wait_for_stop(&stream, ending) => return Ok(()),
+                }
+                if expire {
+                    clean::expire_snapshots(&context, &stream).await?;
+                }
+                if sweep {
+                    clean::sweep_orphans(&context, &stream, false).await?;
+                }
+                Ok(())
             }
-            if expire {
-                clean::expire(&shared, &stream).await?;
-            }
-            if sweep {
-                clean::sweep_all(&shared, &stream, false).await?;
-            }
-            Ok(())
-        }
-    });
-    vec![sealing, publishing, merging, cleaning, start_purging(shared, stream, stop)]
+        });
+    vec![sealing, publishing, merging, cleaning, start_purging(context, stream, stop)]
 }
 
-/// Starts the task of a stream that purges files of erased rows, and deletes what nobody needs of what is over: it also runs
-/// where no rows move.
-pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Receiver<bool>) -> JoinHandle<()> {
+/// Spawns the task that purges erased rows, syncs metadata and collects garbage in finished logs. It also runs for
+/// streams with `maintain` off.
+pub(super) fn start_purging(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+) -> JoinHandle<()> {
     let every = &stream.settings;
-    let look_every = (every.snapshot_retention / 4).clamp(Duration::from_secs(1), PURGE_LOOK_EVERY);
-    let over_every = expire_every(stream);
-    let mut over = None;
-    let mut looked = None;
+    let check_every = (every.snapshot_retention / 4).clamp(Duration::from_secs(1), MAX_PURGE_CHECK_INTERVAL);
+    let collect_every = expire_every(stream);
+    let mut collect_finished = None;
+    let mut checked = None;
     let mut swept = Some(Instant::now());
-    run(shared, stream, stop, PURGING, every.clean_every, move |shared, stream, again| {
-        let look = is_due(&mut looked, look_every) || again;
-        let sweep = is_due(&mut swept, look_every * PURGE_LOOKS_PER_SWEEP) || stream.sweep_due.load(Relaxed) || again;
-        let over = is_due(&mut over, over_every);
+    spawn_periodic(context, stream, stop, PURGE_TASK, every.clean_every, move |context, stream, is_retry| {
+        let check = is_due(&mut checked, check_every) || is_retry;
+        let sweep =
+            is_due(&mut swept, check_every * PURGE_CHECKS_PER_SWEEP) || stream.sweep_due.load(Relaxed) || is_retry;
+        let collect_finished = is_due(&mut collect_finished, collect_every);
         async move {
             if !stream.settings.maintain {
-                // No other task does, and it is here that the journal grows.
-                shared.tidy();
-                publish::look_at_lag(&shared, &stream)?;
+                // Without `maintain` no other task updates these metrics, and the journal keeps growing.
+                context.housekeeping();
+                publish::update_lag_metrics(&context, &stream)?;
             }
-            // Erased rows are purged from a disk, and room is made on it, whatever becomes of the copy there.
-            let completed = match holes::complete_documents(&shared, &stream).await {
+            // For a local table, a failed metadata sync must not block purging or freeing disk space.
+            let completed = match holes::sync_metadata(&context, &stream).await {
                 Err(error) if !stream.is_local() => return Err(error),
-                Ok(()) if look => holes::follow_on_disk(&shared, &stream).await,
-                outcome => outcome,
+                Ok(()) if check => holes::sync_local_copy(&context, &stream).await,
+                result => result,
             };
-            if look && shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
-                // Until it is purged, nothing else in the bucket tells of the erasure.
-                stream.holes_due.ask();
+            if check && context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
+                // Until the purge completes, `holes.json` is the bucket's only record of the erasure, so make sure it
+                // still exists.
+                stream.holes_dirty.set();
             }
-            holes::publish_holes(&shared, &stream).await?;
-            if over {
-                clean::delete_cut_off(&shared, &stream).await;
-                remains::clear(&shared, &stream).await;
+            holes::publish_holes(&context, &stream).await?;
+            if collect_finished {
+                clean::delete_expired(&context, &stream).await;
+                remains::collect_garbage(&context, &stream).await;
             }
-            let waiting = match (sweep, look) {
-                (true, _) => Waiting::Sweep,
-                (false, true) => Waiting::Look,
-                (false, false) => Waiting::Leave,
+            let action = match (sweep, check) {
+                (true, _) => ObsoleteFileAction::SweepOrphans,
+                (false, true) => ObsoleteFileAction::ExpireSnapshots,
+                (false, false) => ObsoleteFileAction::Skip,
             };
-            purge::purge(&shared, &stream, waiting).await?;
+            purge::purge(&context, &stream, action).await?;
             completed
         }
     })
 }
 
-/// Waits until the tasks of a stream are to end.
-async fn ended(stream: &Moved, mut stop: watch::Receiver<bool>) {
+/// Resolves when the stream is unregistered or the service stops.
+async fn wait_for_stop(stream: &MaintainedStream, mut stop: watch::Receiver<bool>) {
     tokio::select! {
-        () = stream.has_left() => {}
+        () = stream.wait_unregistered() => {}
         () = stop.wait_for(|stop| *stop).map(drop) => {}
     }
 }
 
-fn expire_every(stream: &Moved) -> Duration {
+fn expire_every(stream: &MaintainedStream) -> Duration {
     let every = stream.settings.snapshot_retention / EXPIRIES_PER_RETENTION;
-    every.clamp(*EXPIRE_EVERY.start(), *EXPIRE_EVERY.end())
+    every.clamp(*EXPIRY_INTERVAL_RANGE.start(), *EXPIRY_INTERVAL_RANGE.end())
 }
 
-fn retain_every(stream: &Moved) -> Duration {
-    match u64::try_from(stream.retained_us.load(Relaxed)) {
-        _ if stream.counters.lake.is_failing(clean::CUTTING) => *RETAIN_EVERY.start(),
-        Ok(kept_us) if kept_us > 0 => {
-            Duration::from_micros(kept_us / 12).clamp(*RETAIN_EVERY.start(), *RETAIN_EVERY.end())
-        }
-        _ => *RETAIN_EVERY.end(),
+fn retention_interval(stream: &MaintainedStream) -> Duration {
+    match u64::try_from(stream.retention_us.load(Relaxed)) {
+        _ if stream.counters.lake.is_failing(clean::RETENTION_TASK) => *RETENTION_INTERVAL_RANGE.start(),
+        Ok(period_us) if period_us > 0 => Duration::from_micros(period_us / 12)
+            .clamp(*RETENTION_INTERVAL_RANGE.start(), *RETENTION_INTERVAL_RANGE.end()),
+        _ => *RETENTION_INTERVAL_RANGE.end(),
     }
 }
 
@@ -198,126 +211,128 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     due
 }
 
-/// The times at which everything has to be sealed: whole multiples of the interval on the wall clock. The one that the
-/// process started in counts as done.
+/// Schedule of full flushes, at wall-clock multiples of the interval. The slot in which the process started counts as
+/// done.
 #[derive(Debug, Clone, Copy)]
-struct Slots {
+struct FlushSchedule {
     every: Option<Duration>,
-    done: u128,
+    last_slot: u128,
 }
 
-impl Slots {
+impl FlushSchedule {
     fn new(every: Option<Duration>) -> Self {
-        let mut slots = Self { every: every.filter(|every| !every.is_zero()), done: 0 };
-        slots.done = slots.now().unwrap_or(0);
-        slots
+        let mut schedule = Self { every: every.filter(|every| !every.is_zero()), last_slot: 0 };
+        schedule.last_slot = schedule.current_slot().unwrap_or(0);
+        schedule
     }
 
-    fn now(&self) -> Option<u128> {
+    fn current_slot(&self) -> Option<u128> {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Some(since.as_micros() / self.every?.as_micros().max(1))
     }
 
-    /// Whether one began since the last call.
-    fn begun(&mut self) -> bool {
-        let now = self.now().filter(|now| *now != self.done);
-        self.done = now.unwrap_or(self.done);
+    /// Returns whether a new flush slot has started since the last call.
+    fn advance(&mut self) -> bool {
+        let now = self.current_slot().filter(|now| *now != self.last_slot);
+        self.last_slot = now.unwrap_or(self.last_slot);
         now.is_some()
     }
 }
 
-/// Runs `pass` every so often until `stop` or until the stream has gone, with waits after failures. A pass that panics
-/// has failed. The next one is told, and does all that was due once more: otherwise it would leave out what fails, and say
-/// that everything works.
-fn run<F, P>(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Runs `pass` at the interval `every`, with backoff after an error or panic, until the stream stops. After a failure
+/// `pass` gets `true` and must redo all its steps, or it could skip the failing one and report success.
+fn spawn_periodic<F, P>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     stop: &watch::Receiver<bool>,
-    what: &'static str,
+    task_name: &'static str,
     every: Duration,
     mut pass: P,
 ) -> JoinHandle<()>
 where
-    F: Future<Output = Result<(), MoverError>> + Send + 'static,
-    P: FnMut(Arc<Shared>, Arc<Moved>, bool) -> F + Send + 'static,
+    F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
+    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> F + Send + 'static,
 {
-    run_when(shared, stream, stop, what, every, move |shared, stream, again| Some(pass(shared, stream, again)))
+    spawn_periodic_if(context, stream, stop, task_name, every, move |context, stream, is_retry| {
+        Some(pass(context, stream, is_retry))
+    })
 }
 
-/// As [`run`], where most turns find nothing to do and need no pass.
-fn run_when<F, P>(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
+/// Like [`spawn_periodic`], but `pass` returns `None` when it has no work, which avoids spawning a task.
+fn spawn_periodic_if<F, P>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
     stop: &watch::Receiver<bool>,
-    what: &'static str,
+    task_name: &'static str,
     every: Duration,
     mut pass: P,
 ) -> JoinHandle<()>
 where
-    F: Future<Output = Result<(), MoverError>> + Send + 'static,
-    P: FnMut(Arc<Shared>, Arc<Moved>, bool) -> Option<F> + Send + 'static,
+    F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
+    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> Option<F> + Send + 'static,
 {
-    let (shared, stream, mut stop) = (Arc::clone(shared), Arc::clone(stream), stop.clone());
+    let (context, stream, mut stop) = (Arc::clone(context), Arc::clone(stream), stop.clone());
     tokio::spawn(async move {
-        // A pass may panic. If this does, there is no next one.
-        let _vital = shared.telemetry.get().map(|telemetry| telemetry.vitals.of("a task of the lake"));
-        let mut failing = Failing::default();
+        // Each pass runs in its own task and may panic. A panic of this loop would end maintenance, so report it.
+        let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a task of the lake"));
+        let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;
-        // Made before the look, so that a stream that goes in between is not slept through.
-        let (mut left, mut stopped) = (pin!(stream.left.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
-        // Ended with this task, if that does not want to wait for it.
-        let mut passing = JoinSet::new();
+        // Create the wakeups before checking `stopped`, so a notification in between is not lost.
+        let (mut unregistered, mut stopped) =
+            (pin!(stream.unregistered.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
+        // A `JoinSet` aborts the running pass if this task is aborted.
+        let mut running = JoinSet::new();
         while !stream.stopped.load(SeqCst) {
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                // Not again within the usual time: each pass takes all erasures that there are.
-                () = stream.erased.notified(), if what == PURGING && began.is_none_or(|at| at.elapsed() >= every) => {}
-                () = &mut left => return,
+                // Wake early at most once per interval; each pass handles all pending erasures.
+                () = stream.purge_wakeup.notified(), if task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every) => {}
+                () = &mut unregistered => return,
                 () = &mut stopped => return,
             }
             began = Some(Instant::now());
-            if let Some(pass) = pass(Arc::clone(&shared), Arc::clone(&stream), failing.times > 0) {
-                passing.spawn(boxed(pass));
+            if let Some(pass) = pass(Arc::clone(&context), Arc::clone(&stream), backoff.failures > 0) {
+                running.spawn(boxed(pass));
             }
-            let outcome = match passing.join_next().await {
-                Some(Ok(outcome)) => outcome,
-                Some(Err(error)) => Err(MoverError::Broken(error.to_string())),
+            let result = match running.join_next().await {
+                Some(Ok(result)) => result,
+                Some(Err(error)) => Err(MaintenanceError::Aborted(error.to_string())),
                 None => Ok(()),
             };
-            wait = match outcome {
+            wait = match result {
                 Ok(()) => {
-                    failing.went_well(&stream, what);
+                    backoff.succeeded(&stream, task_name);
                     every
                 }
-                Err(error) => failing.failed(&stream, what, &error).max(every.min(BACKOFF[0])),
+                Err(error) => backoff.failed(&stream, task_name, &error).max(every.min(BACKOFF[0])),
             };
         }
     })
 }
 
-/// Failures in a row of one task.
+/// Counts a task's consecutive failures, to choose the retry delay and rate-limit warnings.
 #[derive(Default)]
-struct Failing {
-    times: usize,
-    reminder: Reminder,
+struct FailureBackoff {
+    failures: usize,
+    log_limiter: LogRateLimiter,
 }
 
-impl Failing {
-    fn failed(&mut self, stream: &Moved, what: &'static str, error: &MoverError) -> Duration {
-        stream.counters.lake.failed(what, error.to_string());
-        // The rows of one that is deleted go while it is still worked on.
-        if !stream.counters.is_leaving.load(Relaxed) && self.reminder.is_due(Instant::now()) {
-            tracing::warn!(stream = stream.name, %error, times = self.times + 1, "{what} failed and is tried again");
+impl FailureBackoff {
+    fn failed(&mut self, stream: &MaintainedStream, task_name: &'static str, error: &MaintenanceError) -> Duration {
+        stream.counters.lake.record_failure(task_name, error.to_string());
+        // Errors are expected while a stream is being deleted, so do not log them.
+        if !stream.counters.is_stopping.load(Relaxed) && self.log_limiter.is_due(Instant::now()) {
+            tracing::warn!(stream = stream.name, %error, times = self.failures + 1, "{task_name} failed and is tried again");
         }
-        self.times += 1;
-        BACKOFF[(self.times - 1).min(BACKOFF.len() - 1)]
+        self.failures += 1;
+        BACKOFF[(self.failures - 1).min(BACKOFF.len() - 1)]
     }
 
-    fn went_well(&mut self, stream: &Moved, what: &'static str) {
-        if self.times > 0 {
-            tracing::info!(stream = stream.name, times = self.times, "{what} works again");
-            stream.counters.lake.went_well(what);
+    fn succeeded(&mut self, stream: &MaintainedStream, task_name: &'static str) {
+        if self.failures > 0 {
+            tracing::info!(stream = stream.name, times = self.failures, "{task_name} works again");
+            stream.counters.lake.record_success(task_name);
             *self = Self::default();
         }
     }

@@ -1,64 +1,66 @@
-//! Binary columns travel as text (wire.md section 13.3).
+//! Text encodings of binary columns in JSON (docs/reference/column-types.md#accepted-values).
 
 use std::sync::LazyLock;
 
 use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 
-/// How a binary column's bytes are written in JSON.
+/// Text encoding of a binary column's values in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Encoding {
-    /// Hexadecimal digits, lowercase in canonical text.
+pub enum BinaryEncoding {
+    /// Hexadecimal digits; the canonical form is lower case.
     Base16,
-    /// RFC 4648 section 4 with padding, trailing bits zero in canonical text.
+    /// Padded base64 (RFC 4648 section 4); the canonical form has zero trailing bits.
     Base64,
 }
 
-impl Encoding {
-    /// The `contentEncoding` of the schema.
+impl BinaryEncoding {
+    /// Returns the encoding's name, as used in the schema keyword `contentEncoding`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Encoding::Base16 => "base16",
-            Encoding::Base64 => "base64",
+            BinaryEncoding::Base16 => "base16",
+            BinaryEncoding::Base64 => "base64",
         }
     }
 
-    /// Appends the bytes that `text` stands for; `None` if it does not decode, and then `out` is undefined.
+    /// Decodes `text` and appends the bytes to `out`. Returns `None` for invalid text, in which case the contents of
+    /// `out` are unspecified.
     #[must_use]
     pub fn decode(self, text: &str, out: &mut Vec<u8>) -> Option<()> {
         match self {
-            Encoding::Base16 => decode_base16(text.as_bytes(), out),
-            Encoding::Base64 => decode_base64(text.as_bytes(), out),
+            BinaryEncoding::Base16 => decode_base16(text.as_bytes(), out),
+            BinaryEncoding::Base64 => decode_base64(text.as_bytes(), out),
         }
     }
 
-    /// How many bytes `text` stands for, if it is their canonical text.
+    /// Returns the decoded length in bytes if `text` is in canonical form, without decoding it.
     #[must_use]
-    pub(super) fn canonical_bytes(self, text: &[u8]) -> Option<usize> {
+    pub(super) fn canonical_decoded_len(self, text: &[u8]) -> Option<usize> {
         match self {
-            Encoding::Base16 => {
+            BinaryEncoding::Base16 => {
                 let is_digit = |byte: u8| byte.is_ascii_digit() | matches!(byte, b'a'..=b'f');
-                (text.len().is_multiple_of(2) && are_all(text, is_digit)).then_some(text.len() / 2)
+                (text.len().is_multiple_of(2) && all_bytes(text, is_digit)).then_some(text.len() / 2)
             }
-            Encoding::Base64 => {
-                // Before padding only digits whose spare bits are zero.
-                let (data, ends_well) = match text {
+            BinaryEncoding::Base64 => {
+                // The last digit before the padding must have zero trailing bits.
+                let (data, has_valid_padding) = match text {
                     [.., last, b'=', b'='] => (&text[..text.len() - 2], b"AQgw".contains(last)),
                     [.., last, b'='] => (&text[..text.len() - 1], b"AEIMQUYcgkosw048".contains(last)),
                     _ => (text, true),
                 };
                 let is_digit =
                     |byte: u8| (byte | 0x20).is_ascii_lowercase() | matches!(byte, b'/'..=b'9') | (byte == b'+');
-                (text.len().is_multiple_of(4) && ends_well && are_all(data, is_digit)).then_some(data.len() * 3 / 4)
+                (text.len().is_multiple_of(4) && has_valid_padding && all_bytes(data, is_digit))
+                    .then_some(data.len() * 3 / 4)
             }
         }
     }
 
-    /// Appends the one canonical text of `bytes`, without quotes.
+    /// Appends the canonical encoding of `bytes`, without quotes.
     pub fn encode(self, bytes: &[u8], out: &mut Vec<u8>) {
         let encoding = match self {
-            Encoding::Base16 => &HEXLOWER,
-            Encoding::Base64 => &BASE64,
+            BinaryEncoding::Base16 => &HEXLOWER,
+            BinaryEncoding::Base64 => &BASE64,
         };
         let start = out.len();
         out.resize(start + encoding.encode_len(bytes.len()), 0);
@@ -66,22 +68,21 @@ impl Encoding {
     }
 }
 
-/// Without an early end the loop becomes vector instructions.
-fn are_all(text: &[u8], is: impl Fn(u8) -> bool) -> bool {
-    text.iter().fold(true, |all, byte| all & is(*byte))
+/// Like `Iterator::all`, but without short-circuiting, so that the loop is auto-vectorized.
+fn all_bytes(text: &[u8], predicate: impl Fn(u8) -> bool) -> bool {
+    text.iter().fold(true, |all, byte| all & predicate(*byte))
 }
 
-/// Appends what `text` stands for in `encoding`.
 fn decode_with(encoding: &data_encoding::Encoding, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
     out.resize(start + encoding.decode_len(text.len()).ok()?, 0);
     encoding.decode_mut(text, &mut out[start..]).ok().map(drop)
 }
 
-/// Pairs of digits; space between bytes but not inside one.
+/// Decodes pairs of hex digits. Whitespace is allowed between pairs, but not within one.
 fn decode_base16(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
-    // Hardly any text has a space.
+    // Whitespace is rare, so try the whole text first.
     decode_with(&HEXLOWER_PERMISSIVE, text, out).or_else(|| {
         out.truncate(start);
         let mut words = text.split(|byte| matches!(byte, b' ' | b'\t'..=b'\r'));
@@ -89,24 +90,24 @@ fn decode_base16(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     })
 }
 
-/// Quanta of four characters, the last one padded. Bits beyond the last byte are ignored; padding behind a whole
-/// quantum is superfluous but legal, however much it is.
+/// Decodes padded base64. Non-zero trailing bits are ignored, and any amount of padding is accepted after a complete
+/// four-character group.
 fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     static UNPADDED: LazyLock<data_encoding::Encoding> = LazyLock::new(|| {
-        let mut rules = BASE64_NOPAD.specification();
-        rules.check_trailing_bits = false;
-        // panics: never, they are those of an encoding with one check less
-        rules.encoding().expect("the rules are sound")
+        let mut specification = BASE64_NOPAD.specification();
+        specification.check_trailing_bits = false;
+        // panics: never, this is a valid specification with one check disabled
+        specification.encoding().expect("the rules are sound")
     });
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let data = &text[..text.len() - padding];
-    let fits = match data.len() % 4 {
+    let has_valid_padding = match data.len() % 4 {
         0 => padding == 0 || !data.is_empty(),
         2 => padding == 2,
         3 => padding == 1,
         _ => false,
     };
-    if fits { decode_with(&UNPADDED, data, out) } else { None }
+    if has_valid_padding { decode_with(&UNPADDED, data, out) } else { None }
 }
 
 #[cfg(test)]
@@ -115,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    fn canonical(encoding: Encoding, text: &str) -> Option<String> {
+    fn canonical(encoding: BinaryEncoding, text: &str) -> Option<String> {
         let mut bytes = Vec::new();
         encoding.decode(text, &mut bytes)?;
         let mut out = Vec::new();
@@ -124,19 +125,19 @@ mod tests {
     }
 
     #[test]
-    fn base16() {
+    fn base16_is_canonicalized_or_rejected() {
         let table =
             [("", ""), ("00ff", "00ff"), ("AbCd", "abcd"), (" ab cd ", "abcd"), ("ab\tcd\n", "abcd"), ("  ", "")];
         for (text, expected) in table {
-            assert_eq!(canonical(Encoding::Base16, text).as_deref(), Some(expected), "{text:?}");
+            assert_eq!(canonical(BinaryEncoding::Base16, text).as_deref(), Some(expected), "{text:?}");
         }
         for text in ["a", "abc", "a b", "a bc", "0xab", "zz", "ab-cd", "ab\u{a0}cd", "\u{e9}", "+1"] {
-            assert_eq!(canonical(Encoding::Base16, text), None, "{text:?}");
+            assert_eq!(canonical(BinaryEncoding::Base16, text), None, "{text:?}");
         }
     }
 
     #[test]
-    fn base64() {
+    fn base64_is_canonicalized_or_rejected() {
         let table = [
             ("", ""),
             ("AQ==", "AQ=="),
@@ -150,14 +151,14 @@ mod tests {
             ("AQID====", "AQID"),
         ];
         for (text, expected) in table {
-            assert_eq!(canonical(Encoding::Base64, text).as_deref(), Some(expected), "{text:?}");
+            assert_eq!(canonical(BinaryEncoding::Base64, text).as_deref(), Some(expected), "{text:?}");
         }
         let refused = [
             "A", "AQ", "AQ=", "A=", "A==", "A===", "===", "====", "A-_D", "AQ\n==", "AQ ==", "\u{e9}", "AQ==AQ==",
             "AQ=A", "AQI=AQID", "AQ===", "AQI==", "=", "==",
         ];
         for text in refused {
-            assert_eq!(canonical(Encoding::Base64, text), None, "{text:?}");
+            assert_eq!(canonical(BinaryEncoding::Base64, text), None, "{text:?}");
         }
     }
 
@@ -165,22 +166,22 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn a_text_is_canonical_if_it_comes_back_unchanged(text in "[019af]{0,6}|[AQgwz9+/]{0,8}={0,3}", other in any::<(u8, prop::sample::Index)>()) {
+        fn text_is_canonical_iff_it_round_trips(text in "[019af]{0,6}|[AQgwz9+/]{0,8}={0,3}", other in any::<(u8, prop::sample::Index)>()) {
             let mut changed = text.clone().into_bytes();
             if !changed.is_empty() {
                 *other.1.get_mut(&mut changed) = other.0;
             }
-            for (encoding, text) in [Encoding::Base16, Encoding::Base64].into_iter().flat_map(|it| [(it, text.as_bytes()), (it, &changed)]) {
+            for (encoding, text) in [BinaryEncoding::Base16, BinaryEncoding::Base64].into_iter().flat_map(|it| [(it, text.as_bytes()), (it, &changed)]) {
                 let mut bytes = Vec::new();
                 let same = str::from_utf8(text).ok().filter(|text| canonical(encoding, text).as_deref() == Some(text));
                 let expected = same.and_then(|text| encoding.decode(text, &mut bytes)).map(|()| bytes.len());
-                prop_assert_eq!(encoding.canonical_bytes(text), expected, "{:?} {:?}", encoding, text);
+                prop_assert_eq!(encoding.canonical_decoded_len(text), expected, "{:?} {:?}", encoding, text);
             }
         }
 
         #[test]
         fn encoding_and_decoding_are_inverse(bytes in proptest::collection::vec(any::<u8>(), 0..50)) {
-            for encoding in [Encoding::Base16, Encoding::Base64] {
+            for encoding in [BinaryEncoding::Base16, BinaryEncoding::Base64] {
                 let mut text = Vec::new();
                 encoding.encode(&bytes, &mut text);
                 let mut back = Vec::new();

@@ -1,46 +1,47 @@
-//! A compiled schema: the columns of a stream (wire.md section 12.2).
+//! Compiled stream schemas: columns and their types (docs/reference/column-types.md#types).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::binary::Encoding;
+use super::binary::BinaryEncoding;
 use super::json::push_string;
 
-/// Up to this many names are found by looking at each; beyond it by hashing.
-const HASHED_NAMES: usize = 12;
+/// Column lookup by name is a linear search up to this many columns, and uses a hash map above.
+const LINEAR_SEARCH_MAX_COLUMNS: usize = 12;
 
-/// The type of a value.
+/// Data type of a column, struct field, list item or map value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ColumnKind {
-    /// A boolean.
+    /// JSON `true` or `false`.
     Bool,
     /// A signed 32-bit integer.
     Int32,
     /// A signed 64-bit integer.
     Int64,
-    /// A 32-bit float; stored rounded, written widened to a double.
+    /// A 32-bit float. Values are rounded to 32 bits and encoded in JSON as the equivalent 64-bit float.
     Float32,
-    /// A double.
+    /// A 64-bit float.
     Float64,
-    /// A string.
+    /// A UTF-8 string.
     String,
-    /// Bytes, written as text.
+    /// A byte string, encoded as text in JSON.
     Binary {
-        /// How they are written.
-        encoding: Encoding,
-        /// The exact length in bytes, if the column has one.
+        /// Text encoding of the bytes in JSON.
+        encoding: BinaryEncoding,
+        /// Required length in bytes of a fixed-size column; `None` for variable length.
         width_bytes: Option<u32>,
     },
-    /// An object of declared fields.
-    Struct(Columns),
-    /// An object from any string to values of one type.
-    Map(Box<Element>),
-    /// An array of values of one type.
-    List(Box<Element>),
+    /// A JSON object with declared fields.
+    Struct(ColumnSet),
+    /// A JSON object with arbitrary keys and values of one type.
+    Map(Box<ElementType>),
+    /// A JSON array with items of one type.
+    List(Box<ElementType>),
 }
 
 impl ColumnKind {
-    /// Bits that one value takes in a table's memory whatever it is, also as null: docs/storage.md on the size of a row.
+    /// Returns the fixed size in bits of one value in an Arrow array, validity bit included. A null takes the same
+    /// space.
     #[must_use]
     pub fn slot_bits(&self) -> u64 {
         match self {
@@ -53,82 +54,84 @@ impl ColumnKind {
         }
     }
 
-    /// Whether values are arrays or objects, which a filter cannot name.
+    /// Returns whether the type is a struct, map or list. Filters cannot compare such columns.
     #[must_use]
     pub fn is_nested(&self) -> bool {
         matches!(self, ColumnKind::Struct(_) | ColumnKind::Map(_) | ColumnKind::List(_))
     }
 }
 
-/// The values of a map or the items of a list.
+/// Type of a map's values or a list's items.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Element {
-    /// Their type.
+pub struct ElementType {
+    /// Data type of each element.
     pub kind: ColumnKind,
-    /// Whether null is one of them.
+    /// Whether elements may be null.
     pub nullable: bool,
 }
 
-/// A column of a stream, or a field of a struct.
+/// A top-level column of a stream, or a field of a struct column.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Column {
-    /// Its name.
+    /// Name of the column, used as its key in JSON rows.
     pub name: String,
-    /// Its type.
+    /// Data type of the column's values.
     pub kind: ColumnKind,
-    /// Whether it may be null or absent.
+    /// Whether the value may be null or omitted.
     pub nullable: bool,
-    /// What stands before its value in a canonical object: `{"name":` for the first, `,"name":` for others.
-    pub(super) lead: Box<[u8]>,
+    /// Precomputed text before the column's value in a canonical row: `{"name":` for the first column, `,"name":` for
+    /// the others.
+    pub(super) key_prefix: Box<[u8]>,
 }
 
 impl Column {
-    /// What stands before its value in a canonical object: `{"name":` for the first, `,"name":` for others.
+    /// Returns the text before the column's value in a canonical row: `{"name":` for the first column, `,"name":` for
+    /// the others.
     #[must_use]
-    pub fn lead(&self) -> &[u8] {
-        &self.lead
+    pub fn key_prefix(&self) -> &[u8] {
+        &self.key_prefix
     }
 }
 
-/// Columns in declared order, found by name.
+/// The columns of a schema or the fields of a struct, in declaration order and indexed by name.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Columns {
+pub struct ColumnSet {
     list: Vec<Column>,
     by_name: HashMap<String, usize>,
-    /// Sums over the list that are asked for with every object: of [`ColumnKind::slot_bits`], and of those that are not nullable.
+    /// Cached sum of [`ColumnKind::slot_bits`] over all columns.
     slot_bits: u64,
-    pub(super) required: usize,
+    pub(super) required_count: usize,
 }
 
-impl Columns {
-    /// Makes columns of `(name, kind, nullable)`; the names are distinct.
+impl ColumnSet {
+    /// Builds a column set from `(name, kind, nullable)` tuples. Names must be unique.
     pub(super) fn new(parts: Vec<(String, ColumnKind, bool)>) -> Self {
         let mut list = Vec::with_capacity(parts.len());
         for (name, kind, nullable) in parts {
-            let mut lead = vec![if list.is_empty() { b'{' } else { b',' }];
-            push_string(&mut lead, &name);
-            lead.push(b':');
-            list.push(Column { name, kind, nullable, lead: lead.into() });
+            let mut key_prefix = vec![if list.is_empty() { b'{' } else { b',' }];
+            push_string(&mut key_prefix, &name);
+            key_prefix.push(b':');
+            list.push(Column { name, kind, nullable, key_prefix: key_prefix.into() });
         }
-        let by_name = if list.len() > HASHED_NAMES {
-            list.iter().enumerate().map(|(place, column)| (column.name.clone(), place)).collect()
+        let by_name = if list.len() > LINEAR_SEARCH_MAX_COLUMNS {
+            list.iter().enumerate().map(|(position, column)| (column.name.clone(), position)).collect()
         } else {
             HashMap::new()
         };
         let slot_bits = list.iter().map(|column| column.kind.slot_bits()).sum();
         let required = list.iter().filter(|column| !column.nullable).count();
-        Columns { list, by_name, slot_bits, required }
+        ColumnSet { list, by_name, slot_bits, required_count: required }
     }
 
-    /// The columns in declared order.
+    /// Returns the columns in declaration order.
     #[must_use]
     pub fn as_slice(&self) -> &[Column] {
         &self.list
     }
 
-    /// The place of the column `name`.
+    /// Returns the position of the column called `name`.
     #[must_use]
-    pub fn find(&self, name: &str) -> Option<usize> {
+    pub(crate) fn find(&self, name: &str) -> Option<usize> {
         if self.by_name.is_empty() {
             self.list.iter().position(|column| column.name == name)
         } else {
@@ -137,95 +140,99 @@ impl Columns {
     }
 }
 
-/// The declared columns of a stream.
+/// Compiled schema of a stream: its columns and their canonical JSON Schema text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Schema {
-    pub(super) columns: Columns,
+    pub(super) columns: ColumnSet,
     pub(super) canonical: Arc<str>,
 }
 
-/// The canonical text of the schema of a stream whose rows are any objects: the table has them as text in one column.
-pub(super) const ANY_OBJECT: &str = r#"{"type":"object","properties":{"entry":{"type":"string","contentMediaType":"application/json"}},"required":["entry"]}"#;
+/// Canonical schema of a stream that accepts any JSON object. The table stores each row as JSON text in a single
+/// column.
+pub(super) const ANY_OBJECT_SCHEMA: &str = r#"{"type":"object","properties":{"entry":{"type":"string","contentMediaType":"application/json"}},"required":["entry"]}"#;
 
 impl Schema {
-    /// The schema of a durable stream whose rows are any JSON objects (docs/batches.md): they are stored and sent as
-    /// published, and tables hold them as JSON text in the column `entry`. No declaration gives it.
+    /// Returns the schema of a durable stream that accepts any JSON object (docs/reference/http-api.md#streams).
+    ///
+    /// Rows are not checked against columns, and the table stores each row as JSON text in the column `entry`.
     #[must_use]
     pub fn any_object() -> Self {
-        let columns = Columns::new(vec![("entry".to_owned(), ColumnKind::String, false)]);
-        Schema { columns, canonical: ANY_OBJECT.into() }
+        let columns = ColumnSet::new(vec![("entry".to_owned(), ColumnKind::String, false)]);
+        Schema { columns, canonical: ANY_OBJECT_SCHEMA.into() }
     }
 
-    /// Whether it is [`Schema::any_object`].
+    /// Returns whether this is the schema built by [`Schema::any_object`].
     #[must_use]
     pub fn is_any_object(&self) -> bool {
-        self.canonical() == ANY_OBJECT
+        self.canonical() == ANY_OBJECT_SCHEMA
     }
 
-    /// The columns in declared order.
+    /// Returns the top-level columns in declaration order.
     #[must_use]
     pub fn columns(&self) -> &[Column] {
         self.columns.as_slice()
     }
 
-    /// The place of the column `name`.
+    /// Returns the position of the top-level column called `name`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         self.columns.find(name)
     }
 
-    /// The [slots](ColumnKind::slot_bits) of a row's columns, in bits.
+    /// Returns the sum of [`ColumnKind::slot_bits`] over the top-level columns.
     #[must_use]
     pub fn slot_bits(&self) -> u64 {
         self.columns.slot_bits
     }
 
-    /// Bytes that are written for columns and fields which an object leaves out, at most: of a row or of any object within.
+    /// Returns the most bytes that the encoder adds to one object (the row or a nested struct) by writing omitted
+    /// columns as `null`.
     #[must_use]
-    pub fn blank_bytes(&self) -> usize {
-        if self.is_any_object() { 0 } else { blank_bytes(&self.columns) }
+    pub fn max_null_fill_bytes(&self) -> usize {
+        if self.is_any_object() { 0 } else { max_null_fill_bytes(&self.columns) }
     }
 
-    /// The first of `sort_by` that files cannot be sorted by, and why.
+    /// Validates a `sort_by` list. Returns the first unknown, duplicate or nested column, with the reason.
     #[must_use]
-    pub fn sort_problem<'a>(&self, sort_by: &'a [String]) -> Option<(&'a str, &'static str)> {
-        let mut places = HashSet::new();
+    pub fn invalid_sort_column<'a>(&self, sort_by: &'a [String]) -> Option<(&'a str, &'static str)> {
+        let mut positions = HashSet::new();
         sort_by.iter().find_map(|name| {
-            let why = match self.find(name) {
+            let reason = match self.find(name) {
                 None => "is no column of the schema",
-                Some(place) if !places.insert(place) => "is there twice",
-                Some(place) if self.columns()[place].kind.is_nested() => "is an array or an object",
+                Some(position) if !positions.insert(position) => "is there twice",
+                Some(position) if self.columns()[position].kind.is_nested() => "is an array or an object",
                 Some(_) => return None,
             };
-            Some((name.as_str(), why))
+            Some((name.as_str(), reason))
         })
     }
 
-    /// The schema as the greeting publishes it: compact JSON text (wire.md section 12.4).
+    /// Returns the canonical JSON Schema text, as sent in the greeting
+    /// (docs/reference/column-types.md#canonical-schema).
     #[must_use]
     pub fn canonical(&self) -> &str {
         &self.canonical
     }
 
-    /// [`Schema::canonical`] for those who keep it.
+    /// Returns the canonical schema text as a shared string, which is cheap to clone.
     #[must_use]
     pub fn shared_canonical(&self) -> &Arc<str> {
         &self.canonical
     }
 }
 
-fn blank_bytes(columns: &Columns) -> usize {
-    let left_out = columns.as_slice().iter().filter(|column| column.nullable);
-    let own = left_out.map(|column| column.lead.len() + b"null".len()).sum();
-    let within = |kind: &ColumnKind| {
+fn max_null_fill_bytes(columns: &ColumnSet) -> usize {
+    let nullable_columns = columns.as_slice().iter().filter(|column| column.nullable);
+    let own = nullable_columns.map(|column| column.key_prefix.len() + b"null".len()).sum();
+    let nested_bytes = |kind: &ColumnKind| {
         let mut kind = kind;
         loop {
             kind = match kind {
                 ColumnKind::List(element) | ColumnKind::Map(element) => &element.kind,
-                ColumnKind::Struct(fields) => return blank_bytes(fields),
+                ColumnKind::Struct(fields) => return max_null_fill_bytes(fields),
                 _ => return 0,
             };
         }
     };
-    columns.as_slice().iter().map(|column| within(&column.kind)).fold(own, usize::max)
+    columns.as_slice().iter().map(|column| nested_bytes(&column.kind)).fold(own, usize::max)
 }

@@ -1,128 +1,140 @@
-//! Finding the filters that a row matches among many, by looking its values up instead of asking every filter.
+//! Inverted index over a stream's filters, to find those that match a row without evaluating them all.
 //!
-//! All terms of a filter have to hold, so one of them is enough to rule it out: each filter is listed under the
-//! texts of one term, and only those listed under the row's own value are asked for the rest. That is the term it has least in
-//! common with others: of `{"account":7,"region":"eu"}` the account, once somebody else is listed under the region.
+//! A filter is a conjunction of terms, so one failing term rules it out. Each filter is indexed under the values of its
+//! most selective term and evaluated only for rows with one of those values. For `{"account":7,"region":"eu"}` that
+//! term is `account` once another filter is indexed under the same region.
 
 use std::collections::HashMap;
 
 use super::index::RowIndex;
-use super::predicate::{Predicate, Term};
+use super::predicate::{CompiledFilter, FilterTerm};
 
-/// Filters of one stream by what they compare with.
+/// Inverted index from column values to the subscriber filters of one stream.
 #[derive(Debug, Default)]
-pub struct Dispatch {
-    columns: Vec<Column>,
-    /// Their places by their names. Where none are declared, every filter may bring another.
-    places: HashMap<Box<[u8]>, usize>,
-    /// Filters without a term: every row matches.
-    always: Vec<u32>,
-    /// The place among its terms of the one that a filter is listed under.
-    terms: HashMap<u32, usize>,
+pub struct FilterIndex {
+    columns: Vec<ColumnPostings>,
+    /// Maps a column name to its position in `columns`. On a stream without a schema, each filter may add a new column.
+    column_positions: HashMap<Box<[u8]>, usize>,
+    /// Ids of filters without terms, which match every row.
+    unconditional: Vec<u32>,
+    /// Maps a filter id to the position of the term under which the filter is indexed.
+    indexed_terms: HashMap<u32, usize>,
 }
 
-/// The filters that are listed under a term about one column. All lists of numbers ascend.
+/// Posting lists of one column: for each value, the ids of the filters indexed under it, ascending.
 #[derive(Debug)]
-struct Column {
+struct ColumnPostings {
     name: Box<[u8]>,
-    place: Option<usize>,
+    schema_position: Option<usize>,
     by_text: HashMap<Box<[u8]>, Vec<u32>>,
-    /// Filters that a null, or an absent column, matches.
+    /// Ids of filters that match a null or absent value.
     null: Vec<u32>,
 }
 
-impl Dispatch {
-    /// No filter.
+impl FilterIndex {
+    /// Creates an empty filter index.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a filter under a number of the caller's.
-    pub fn insert(&mut self, number: u32, predicate: &Predicate) {
-        let Some(at) = self.rarest(predicate) else { return enlist(&mut self.always, number) };
-        self.terms.insert(number, at);
+    /// Adds a filter to the index under the caller-chosen `filter_id`.
+    pub fn insert(&mut self, filter_id: u32, predicate: &CompiledFilter) {
+        let Some(at) = self.most_selective_term(predicate) else {
+            return insert_sorted(&mut self.unconditional, filter_id);
+        };
+        self.indexed_terms.insert(filter_id, at);
         let term = &predicate.terms()[at];
-        let place = *self.places.entry(term.name.clone()).or_insert_with(|| {
-            let column =
-                Column { name: term.name.clone(), place: term.place, by_text: HashMap::new(), null: Vec::new() };
+        let position = *self.column_positions.entry(term.name.clone()).or_insert_with(|| {
+            let column = ColumnPostings {
+                name: term.name.clone(),
+                schema_position: term.position,
+                by_text: HashMap::new(),
+                null: Vec::new(),
+            };
             self.columns.push(column);
             self.columns.len() - 1
         });
-        let column = &mut self.columns[place];
+        let column = &mut self.columns[position];
         for text in &term.texts {
-            enlist(column.by_text.entry(text.clone()).or_default(), number);
+            insert_sorted(column.by_text.entry(text.clone()).or_default(), filter_id);
         }
-        if term.null {
-            enlist(&mut column.null, number);
+        if term.matches_null {
+            insert_sorted(&mut column.null, filter_id);
         }
     }
 
-    /// The place of the term under whose values the fewest filters are listed on average, and of those the narrowest.
-    fn rarest(&self, predicate: &Predicate) -> Option<usize> {
+    /// Returns the position of the term whose values have the shortest posting lists on average. Ties go to the term
+    /// with fewer values.
+    fn most_selective_term(&self, predicate: &CompiledFilter) -> Option<usize> {
         let terms = predicate.terms();
         if terms.len() == 1 {
             return Some(0);
         }
-        let company = |term: &Term| {
-            let values = term.texts.len() + usize::from(term.null);
-            let listed = self.places.get(&term.name).map(|place| &self.columns[*place]).map_or(0, |column| {
-                let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
-                by_text.sum::<usize>() + if term.null { column.null.len() } else { 0 }
-            });
-            (listed / values.max(1), values)
+        let selectivity = |term: &FilterTerm| {
+            let values = term.texts.len() + usize::from(term.matches_null);
+            let indexed =
+                self.column_positions.get(&term.name).map(|position| &self.columns[*position]).map_or(0, |column| {
+                    let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
+                    by_text.sum::<usize>() + if term.matches_null { column.null.len() } else { 0 }
+                });
+            (indexed / values.max(1), values)
         };
-        (0..terms.len()).min_by_key(|at| company(&terms[*at]))
+        (0..terms.len()).min_by_key(|at| selectivity(&terms[*at]))
     }
 
-    /// Takes a filter out again, with the number it was added under.
-    pub fn remove(&mut self, number: u32, predicate: &Predicate) {
-        let Some(at) = self.terms.remove(&number) else { return delist(&mut self.always, number) };
+    /// Removes a filter. `filter_id` and `predicate` must be those passed to [`FilterIndex::insert`].
+    pub fn remove(&mut self, filter_id: u32, predicate: &CompiledFilter) {
+        let Some(at) = self.indexed_terms.remove(&filter_id) else {
+            return remove_sorted(&mut self.unconditional, filter_id);
+        };
         let term = &predicate.terms()[at];
-        let Some(&place) = self.places.get(&term.name) else { return };
-        let column = &mut self.columns[place];
-        delist(&mut column.null, number);
+        let Some(&position) = self.column_positions.get(&term.name) else { return };
+        let column = &mut self.columns[position];
+        remove_sorted(&mut column.null, filter_id);
         for text in &term.texts {
-            let Some(numbers) = column.by_text.get_mut(text) else { continue };
-            delist(numbers, number);
-            if numbers.is_empty() {
+            let Some(filter_ids) = column.by_text.get_mut(text) else { continue };
+            remove_sorted(filter_ids, filter_id);
+            if filter_ids.is_empty() {
                 column.by_text.remove(text);
             }
         }
-        // One that stays does not keep the room of thousands that have gone.
+        // Shrink the map, so that a few remaining filters do not pin the capacity of thousands of removed values.
         if column.by_text.capacity() > 8 * column.by_text.len() + 64 {
             column.by_text.shrink_to(2 * column.by_text.len());
         }
         if column.by_text.is_empty() && column.null.is_empty() {
-            self.places.remove(&self.columns.swap_remove(place).name);
-            if let Some(moved) = self.columns.get(place).and_then(|column| self.places.get_mut(&column.name)) {
-                *moved = place;
+            self.column_positions.remove(&self.columns.swap_remove(position).name);
+            if let Some(moved) =
+                self.columns.get(position).and_then(|column| self.column_positions.get_mut(&column.name))
+            {
+                *moved = position;
             }
         }
     }
 
-    /// Calls `candidate` with the number of every filter that the row may match. All that it does match are among
-    /// them, each once; whether a candidate matches is [`Predicate::matches_indexed`]'s to say.
+    /// Calls `candidate` once with the id of each filter that may match `row`. Every matching filter is included;
+    /// confirm a candidate with [`CompiledFilter::matches_indexed`].
     #[inline]
     pub fn candidates(&self, row: &[u8], index: &RowIndex, mut candidate: impl FnMut(u32)) {
-        self.always.iter().copied().for_each(&mut candidate);
+        self.unconditional.iter().copied().for_each(&mut candidate);
         for column in &self.columns {
-            let listed = match index.value(row, column.place, &column.name) {
+            let indexed = match index.value(row, column.schema_position, &column.name) {
                 None | Some(b"null") => Some(&column.null),
                 Some(value) => column.by_text.get(value),
             };
-            listed.into_iter().flatten().copied().for_each(&mut candidate);
+            indexed.into_iter().flatten().copied().for_each(&mut candidate);
         }
     }
 }
 
-fn enlist(numbers: &mut Vec<u32>, number: u32) {
-    numbers.insert(numbers.partition_point(|other| *other < number), number);
+fn insert_sorted(filter_ids: &mut Vec<u32>, filter_id: u32) {
+    filter_ids.insert(filter_ids.partition_point(|other| *other < filter_id), filter_id);
 }
 
-fn delist(numbers: &mut Vec<u32>, number: u32) {
-    if let Ok(at) = numbers.binary_search(&number) {
-        numbers.remove(at);
+fn remove_sorted(filter_ids: &mut Vec<u32>, filter_id: u32) {
+    if let Ok(at) = filter_ids.binary_search(&filter_id) {
+        filter_ids.remove(at);
     }
 }
 
@@ -132,7 +144,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::schema::{Filter, Schema};
+    use crate::schema::{RowFilter, Schema};
 
     fn schema() -> Schema {
         let document = json!({"type": "object", "properties": {
@@ -142,30 +154,31 @@ mod tests {
     }
 
     #[test]
-    fn a_term_that_all_filters_share_does_not_have_them_all_asked() {
+    fn shared_term_does_not_make_every_filter_a_candidate() {
         let schema = schema();
         for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
-            let (mut dispatch, mut index) = (Dispatch::new(), RowIndex::new());
-            for number in 2..1_000 {
-                let filter = Filter::parse(&form.replace('N', &number.to_string())).expect("a filter");
-                dispatch.insert(number, &Predicate::compile(&filter, Some(&schema)).expect("it compiles"));
+            let (mut dispatch, mut index) = (FilterIndex::new(), RowIndex::new());
+            for filter_id in 2..1_000 {
+                let filter = RowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
+                dispatch.insert(filter_id, &CompiledFilter::compile(&filter, Some(&schema)).expect("it compiles"));
             }
             for row in [&br#"{"a":7,"b":"eu","c":true}"#[..], br#"{"a":null,"b":"7","c":true}"#] {
                 index.scan(Some(&schema), row);
-                let mut asked = 0;
-                dispatch.candidates(row, &index, |_| asked += 1);
-                assert!(asked <= 3, "{asked} of {form}");
+                let mut candidates = 0;
+                dispatch.candidates(row, &index, |_| candidates += 1);
+                assert!(candidates <= 3, "{candidates} of {form}");
             }
         }
     }
 
     #[test]
-    fn a_long_list_that_has_gone_leaves_no_room_behind() {
-        let compile =
-            |text: String| Predicate::compile(&Filter::parse(&text).expect("a filter"), None).expect("it compiles");
+    fn removing_a_large_filter_releases_capacity() {
+        let compile = |text: String| {
+            CompiledFilter::compile(&RowFilter::parse(&text).expect("a filter"), None).expect("it compiles")
+        };
         let (short, long) =
             (compile(json!({"a": -1}).to_string()), compile(json!({"a": Vec::from_iter(0..10_000)}).to_string()));
-        let mut dispatch = Dispatch::new();
+        let mut dispatch = FilterIndex::new();
         dispatch.insert(0, &short);
         dispatch.insert(1, &long);
         dispatch.remove(1, &long);
@@ -174,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_candidates_hold_every_match_once(
+        fn candidates_include_every_match_once(
             filters in prop::collection::vec(
                 prop_oneof![
                     Just("{}".to_owned()),
@@ -185,21 +198,21 @@ mod tests {
                 ],
                 0..12,
             ),
-            gone in prop::collection::vec(0_u32..12, 0..4),
+            removed in prop::collection::vec(0_u32..12, 0..4),
             rows in prop::collection::vec((0_u8..5, 0_u8..4, any::<bool>()), 1..8),
             declared in any::<bool>(),
         ) {
             let schema = schema();
             let schema = declared.then_some(&schema);
-            let mut dispatch = Dispatch::new();
+            let mut dispatch = FilterIndex::new();
             let mut predicates = Vec::new();
-            for (number, text) in filters.iter().enumerate() {
-                let predicate = Predicate::compile(&Filter::parse(text).expect("a filter"), schema).expect("it compiles");
-                dispatch.insert(number as u32, &predicate);
-                predicates.push((number as u32, predicate));
+            for (filter_id, text) in filters.iter().enumerate() {
+                let predicate = CompiledFilter::compile(&RowFilter::parse(text).expect("a filter"), schema).expect("it compiles");
+                dispatch.insert(filter_id as u32, &predicate);
+                predicates.push((filter_id as u32, predicate));
             }
-            for (number, predicate) in predicates.extract_if(.., |(number, _)| gone.contains(number)) {
-                dispatch.remove(number, &predicate);
+            for (filter_id, predicate) in predicates.extract_if(.., |(filter_id, _)| removed.contains(filter_id)) {
+                dispatch.remove(filter_id, &predicate);
             }
             let mut index = RowIndex::new();
             for (a, b, c) in rows {
@@ -207,24 +220,24 @@ mod tests {
                 let row = format!(r#"{{"a":{a},"b":"{b}","c":{c}}}"#);
                 index.scan(schema, row.as_bytes());
                 let mut found = Vec::new();
-                dispatch.candidates(row.as_bytes(), &index, |number| found.push(number));
-                let asked = found.len();
+                dispatch.candidates(row.as_bytes(), &index, |filter_id| found.push(filter_id));
+                let candidates = found.len();
                 found.sort_unstable();
                 found.dedup();
-                prop_assert_eq!(found.len(), asked, "a filter was named twice");
+                prop_assert_eq!(found.len(), candidates, "a filter was named twice");
                 let matching: Vec<u32> = predicates
                     .iter()
                     .filter(|(_, predicate)| predicate.matches_indexed(row.as_bytes(), &index))
-                    .map(|(number, _)| *number)
+                    .map(|(filter_id, _)| *filter_id)
                     .collect();
-                prop_assert!(matching.iter().all(|number| found.contains(number)));
-                prop_assert!(!gone.iter().any(|number| found.contains(number)));
+                prop_assert!(matching.iter().all(|filter_id| found.contains(filter_id)));
+                prop_assert!(!removed.iter().any(|filter_id| found.contains(filter_id)));
             }
-            for (number, predicate) in &predicates {
-                dispatch.remove(*number, predicate);
+            for (filter_id, predicate) in &predicates {
+                dispatch.remove(*filter_id, predicate);
             }
-            prop_assert!(dispatch.columns.is_empty() && dispatch.places.is_empty());
-            prop_assert!(dispatch.always.is_empty() && dispatch.terms.is_empty());
+            prop_assert!(dispatch.columns.is_empty() && dispatch.column_positions.is_empty());
+            prop_assert!(dispatch.unconditional.is_empty() && dispatch.indexed_terms.is_empty());
         }
     }
 }

@@ -1,113 +1,119 @@
-//! Validation and canonical text of a row in one pass (wire.md sections 3.3, 3.4 and 13).
+//! Validates a row and writes its canonical JSON in a single pass (docs/reference/column-types.md#canonical-encoding).
 //!
-//! A row is written from its values as they are stored, so that a replay has the same bytes. The encoder says
-//! only *that* a row does not fit; [`super::explain`] finds out why, for the few that do not.
+//! Values are written as the table stores them, so a replay produces the same bytes as live delivery. The encoder only
+//! reports that a row is invalid; the `explain` module works out the reason.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 
-use self::Unfit::{Invalid, TooMuch};
-use super::binary::Encoding;
-use super::columns::{ColumnKind, Columns, Element, Schema};
+use self::RowEncodeError::{Invalid, TooLarge};
+use super::binary::BinaryEncoding;
+use super::columns::{ColumnKind, ColumnSet, ElementType, Schema};
 use super::json::{push_f64, push_i64, push_plain_string, push_string};
-use super::node::{Node, View, Wide};
+use super::node::{BigInteger, JsonNode, JsonView};
 
-/// The largest integer a double column takes: every integer up to it is a double (wire.md section 13.2).
-pub(super) const FLOAT64_INTEGERS: u64 = 1 << 53;
-/// The same for a 32-bit float column.
-pub(super) const FLOAT32_INTEGERS: u64 = 1 << 24;
-/// The largest magnitude a 32-bit float column takes; it rounds to the largest finite 32-bit float.
+/// Largest integer accepted by a 64-bit float column: all integers up to 2^53 are exactly representable.
+pub(super) const FLOAT64_MAX_EXACT_INTEGER: u64 = 1 << 53;
+/// Largest integer accepted by a 32-bit float column: all integers up to 2^24 are exactly representable.
+pub(super) const FLOAT32_MAX_EXACT_INTEGER: u64 = 1 << 24;
+/// Largest magnitude accepted by a 32-bit float column. This value rounds to `f32::MAX`.
 pub(super) const FLOAT32_LIMIT: f64 = 3.402_823_5e38;
 
-/// From this many keys on an object finds its duplicates by hashing.
-const HASHED_KEYS: usize = 16;
+/// Objects with at least this many keys are checked for duplicate keys with a hash set.
+const HASH_KEYS_THRESHOLD: usize = 16;
 
-/// Up to this many columns of a row or struct are sorted out without an allocation.
+/// Rows and structs with up to this many columns are reordered in a stack array, without allocating.
 const STACK_SLOTS: usize = 32;
 
-/// Why a row is not written.
+/// Error returned when a row cannot be encoded as canonical JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unfit {
-    /// It breaks a rule of wire.md section 13.
+pub enum RowEncodeError {
+    /// The row does not match the schema (docs/reference/column-types.md#accepted-values).
     Invalid,
-    /// It takes too much room.
-    TooMuch,
+    /// The encoded row exceeds the size limit.
+    TooLarge,
 }
 
-/// Top-level columns take some values of other types; nested ones do not (wire.md section 13.4).
+/// Whether a value is a top-level column or nested. Only top-level values are coerced between booleans and numbers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Level {
+enum NestingLevel {
     Top,
     Nested,
 }
 
-/// Writes canonical text. `plain` promises that no string of the document needs an escape.
+/// Writer of canonical JSON rows. `escape_free` asserts that no string in the input needs escaping.
 #[derive(Debug)]
-struct Writer<'w> {
+struct RowEncoder<'w> {
     out: &'w mut Vec<u8>,
-    plain: bool,
-    /// Length of `out` beyond which a row is not written on.
-    most: usize,
-    /// What the items of the row's lists and maps take in a table.
+    escape_free: bool,
+    /// Encoding fails once `out` is longer than this many bytes.
+    max_bytes: usize,
+    /// Size in bits that the row's list items and map values occupy in Arrow arrays.
     item_bits: u64,
 }
 
-/// Appends the canonical text of a row with declared columns, without a line feed.
+/// Validates a row against `schema` and appends its canonical JSON, without a trailing newline.
 ///
-/// `plain` promises that no string of the row needs an escape, which holds if its source had no backslash.
+/// `escape_free` asserts that no string in the row needs escaping, which holds if the source text has no backslash.
 ///
 /// # Errors
-/// [`TooMuch`] if `out` gets longer than `most`, or the row's items would take more in a table: one may be two bytes and stand for
-/// hundreds of columns. After any error `out` ends in a torn row.
-pub fn push_row<'a, N: Node<'a>>(
+/// [`RowEncodeError::Invalid`] if the row does not match the schema. [`RowEncodeError::TooLarge`] if `out` grows beyond
+/// `max_bytes`, or the row's list items and map values would exceed that size in Arrow arrays (a two-byte `{}` can
+/// stand for hundreds of columns). After an error, `out` ends with a partial row.
+pub fn push_canonical_row<'a, N: JsonNode<'a>>(
     out: &mut Vec<u8>,
     schema: &Schema,
     row: N::Entries,
-    plain: bool,
-    most: usize,
-) -> Result<(), Unfit> {
-    Writer { out, plain, most, item_bits: 0 }.columns::<N>(&schema.columns, row, Level::Top)
+    escape_free: bool,
+    max_bytes: usize,
+) -> Result<(), RowEncodeError> {
+    RowEncoder { out, escape_free, max_bytes, item_bits: 0 }.columns::<N>(&schema.columns, row, NestingLevel::Top)
 }
 
-/// Appends the canonical text of any value: a row without declared columns.
-pub fn push_any<'a, N: Node<'a>>(out: &mut Vec<u8>, value: N, plain: bool) {
-    Writer { out, plain, most: usize::MAX, item_bits: 0 }.any(value);
+/// Appends the canonical JSON of any value. Used for the rows of streams without a schema.
+pub fn push_canonical_value<'a, N: JsonNode<'a>>(out: &mut Vec<u8>, value: N, escape_free: bool) {
+    RowEncoder { out, escape_free, max_bytes: usize::MAX, item_bits: 0 }.any(value);
 }
 
-impl Writer<'_> {
-    /// A row or struct. Its keys may come in any order and more than once; the last value of a key counts.
+impl RowEncoder<'_> {
+    /// Encodes a row or struct. Keys may appear in any order; for a duplicate key the last value wins.
     #[inline]
-    fn columns<'a, N: Node<'a>>(&mut self, columns: &Columns, entries: N::Entries, level: Level) -> Result<(), Unfit> {
+    fn columns<'a, N: JsonNode<'a>>(
+        &mut self,
+        columns: &ColumnSet,
+        entries: N::Entries,
+        level: NestingLevel,
+    ) -> Result<(), RowEncodeError> {
         let count = columns.as_slice().len();
         if count <= STACK_SLOTS {
-            self.columns_in::<N>(columns, entries, level, &mut [None; STACK_SLOTS][..count])
+            self.columns_with_slots::<N>(columns, entries, level, &mut [None; STACK_SLOTS][..count])
         } else {
-            self.columns_in::<N>(columns, entries, level, &mut vec![None; count])
+            self.columns_with_slots::<N>(columns, entries, level, &mut vec![None; count])
         }
     }
 
-    /// `slots` takes the value found for each column.
+    /// Encodes a row or struct, using `slots` as scratch space for one value per column.
     #[inline]
-    fn columns_in<'a, N: Node<'a>>(
+    fn columns_with_slots<'a, N: JsonNode<'a>>(
         &mut self,
-        columns: &Columns,
+        columns: &ColumnSet,
         entries: N::Entries,
-        level: Level,
+        level: NestingLevel,
         slots: &mut [Option<N>],
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), RowEncodeError> {
         let list = columns.as_slice();
-        // Most publishers write the columns in declared order, so the next one is tried first.
+        // Most publishers send columns in declaration order, so try the next column before searching.
         let mut expected = 0;
         for (key, value) in entries {
-            if list.get(expected).is_none_or(|column| !is_same(&column.name, key)) {
+            if list.get(expected).is_none_or(|column| !keys_equal(&column.name, key)) {
                 expected = columns.find(key).ok_or(Invalid)?;
             }
             slots[expected] = Some(value);
             expected += 1;
         }
         for (column, slot) in list.iter().zip(slots) {
-            self.out.extend_from_slice(&column.lead);
+            self.out.extend_from_slice(&column.key_prefix);
             match slot {
                 Some(value) => self.value(&column.kind, column.nullable, *value, level)?,
                 None if column.nullable => self.out.extend_from_slice(b"null"),
@@ -115,52 +121,52 @@ impl Writer<'_> {
             }
         }
         self.out.push(b'}');
-        if self.out.len() > self.most { Err(TooMuch) } else { Ok(()) }
+        if self.out.len() > self.max_bytes { Err(TooLarge) } else { Ok(()) }
     }
 
     #[inline]
-    fn value<'a, N: Node<'a>>(
+    fn value<'a, N: JsonNode<'a>>(
         &mut self,
         kind: &ColumnKind,
         nullable: bool,
         value: N,
-        level: Level,
-    ) -> Result<(), Unfit> {
+        level: NestingLevel,
+    ) -> Result<(), RowEncodeError> {
         match (kind, value.view()) {
-            (ColumnKind::Int64, View::Int(value)) => push_i64(self.out, value),
-            (ColumnKind::Float64, View::Float(value)) => push_f64(self.out, value),
-            (ColumnKind::String, View::String(text)) => self.string(text),
-            (ColumnKind::Int32, View::Int(value)) => {
+            (ColumnKind::Int64, JsonView::Int(value)) => push_i64(self.out, value),
+            (ColumnKind::Float64, JsonView::Float(value)) => push_f64(self.out, value),
+            (ColumnKind::String, JsonView::String(text)) => self.string(text),
+            (ColumnKind::Int32, JsonView::Int(value)) => {
                 i32::try_from(value).map_err(|_| Invalid)?;
                 push_i64(self.out, value);
             }
-            (_, View::Null) => {
+            (_, JsonView::Null) => {
                 if !nullable {
                     return Err(Invalid);
                 }
                 self.out.extend_from_slice(b"null");
             }
-            (ColumnKind::Bool, View::Bool(value)) => self.bool(value),
-            (ColumnKind::Float64, View::Int(value)) => {
-                self.float(value.unsigned_abs() <= FLOAT64_INTEGERS, value as f64)?;
+            (ColumnKind::Bool, JsonView::Bool(value)) => self.bool(value),
+            (ColumnKind::Float64, JsonView::Int(value)) => {
+                self.float(value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER, value as f64)?;
             }
-            (ColumnKind::Float32, View::Float(value)) => {
+            (ColumnKind::Float32, JsonView::Float(value)) => {
                 self.float(value.abs() <= FLOAT32_LIMIT, f64::from(value as f32))?;
             }
-            (ColumnKind::Float32, View::Int(value)) => {
-                self.float(value.unsigned_abs() <= FLOAT32_INTEGERS, value as f64)?;
+            (ColumnKind::Float32, JsonView::Int(value)) => {
+                self.float(value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER, value as f64)?;
             }
-            (ColumnKind::Binary { encoding, width_bytes }, View::String(text)) => {
+            (ColumnKind::Binary { encoding, width_bytes }, JsonView::String(text)) => {
                 let bytes = self.binary(*encoding, text).ok_or(Invalid)?;
                 if width_bytes.is_some_and(|width| width as usize != bytes) {
                     return Err(Invalid);
                 }
             }
-            (ColumnKind::Struct(fields), View::Object(entries)) => {
-                self.columns::<N>(fields, entries, Level::Nested)?;
+            (ColumnKind::Struct(fields), JsonView::Object(entries)) => {
+                self.columns::<N>(fields, entries, NestingLevel::Nested)?;
             }
-            (ColumnKind::Map(values), View::Object(entries)) => self.map::<N>(values, entries)?,
-            (ColumnKind::List(items), View::Array(list)) => {
+            (ColumnKind::Map(values), JsonView::Object(entries)) => self.map::<N>(values, entries)?,
+            (ColumnKind::List(items), JsonView::Array(list)) => {
                 self.out.push(b'[');
                 for (index, item) in list.enumerate() {
                     if index > 0 {
@@ -170,34 +176,34 @@ impl Writer<'_> {
                 }
                 self.out.push(b']');
             }
-            (kind, view) if level == Level::Top => self.coerced::<N>(kind, view)?,
+            (kind, view) if level == NestingLevel::Top => self.coerced::<N>(kind, view)?,
             _ => return Err(Invalid),
         }
         Ok(())
     }
 
-    fn item<'a, N: Node<'a>>(&mut self, element: &Element, value: N) -> Result<(), Unfit> {
+    fn item<'a, N: JsonNode<'a>>(&mut self, element: &ElementType, value: N) -> Result<(), RowEncodeError> {
         self.item_bits = self.item_bits.saturating_add(element.kind.slot_bits());
-        if self.item_bits / 8 > self.most as u64 {
-            return Err(TooMuch);
+        if self.item_bits / 8 > self.max_bytes as u64 {
+            return Err(TooLarge);
         }
-        self.value(&element.kind, element.nullable, value, Level::Nested)
+        self.value(&element.kind, element.nullable, value, NestingLevel::Nested)
     }
 
-    /// What only a top-level column takes: booleans as numbers, 0 and 1 as booleans.
-    fn coerced<'a, N: Node<'a>>(&mut self, kind: &ColumnKind, view: View<'a, N>) -> Result<(), Unfit> {
+    /// Applies the coercions allowed for top-level columns: booleans to numbers, and 0 or 1 to booleans.
+    fn coerced<'a, N: JsonNode<'a>>(&mut self, kind: &ColumnKind, view: JsonView<'a, N>) -> Result<(), RowEncodeError> {
         match (kind, view) {
-            (ColumnKind::Bool, View::Int(value @ (0 | 1))) => self.bool(value == 1),
-            (ColumnKind::Int32 | ColumnKind::Int64, View::Bool(value)) => push_i64(self.out, i64::from(value)),
-            (ColumnKind::Float32 | ColumnKind::Float64, View::Bool(value)) => push_f64(self.out, f64::from(value)),
+            (ColumnKind::Bool, JsonView::Int(value @ (0 | 1))) => self.bool(value == 1),
+            (ColumnKind::Int32 | ColumnKind::Int64, JsonView::Bool(value)) => push_i64(self.out, i64::from(value)),
+            (ColumnKind::Float32 | ColumnKind::Float64, JsonView::Bool(value)) => push_f64(self.out, f64::from(value)),
             _ => return Err(Invalid),
         }
         Ok(())
     }
 
-    /// Says how many bytes `text` stands for.
-    fn binary(&mut self, encoding: Encoding, text: &str) -> Option<usize> {
-        if let Some(bytes) = encoding.canonical_bytes(text.as_bytes()) {
+    /// Appends a binary value in its canonical encoding and returns its decoded length; `None` if `text` is invalid.
+    fn binary(&mut self, encoding: BinaryEncoding, text: &str) -> Option<usize> {
+        if let Some(bytes) = encoding.canonical_decoded_len(text.as_bytes()) {
             push_plain_string(self.out, text);
             return Some(bytes);
         }
@@ -209,17 +215,17 @@ impl Writer<'_> {
         Some(bytes.len())
     }
 
-    fn float(&mut self, fits: bool, value: f64) -> Result<(), Unfit> {
-        if !fits {
+    fn float(&mut self, in_range: bool, value: f64) -> Result<(), RowEncodeError> {
+        if !in_range {
             return Err(Invalid);
         }
         push_f64(self.out, value);
         Ok(())
     }
 
-    fn map<'a, N: Node<'a>>(&mut self, values: &Element, entries: N::Entries) -> Result<(), Unfit> {
+    fn map<'a, N: JsonNode<'a>>(&mut self, values: &ElementType, entries: N::Entries) -> Result<(), RowEncodeError> {
         self.out.push(b'{');
-        each_once(entries, |index, key, value| {
+        for_each_unique_key(entries, |index, key, value| {
             if index > 0 {
                 self.out.push(b',');
             }
@@ -231,18 +237,18 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn any<'a, N: Node<'a>>(&mut self, value: N) {
+    fn any<'a, N: JsonNode<'a>>(&mut self, value: N) {
         match value.view() {
-            View::Null => self.out.extend_from_slice(b"null"),
-            View::Bool(value) => self.bool(value),
-            View::Int(value) => push_i64(self.out, value),
-            View::Wide(Wide::Unsigned(value)) => {
+            JsonView::Null => self.out.extend_from_slice(b"null"),
+            JsonView::Bool(value) => self.bool(value),
+            JsonView::Int(value) => push_i64(self.out, value),
+            JsonView::BigInt(BigInteger::Unsigned(value)) => {
                 self.out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
             }
-            View::Wide(Wide::Digits(digits)) => self.out.extend_from_slice(digits.as_bytes()),
-            View::Float(value) => push_f64(self.out, value),
-            View::String(text) => self.string(text),
-            View::Array(items) => {
+            JsonView::BigInt(BigInteger::Digits(digits)) => self.out.extend_from_slice(digits.as_bytes()),
+            JsonView::Float(value) => push_f64(self.out, value),
+            JsonView::String(text) => self.string(text),
+            JsonView::Array(items) => {
                 self.out.push(b'[');
                 for (index, item) in items.enumerate() {
                     if index > 0 {
@@ -252,9 +258,9 @@ impl Writer<'_> {
                 }
                 self.out.push(b']');
             }
-            View::Object(entries) => {
+            JsonView::Object(entries) => {
                 self.out.push(b'{');
-                let Ok(()) = each_once(entries, |index, key, value| {
+                let Ok(()) = for_each_unique_key(entries, |index, key, value| {
                     if index > 0 {
                         self.out.push(b',');
                     }
@@ -274,7 +280,7 @@ impl Writer<'_> {
 
     #[inline]
     fn string(&mut self, text: &str) {
-        if self.plain {
+        if self.escape_free {
             push_plain_string(self.out, text);
         } else {
             push_string(self.out, text);
@@ -282,9 +288,9 @@ impl Writer<'_> {
     }
 }
 
-/// Whether two keys are the same. Most are short, and then this takes less time than a call that compares any length.
+/// String equality that avoids a `memcmp` call for keys of up to 16 bytes.
 #[inline]
-fn is_same(a: &str, b: &str) -> bool {
+fn keys_equal(a: &str, b: &str) -> bool {
     let (a, b) = (a.as_bytes(), b.as_bytes());
     if a.len() != b.len() {
         return false;
@@ -297,21 +303,21 @@ fn is_same(a: &str, b: &str) -> bool {
     }
 }
 
-/// Calls `visit(index, key, value)` for each key once: at the place where it first appears, with its last value.
-fn each_once<'a, N, E>(
+/// Calls `visit(index, key, value)` once per distinct key, in order of first occurrence and with the key's last value.
+fn for_each_unique_key<'a, N, E>(
     entries: impl ExactSizeIterator<Item = (&'a str, N)> + Clone,
     mut visit: impl FnMut(usize, &'a str, N) -> Result<(), E>,
 ) -> Result<(), E> {
     if !has_duplicates(entries.clone()) {
         return entries.enumerate().try_for_each(|(index, (key, value))| visit(index, key, value));
     }
-    let mut places: HashMap<&str, usize> = HashMap::with_capacity(entries.len());
+    let mut positions: HashMap<&str, usize> = HashMap::with_capacity(entries.len());
     let mut list: Vec<(&'a str, N)> = Vec::with_capacity(entries.len());
     for (key, value) in entries {
-        match places.entry(key) {
-            Entry::Occupied(place) => list[*place.get()].1 = value,
-            Entry::Vacant(place) => {
-                place.insert(list.len());
+        match positions.entry(key) {
+            Entry::Occupied(entry) => list[*entry.get()].1 = value,
+            Entry::Vacant(entry) => {
+                entry.insert(list.len());
                 list.push((key, value));
             }
         }
@@ -320,7 +326,7 @@ fn each_once<'a, N, E>(
 }
 
 fn has_duplicates<'a, N>(mut entries: impl ExactSizeIterator<Item = (&'a str, N)> + Clone) -> bool {
-    if entries.len() >= HASHED_KEYS {
+    if entries.len() >= HASH_KEYS_THRESHOLD {
         let mut seen = HashSet::with_capacity(entries.len());
         return entries.any(|(key, _)| !seen.insert(key));
     }

@@ -1,193 +1,210 @@
-//! Why a frame's rows are refused: the rules of wire.md section 13 one after the other, in their order.
+//! Produces the error text for an invalid row by applying the validation rules in their specified order
+//! (docs/reference/column-types.md#accepted-values).
 //!
-//! This is the slow and obvious counterpart of the encoder. It runs only on refused frames, and in tests as the
-//! judge of the encoder. It goes by the rows' keys, never by the columns, and writes paths only for the value that is
-//! wrong, so that a frame of many short rows or long lists costs little more than its length.
+//! This is the slow reference implementation of the encoder's validation. It runs only on rejected frames, and as the
+//! oracle in tests. It iterates over a row's keys rather than the schema's columns and builds a path only for the
+//! invalid value, so its cost is roughly linear in the frame size.
 
-use super::columns::{ColumnKind, Columns, Schema};
-use super::compile::{OFFSET_COLUMN, STAMP_COLUMN};
-use super::encode::{FLOAT32_INTEGERS, FLOAT32_LIMIT, FLOAT64_INTEGERS};
-use super::json::Json;
+use super::columns::{ColumnKind, ColumnSet, Schema};
+use super::compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
+use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
+use super::json::JsonValue;
 
-/// A row: its keys are distinct.
-type Row = [(String, Json)];
+/// The members of a JSON row, with unique keys.
+type RowMembers = [(String, JsonValue)];
 
-/// A value that breaks a rule.
-struct Broken {
-    /// Where it is in the row, such as `book[0].price`.
+/// A value in a row that violates a schema rule.
+struct RuleViolation {
+    /// Path of the value within the row, such as `book[0].price`.
     path: String,
-    /// What is wrong with it.
-    why: String,
+    /// Description of the violated rule.
+    reason: String,
 }
 
-impl Broken {
-    fn new(why: impl Into<String>) -> Broken {
-        Broken { path: String::new(), why: why.into() }
+impl RuleViolation {
+    fn new(reason: impl Into<String>) -> RuleViolation {
+        RuleViolation { path: String::new(), reason: reason.into() }
     }
 
-    /// The same, seen from the object that has it under `key`.
-    fn under(mut self, key: &str) -> Broken {
+    /// Prepends the object key `key` to the violation's path.
+    fn in_key(mut self, key: &str) -> RuleViolation {
         let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
         self.path = format!("{key}{dot}{}", self.path);
         self
     }
 
-    /// The same, seen from the list that has it at `index`.
-    fn at(self, index: usize) -> Broken {
-        self.under(&format!("[{index}]"))
+    /// Prepends the list index `index` to the violation's path.
+    fn at_index(self, index: usize) -> RuleViolation {
+        self.in_key(&format!("[{index}]"))
     }
 }
 
-/// The first broken rule, as one sentence that names the column; `None` if the rows are valid.
+/// Describes the first schema violation in `rows`, naming the column. Returns `None` if all rows are valid.
 #[must_use]
-pub fn explain(schema: &Schema, rows: &[impl AsRef<Row>]) -> Option<String> {
-    // Rules 1 to 3 look at every row of the frame before rule 4 looks at the first.
-    let frame_rules: [fn(&Schema, &Row) -> Option<Broken>; 3] = [undecodable, map_not_an_object, stamped];
-    let over_the_frame = frame_rules.iter().find_map(|rule| first(schema, rows, rule));
-    over_the_frame.or_else(|| first(schema, rows, &row_rules))
+pub fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowMembers>]) -> Option<String> {
+    // The three frame-level rules are checked on all rows before the per-row rules are checked on any.
+    let frame_rules: [fn(&Schema, &RowMembers) -> Option<RuleViolation>; 3] =
+        [check_binary_encoding, check_map_is_object, check_no_timestamp];
+    let frame_violation = frame_rules.iter().find_map(|rule| first_violation(schema, rows, rule));
+    frame_violation.or_else(|| first_violation(schema, rows, &check_row))
 }
 
-fn first(schema: &Schema, rows: &[impl AsRef<Row>], rule: &dyn Fn(&Schema, &Row) -> Option<Broken>) -> Option<String> {
+fn first_violation(
+    schema: &Schema,
+    rows: &[impl AsRef<RowMembers>],
+    rule: &dyn Fn(&Schema, &RowMembers) -> Option<RuleViolation>,
+) -> Option<String> {
     rows.iter().enumerate().find_map(|(index, row)| {
-        let Broken { path, why } = rule(schema, row.as_ref())?;
-        let place = if rows.len() == 1 { String::new() } else { format!("row {index}: ") };
-        Some(format!("{place}column {path} {why}"))
+        let RuleViolation { path, reason } = rule(schema, row.as_ref())?;
+        let prefix = if rows.len() == 1 { String::new() } else { format!("row {index}: ") };
+        Some(format!("{prefix}column {path} {reason}"))
     })
 }
 
-fn get<'a>(row: &'a Row, name: &str) -> Option<&'a Json> {
+fn get<'a>(row: &'a RowMembers, name: &str) -> Option<&'a JsonValue> {
     row.iter().find(|(key, _)| key == name).map(|(_, value)| value)
 }
 
-/// The type of a column or field, if it is declared.
-fn kind<'c>(columns: &'c Columns, key: &str) -> Option<&'c ColumnKind> {
-    columns.find(key).map(|place| &columns.as_slice()[place].kind)
+/// Returns the declared type of the column or field `key`.
+fn kind<'c>(columns: &'c ColumnSet, key: &str) -> Option<&'c ColumnKind> {
+    columns.find(key).map(|position| &columns.as_slice()[position].kind)
 }
 
-fn undecodable(schema: &Schema, row: &Row) -> Option<Broken> {
-    each_declared(&schema.columns, row, &|kind, value| match (kind, value) {
-        (ColumnKind::Binary { encoding, .. }, Json::String(text)) => match encoding.decode(text, &mut Vec::new()) {
-            Some(()) => None,
-            None => Some(Broken::new(format!("holds text that is not {}", encoding.name()))),
-        },
+fn check_binary_encoding(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
+        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
+            match encoding.decode(text, &mut Vec::new()) {
+                Some(()) => None,
+                None => Some(RuleViolation::new(format!("holds text that is not {}", encoding.name()))),
+            }
+        }
         _ => None,
     })
 }
 
-fn map_not_an_object(schema: &Schema, row: &Row) -> Option<Broken> {
-    each_declared(&schema.columns, row, &|kind, value| match (kind, value) {
-        (ColumnKind::Map(_), Json::Object(_) | Json::Null) => None,
-        (ColumnKind::Map(_), other) => Some(Broken::new(format!("takes an object, not {}", other.kind()))),
+fn check_map_is_object(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
+        (ColumnKind::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
+        (ColumnKind::Map(_), other) => Some(RuleViolation::new(format!("takes an object, not {}", other.kind()))),
         _ => None,
     })
 }
 
-fn stamped(_schema: &Schema, row: &Row) -> Option<Broken> {
-    get(row, STAMP_COLUMN).map(|_| Broken::new("is written by the server; leave it out").under(STAMP_COLUMN))
+fn check_no_timestamp(_schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    get(row, TIMESTAMP_COLUMN)
+        .map(|_| RuleViolation::new("is written by the server; leave it out").in_key(TIMESTAMP_COLUMN))
 }
 
-type Rule<'r> = &'r dyn Fn(&ColumnKind, &Json) -> Option<Broken>;
+type ValueRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<RuleViolation>;
 
-/// Applies a rule to every value that stands where a column, field, map value or list item is declared.
-fn each_declared(columns: &Columns, row: &Row, rule: Rule<'_>) -> Option<Broken> {
-    row.iter().find_map(|(key, value)| deep(kind(columns, key)?, value, rule).map(|broken| broken.under(key)))
+/// Applies `rule` recursively to every value that has a declared type, and returns the first violation.
+fn check_declared_values(columns: &ColumnSet, row: &RowMembers, rule: ValueRule<'_>) -> Option<RuleViolation> {
+    row.iter().find_map(|(key, value)| {
+        check_recursively(kind(columns, key)?, value, rule).map(|violation| violation.in_key(key))
+    })
 }
 
-fn deep(kind: &ColumnKind, value: &Json, rule: Rule<'_>) -> Option<Broken> {
-    if let Some(broken) = rule(kind, value) {
-        return Some(broken);
+fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueRule<'_>) -> Option<RuleViolation> {
+    if let Some(violation) = rule(kind, value) {
+        return Some(violation);
     }
     match (kind, value) {
-        (ColumnKind::Struct(fields), Json::Object(entries)) => each_declared(fields, entries, rule),
-        (ColumnKind::Map(values), Json::Object(entries)) => {
-            in_entries(entries, |value| deep(&values.kind, value, rule))
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => check_declared_values(fields, entries, rule),
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            check_entries(entries, |value| check_recursively(&values.kind, value, rule))
         }
-        (ColumnKind::List(items), Json::Array(list)) => in_items(list, |item| deep(&items.kind, item, rule)),
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            check_items(list, |item| check_recursively(&items.kind, item, rule))
+        }
         _ => None,
     }
 }
 
-fn in_entries(entries: &Row, rule: impl Fn(&Json) -> Option<Broken>) -> Option<Broken> {
-    entries.iter().find_map(|(key, value)| rule(value).map(|broken| broken.under(key)))
+fn check_entries(entries: &RowMembers, rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+    entries.iter().find_map(|(key, value)| rule(value).map(|violation| violation.in_key(key)))
 }
 
-fn in_items(list: &[Json], rule: impl Fn(&Json) -> Option<Broken>) -> Option<Broken> {
-    list.iter().enumerate().find_map(|(index, item)| rule(item).map(|broken| broken.at(index)))
+fn check_items(list: &[JsonValue], rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+    list.iter().enumerate().find_map(|(index, item)| rule(item).map(|violation| violation.at_index(index)))
 }
 
-fn row_rules(schema: &Schema, row: &Row) -> Option<Broken> {
+fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
     if get(row, OFFSET_COLUMN).is_some() {
-        return Some(Broken::new("is written by the log; leave it out").under(OFFSET_COLUMN));
+        return Some(RuleViolation::new("is written by the log; leave it out").in_key(OFFSET_COLUMN));
     }
     if let Some((name, _)) = row.iter().find(|(name, _)| schema.find(name).is_none()) {
-        return Some(Broken::new("is not declared").under(name));
+        return Some(RuleViolation::new("is not declared").in_key(name));
     }
-    let nested_column = |(key, value): &(String, Json)| match kind(&schema.columns, key)? {
-        kind if kind.is_nested() && *value != Json::Null => nested(kind, value).map(|broken| broken.under(key)),
+    let nested_column = |(key, value): &(String, JsonValue)| match kind(&schema.columns, key)? {
+        kind if kind.is_nested() && *value != JsonValue::Null => {
+            check_nested(kind, value).map(|violation| violation.in_key(key))
+        }
         _ => None,
     };
-    if let Some(broken) = row.iter().find_map(nested_column) {
-        return Some(broken);
+    if let Some(violation) = row.iter().find_map(nested_column) {
+        return Some(violation);
     }
     let missing = missing(&schema.columns, row);
     if !missing.is_empty() {
-        return Some(Broken::new("must not be null or absent").under(&missing.join(", ")));
+        return Some(RuleViolation::new("must not be null or absent").in_key(&missing.join(", ")));
     }
     row.iter().find_map(|(key, value)| match kind(&schema.columns, key)? {
         kind if kind.is_nested() => None,
-        kind => top(kind, value).map(|broken| broken.under(key)),
+        kind => check_top_level(kind, value).map(|violation| violation.in_key(key)),
     })
 }
 
-/// The columns that must have a value and have none, in declared order.
-fn missing<'a>(columns: &'a Columns, row: &Row) -> Vec<&'a str> {
-    // A row has each key once. Most objects lack nothing, and may have far fewer keys than there are columns.
-    let is_required = |key: &str| columns.find(key).is_some_and(|place| !columns.as_slice()[place].nullable);
-    if row.iter().filter(|(key, value)| *value != Json::Null && is_required(key)).count() == columns.required {
+/// Returns the required columns that are null or absent in `row`, in declaration order.
+fn missing<'a>(columns: &'a ColumnSet, row: &RowMembers) -> Vec<&'a str> {
+    // Fast path for wide schemas: keys are unique, so counting the required keys shows that none is missing.
+    let is_required = |key: &str| columns.find(key).is_some_and(|position| !columns.as_slice()[position].nullable);
+    if row.iter().filter(|(key, value)| *value != JsonValue::Null && is_required(key)).count() == columns.required_count
+    {
         return Vec::new();
     }
     let mut filled = vec![false; columns.as_slice().len()];
     for (key, value) in row {
-        if let Some(place) = columns.find(key) {
-            filled[place] = *value != Json::Null;
+        if let Some(position) = columns.find(key) {
+            filled[position] = *value != JsonValue::Null;
         }
     }
     let unfilled = columns.as_slice().iter().zip(filled).filter(|(column, filled)| !column.nullable && !filled);
     unfilled.map(|(column, _)| column.name.as_str()).collect()
 }
 
-/// A scalar column (wire.md section 13.2).
-fn top(kind: &ColumnKind, value: &Json) -> Option<Broken> {
+/// Checks the value of a top-level scalar column, allowing coercion between booleans and numbers.
+fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
     match (kind, value) {
-        (_, Json::Null) => None,
-        (ColumnKind::Bool, Json::Int(0 | 1)) => None,
-        (ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64, Json::Bool(_)) => None,
-        _ => scalar(kind, value),
+        (_, JsonValue::Null) => None,
+        (ColumnKind::Bool, JsonValue::Int(0 | 1)) => None,
+        (ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64, JsonValue::Bool(_)) => None,
+        _ => check_type(kind, value),
     }
 }
 
-/// A value that is not null, where nothing is converted (wire.md section 13.4).
-fn scalar(kind: &ColumnKind, value: &Json) -> Option<Broken> {
-    let fits = match (kind, value) {
-        (ColumnKind::Bool, Json::Bool(_)) | (ColumnKind::Int64, Json::Int(_)) => true,
-        (ColumnKind::Int32, Json::Int(value)) => i32::try_from(*value).is_ok(),
-        (ColumnKind::Float64, Json::Float(_)) => true,
-        (ColumnKind::Float64, Json::Int(value)) => value.unsigned_abs() <= FLOAT64_INTEGERS,
-        (ColumnKind::Float32, Json::Float(value)) => value.abs() <= FLOAT32_LIMIT,
-        (ColumnKind::Float32, Json::Int(value)) => value.unsigned_abs() <= FLOAT32_INTEGERS,
-        (ColumnKind::String, Json::String(_)) => true,
-        (ColumnKind::Binary { encoding, width_bytes }, Json::String(text)) => {
+/// Checks the type and range of a non-null value, without coercion.
+fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+    let is_valid = match (kind, value) {
+        (ColumnKind::Bool, JsonValue::Bool(_)) | (ColumnKind::Int64, JsonValue::Int(_)) => true,
+        (ColumnKind::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
+        (ColumnKind::Float64, JsonValue::Float(_)) => true,
+        (ColumnKind::Float64, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER,
+        (ColumnKind::Float32, JsonValue::Float(value)) => value.abs() <= FLOAT32_LIMIT,
+        (ColumnKind::Float32, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER,
+        (ColumnKind::String, JsonValue::String(_)) => true,
+        (ColumnKind::Binary { encoding, width_bytes }, JsonValue::String(text)) => {
             let mut bytes = Vec::new();
             encoding.decode(text, &mut bytes).is_some()
                 && width_bytes.is_none_or(|width| u32::try_from(bytes.len()) == Ok(width))
         }
-        (ColumnKind::Struct(_) | ColumnKind::Map(_), Json::Object(_)) | (ColumnKind::List(_), Json::Array(_)) => true,
+        (ColumnKind::Struct(_) | ColumnKind::Map(_), JsonValue::Object(_))
+        | (ColumnKind::List(_), JsonValue::Array(_)) => true,
         _ => false,
     };
-    if fits {
+    if is_valid {
         return None;
     }
-    let takes = match kind {
+    let expected = match kind {
         ColumnKind::Bool => "a boolean".to_owned(),
         ColumnKind::Int32 => "an integer of 32 bits".to_owned(),
         ColumnKind::Int64 => "an integer of 64 bits".to_owned(),
@@ -202,52 +219,52 @@ fn scalar(kind: &ColumnKind, value: &Json) -> Option<Broken> {
         ColumnKind::List(_) => "an array".to_owned(),
     };
     let got = match value {
-        Json::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "text of another length",
-        Json::Int(_) | Json::Wide(_) if !matches!(kind, ColumnKind::Bool) && is_number(kind) => {
+        JsonValue::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "text of another length",
+        JsonValue::Int(_) | JsonValue::BigInt(_) if !matches!(kind, ColumnKind::Bool) && is_number(kind) => {
             "an integer beyond that"
         }
-        Json::Float(_) if matches!(kind, ColumnKind::Float32) => "a number beyond that",
+        JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number beyond that",
         other => other.kind(),
     };
-    Some(Broken::new(format!("takes {takes}, not {got}")))
+    Some(RuleViolation::new(format!("takes {expected}, not {got}")))
 }
 
 fn is_number(kind: &ColumnKind) -> bool {
     matches!(kind, ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64)
 }
 
-/// A value inside a nested column, the column itself included; not null.
-fn nested(kind: &ColumnKind, value: &Json) -> Option<Broken> {
-    if let Some(broken) = scalar(kind, value) {
-        return Some(broken);
+/// Recursively checks a non-null value of, or within, a struct, map or list column.
+fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+    if let Some(violation) = check_type(kind, value) {
+        return Some(violation);
     }
     match (kind, value) {
-        (ColumnKind::Struct(fields), Json::Object(entries)) => {
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => {
             if let Some((name, _)) = entries.iter().find(|(name, _)| fields.find(name).is_none()) {
-                return Some(Broken::new("is not declared").under(name));
+                return Some(RuleViolation::new("is not declared").in_key(name));
             }
             if let Some(name) = missing(fields, entries).first() {
-                return Some(Broken::new("must not be null or absent").under(name));
+                return Some(RuleViolation::new("must not be null or absent").in_key(name));
             }
             entries.iter().find_map(|(key, value)| match value {
-                Json::Null => None,
-                value => nested(self::kind(fields, key)?, value).map(|broken| broken.under(key)),
+                JsonValue::Null => None,
+                value => check_nested(self::kind(fields, key)?, value).map(|violation| violation.in_key(key)),
             })
         }
-        (ColumnKind::Map(values), Json::Object(entries)) => {
-            in_entries(entries, |value| element(&values.kind, values.nullable, value))
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            check_entries(entries, |value| check_element(&values.kind, values.nullable, value))
         }
-        (ColumnKind::List(items), Json::Array(list)) => {
-            in_items(list, |item| element(&items.kind, items.nullable, item))
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            check_items(list, |item| check_element(&items.kind, items.nullable, item))
         }
         _ => None,
     }
 }
 
-fn element(kind: &ColumnKind, nullable: bool, value: &Json) -> Option<Broken> {
+fn check_element(kind: &ColumnKind, nullable: bool, value: &JsonValue) -> Option<RuleViolation> {
     match value {
-        Json::Null if nullable => None,
-        Json::Null => Some(Broken::new("must not be null")),
-        value => nested(kind, value),
+        JsonValue::Null if nullable => None,
+        JsonValue::Null => Some(RuleViolation::new("must not be null")),
+        value => check_nested(kind, value),
     }
 }

@@ -1,52 +1,53 @@
-//! A `where=` object as requested (wire.md section 6).
+//! Parsing of a subscriber's `where=` filter (docs/reference/protocol.md#filters).
 
-use super::json::{Json, JsonError, parse};
+use super::json::{JsonError, JsonValue, parse};
 
-/// Why a filter is refused.
+/// Error returned when a `where=` filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// Not JSON.
+    /// The filter is not valid JSON.
     #[error("where is {0}")]
     NotJson(#[from] JsonError),
-    /// JSON, but no object.
+    /// The filter is valid JSON but not an object.
     #[error("where must be a json object, not {0}")]
     NotAnObject(&'static str),
-    /// More than so many of something.
+    /// The filter exceeds a limit. Holds the limit and a description of the counted items.
     #[error("where may have {0} {1} at most")]
     TooMany(usize, &'static str),
-    /// A term that the stream cannot answer.
-    #[error("where column {column}: {why}")]
+    /// A filter term is invalid for the stream's schema.
+    #[error("where column {column}: {reason}")]
     Column {
-        /// The column of the term.
+        /// Name of the column in the invalid term.
         column: String,
-        /// What is wrong with it.
-        why: &'static str,
+        /// Description of the violated rule.
+        reason: &'static str,
     },
 }
 
-/// The terms of a filter in request order, each column once with its last value.
+/// A parsed `where=` filter, not yet checked against a schema. Terms are in request order; for a duplicate column the
+/// last value wins.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Filter {
-    pub(super) terms: Vec<(String, Json)>,
+pub struct RowFilter {
+    pub(super) terms: Vec<(String, JsonValue)>,
     text: String,
 }
 
-impl Filter {
-    /// Reads the value of `where=`.
+impl RowFilter {
+    /// Parses the value of the `where=` query parameter.
     ///
     /// # Errors
-    /// [`FilterError::NotJson`] and [`FilterError::NotAnObject`]. Whether its terms suit a stream is decided when
-    /// [`Predicate::compile`](super::Predicate::compile) meets the stream's schema.
-    pub fn parse(text: &str) -> Result<Filter, FilterError> {
+    /// [`FilterError::NotJson`] or [`FilterError::NotAnObject`]. The terms are validated later, by
+    /// [`CompiledFilter::compile`](crate::CompiledFilter::compile).
+    pub fn parse(text: &str) -> Result<RowFilter, FilterError> {
         let value = parse(text.as_bytes())?;
         let text = value.to_text();
         match value {
-            Json::Object(terms) => Ok(Filter { terms, text }),
+            JsonValue::Object(terms) => Ok(RowFilter { terms, text }),
             other => Err(FilterError::NotAnObject(other.kind())),
         }
     }
 
-    /// The request's object as compact JSON, as the greeting echoes it: key order and value forms are kept.
+    /// Returns the filter as compact JSON, as echoed in the greeting. Key order and number types are preserved.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text

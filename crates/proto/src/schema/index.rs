@@ -1,55 +1,55 @@
-//! Where the top-level values of a canonical row are, found once and used by every predicate.
+//! Index of the top-level values in a canonical JSON row, built once and shared by all filters.
 
 use std::cell::{Cell, OnceCell};
 
 use super::columns::Schema;
 
-/// In a row with more keys than this, so many searches go through all of them; sorting them pays for the next.
-const FEW: usize = 32;
+/// A row's keys are sorted for binary search once both the number of keys and the number of lookups exceed this limit.
+const LINEAR_SEARCH_LIMIT: usize = 32;
 
-/// A span of bytes in a row.
-type Span = (u32, u32);
+/// Half-open byte range within a row.
+type ByteSpan = (u32, u32);
 
-/// The canonical texts of a key, with its quotes, and of its value.
-pub(super) type Member<'r> = (&'r [u8], &'r [u8]);
+/// An object member as canonical JSON text: the quoted key and the value.
+pub(super) type RawMember<'r> = (&'r [u8], &'r [u8]);
 
-/// The spans of the top-level values of one canonical row.
+/// Byte ranges of the top-level values in one canonical JSON row.
 ///
-/// With declared columns every value is found by its column's place; otherwise by its key's canonical text.
+/// Values are looked up by column position if the row has exactly the declared columns, and by key otherwise.
 #[derive(Debug, Default)]
 pub struct RowIndex {
-    values: Vec<Span>,
-    /// The keys' spans with their quotes; empty if the row has exactly the declared columns.
-    keys: Vec<Span>,
+    values: Vec<ByteSpan>,
+    /// Byte ranges of the quoted keys; empty if the row has exactly the declared columns.
+    keys: Vec<ByteSpan>,
     searches: Cell<usize>,
-    /// Their places, in the order of their texts.
+    /// Positions in `keys`, sorted by key text. Built lazily.
     sorted: OnceCell<Vec<u32>>,
 }
 
 impl RowIndex {
-    /// An empty index; reuse it for many rows.
+    /// Creates an empty row index. Reuse it across rows to avoid allocations.
     #[must_use]
     pub fn new() -> Self {
         RowIndex::default()
     }
 
-    /// Finds the values of `row`, which this server's encoder wrote.
+    /// Indexes the values of `row`, which must be canonical JSON.
     ///
-    /// A row that has other columns than `schema`, such as one stored before a migration, is found by its keys.
+    /// A row whose columns differ from `schema`, such as one stored before a migration, is indexed by key.
     pub fn scan(&mut self, schema: Option<&Schema>, row: &[u8]) {
         if !schema.is_some_and(|schema| self.scan_declared(schema, row)) {
             self.scan_keys(row);
         }
     }
 
-    /// Whether the row consisted of exactly the declared columns.
+    /// Indexes `row` by column position. Returns false unless the row has exactly the declared columns.
     fn scan_declared(&mut self, schema: &Schema, row: &[u8]) -> bool {
         self.keys.clear();
         self.values.clear();
         let mut at = 0;
         for column in schema.columns() {
-            match row.get(at..).and_then(|rest| rest.strip_prefix(&*column.lead)) {
-                Some(_) => at += column.lead.len(),
+            match row.get(at..).and_then(|rest| rest.strip_prefix(&*column.key_prefix)) {
+                Some(_) => at += column.key_prefix.len(),
                 None => return false,
             }
             let end = value_end(row, at);
@@ -69,47 +69,49 @@ impl RowIndex {
         }
     }
 
-    /// The keys of the row with their values, unless it has exactly the declared columns.
+    /// Returns the row's keys and values, or `None` if the row was indexed by column position.
     #[inline]
-    pub(super) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = Member<'r>>> {
+    pub(super) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = RawMember<'r>>> {
         let spans = self.keys.iter().zip(&self.values);
         (self.keys.len() == self.values.len()).then(|| spans.map(|(key, value)| (slice(row, *key), slice(row, *value))))
     }
 
-    /// The text of the value of a column: `place` is its place in the schema the row was scanned with, `key` its
-    /// name as canonical JSON. `None` if the row does not have it.
+    /// Returns the JSON text of a column's value, or `None` if absent. `position` is the column's position in the
+    /// schema passed to `scan`, and `key` is its name as canonical JSON.
     #[inline]
     #[must_use]
-    pub(super) fn value<'r>(&self, row: &'r [u8], place: Option<usize>, key: &[u8]) -> Option<&'r [u8]> {
-        let place = match place {
-            Some(place) if self.keys.is_empty() => place,
+    pub(super) fn value<'r>(&self, row: &'r [u8], position: Option<usize>, key: &[u8]) -> Option<&'r [u8]> {
+        let position = match position {
+            Some(position) if self.keys.is_empty() => position,
             _ => self.find(row, key)?,
         };
-        self.values.get(place).map(|&span| slice(row, span))
+        self.values.get(position).map(|&span| slice(row, span))
     }
 
     fn find(&self, row: &[u8], key: &[u8]) -> Option<usize> {
-        if self.keys.len() <= FEW || self.searches.replace(self.searches.get() + 1) < FEW {
+        if self.keys.len() <= LINEAR_SEARCH_LIMIT
+            || self.searches.replace(self.searches.get() + 1) < LINEAR_SEARCH_LIMIT
+        {
             return self.keys.iter().position(|&span| slice(row, span) == key);
         }
-        let text = |place: &u32| slice(row, self.keys[*place as usize]);
+        let text = |position: &u32| slice(row, self.keys[*position as usize]);
         let sorted = self.sorted.get_or_init(|| {
-            let mut places: Vec<u32> = (0..self.keys.len() as u32).collect();
-            places.sort_unstable_by_key(text);
-            places
+            let mut positions: Vec<u32> = (0..self.keys.len() as u32).collect();
+            positions.sort_unstable_by_key(text);
+            positions
         });
         sorted.binary_search_by_key(&key, text).ok().map(|at| sorted[at] as usize)
     }
 }
 
-/// The top-level keys of a canonical row with their values, each found when it is asked for.
+/// Lazily iterates over the top-level keys and values of a canonical row.
 #[inline]
-pub(super) fn members(row: &[u8]) -> impl Iterator<Item = Member<'_>> {
+pub(super) fn members(row: &[u8]) -> impl Iterator<Item = RawMember<'_>> {
     spans(row).map(|(key, value)| (slice(row, key), slice(row, value)))
 }
 
 #[inline]
-fn spans(row: &[u8]) -> impl Iterator<Item = (Span, Span)> {
+fn spans(row: &[u8]) -> impl Iterator<Item = (ByteSpan, ByteSpan)> {
     let mut at = 1;
     std::iter::from_fn(move || {
         if row.get(at) != Some(&b'"') {
@@ -124,11 +126,11 @@ fn spans(row: &[u8]) -> impl Iterator<Item = (Span, Span)> {
 }
 
 #[inline]
-fn slice(row: &[u8], (start, end): Span) -> &[u8] {
+fn slice(row: &[u8], (start, end): ByteSpan) -> &[u8] {
     row.get(start as usize..end as usize).unwrap_or_default()
 }
 
-/// The index behind the string that starts at `at`.
+/// Returns the position just past the JSON string that starts at `at`.
 #[inline]
 pub(super) fn string_end(row: &[u8], at: usize) -> usize {
     let mut at = at + 1;
@@ -142,7 +144,7 @@ pub(super) fn string_end(row: &[u8], at: usize) -> usize {
     row.len()
 }
 
-/// The index behind the canonical value that starts at `at`.
+/// Returns the position just past the canonical JSON value that starts at `at`.
 #[inline]
 pub(super) fn value_end(row: &[u8], at: usize) -> usize {
     match row.get(at) {
@@ -181,18 +183,18 @@ fn nested_end(row: &[u8], at: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Filter, Predicate};
+    use crate::schema::{CompiledFilter, RowFilter};
 
     #[test]
-    fn a_row_is_not_searched_for_each_of_many_columns_that_it_lacks() {
+    fn wide_filter_does_not_search_the_row_per_column() {
         let object = |name: &str, count: usize, value: &str| {
             let members: Vec<String> = (0..count).map(|at| format!(r#""{name}{at}":{value}"#)).collect();
             format!("{{{}}}", members.join(","))
         };
-        let filter = Filter::parse(&object("absent", 256, "null")).expect("a filter");
-        let (row, mut index) = (object("key", FEW + 1, "1"), RowIndex::new());
+        let filter = RowFilter::parse(&object("absent", 256, "null")).expect("a filter");
+        let (row, mut index) = (object("key", LINEAR_SEARCH_LIMIT + 1, "1"), RowIndex::new());
         index.scan(None, row.as_bytes());
-        assert!(Predicate::compile(&filter, None).expect("it compiles").matches_indexed(row.as_bytes(), &index));
+        assert!(CompiledFilter::compile(&filter, None).expect("it compiles").matches_indexed(row.as_bytes(), &index));
         assert_eq!(index.searches.get(), 0);
     }
 }

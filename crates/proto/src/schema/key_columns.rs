@@ -1,45 +1,46 @@
-//! Which rows are about the same thing: those with equal values in some columns.
+//! Conflation keys: the columns whose values identify rows that replace each other
+//! (docs/reference/protocol.md#conflation).
 
 use super::columns::Schema;
 use super::index::RowIndex;
 use super::json::push_string;
 
-/// Columns that tell what a row is about, such as the symbol of a price.
+/// The columns that form a conflation key, such as the symbol of a price update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct KeyColumns {
-    /// Each column's place in the schema, if there is one, and its name as canonical JSON.
+pub struct ConflationKey {
+    /// For each key column, its position in the schema (if any) and its name as canonical JSON.
     columns: Vec<(Option<usize>, Box<[u8]>)>,
 }
 
-impl KeyColumns {
-    /// The columns with these names.
+impl ConflationKey {
+    /// Resolves the key column `names` against the stream's schema.
     ///
     /// # Errors
-    /// What is wrong with the first name that the stream has no column for.
+    /// If the stream has a schema and one of the names is not a column of it.
     pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, String> {
         let column = |name: &String| {
-            let place = schema.and_then(|schema| schema.find(name));
-            if schema.is_some() && place.is_none() {
+            let position = schema.and_then(|schema| schema.find(name));
+            if schema.is_some() && position.is_none() {
                 return Err(format!("conflate: the stream has no column {name:?}"));
             }
             let mut text = Vec::new();
             push_string(&mut text, name);
-            Ok((place, text.into()))
+            Ok((position, text.into()))
         };
         Ok(Self { columns: names.iter().map(column).collect::<Result<_, _>>()? })
     }
 
-    /// Their names as canonical JSON.
+    /// Returns the key column names as canonical JSON.
     pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.columns.iter().map(|(_, name)| &**name)
     }
 
-    /// Appends the canonical text of the values in `row`, which `index` was scanned from: the same text for rows that are about
-    /// the same. An absent value is null.
+    /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
+    /// `index` must have been scanned from `row`.
     pub fn push(&self, row: &[u8], index: &RowIndex, out: &mut Vec<u8>) {
-        for (place, name) in &self.columns {
-            out.extend_from_slice(index.value(row, *place, name).unwrap_or(b"null"));
-            // No canonical text has a line break.
+        for (position, name) in &self.columns {
+            out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));
+            // Newline is a safe separator, because canonical JSON never contains one.
             out.push(b'\n');
         }
     }
@@ -53,12 +54,12 @@ mod tests {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let (mut index, mut out) = (RowIndex::new(), Vec::new());
         index.scan(schema, row.as_bytes());
-        KeyColumns::new(&names, schema).expect("columns").push(row.as_bytes(), &index, &mut out);
+        ConflationKey::new(&names, schema).expect("columns").push(row.as_bytes(), &index, &mut out);
         String::from_utf8(out).expect("text")
     }
 
     #[test]
-    fn values_are_found_by_place_or_by_name() {
+    fn values_are_found_by_position_or_name() {
         let document = serde_json::json!({"type": "object", "properties": {
             "s": {"type": "string"}, "n": {"type": ["integer", "null"]}}, "required": ["s"]});
         let schema = Schema::compile(&document, true).expect("a schema");
@@ -68,7 +69,7 @@ mod tests {
         }
         assert_eq!(key(&["n"], None, r#"{"s":"a"}"#), "null\n");
         assert_eq!(
-            KeyColumns::new(&["s".into(), "x\"".into()], Some(&schema)),
+            ConflationKey::new(&["s".into(), "x\"".into()], Some(&schema)),
             Err(r#"conflate: the stream has no column "x\"""#.to_owned())
         );
     }

@@ -1,36 +1,37 @@
-//! The control API takes no schema with a word it would ignore (wire.md section 12.5).
+//! Strict keyword checks for the control API, which rejects schema keywords that would be ignored
+//! (docs/reference/column-types.md#schema-keywords).
 
 use serde_json::{Map, Value};
 
-const EVERYWHERE: [&str; 3] = ["type", "title", "description"];
-const OBJECT: [&str; 3] = ["properties", "required", "additionalProperties"];
+const COMMON_KEYWORDS: [&str; 3] = ["type", "title", "description"];
+const OBJECT_KEYWORDS: [&str; 3] = ["properties", "required", "additionalProperties"];
 
-fn check(spec: &Map<String, Value>, more: &[&str]) -> Result<(), String> {
-    match spec.keys().find(|key| !EVERYWHERE.contains(&key.as_str()) && !more.contains(&key.as_str())) {
+fn check(spec: &Map<String, Value>, allowed: &[&str]) -> Result<(), String> {
+    match spec.keys().find(|key| !COMMON_KEYWORDS.contains(&key.as_str()) && !allowed.contains(&key.as_str())) {
         Some(key) => Err(format!("has the keyword \"{key}\", which would have no effect; remove it")),
         None => Ok(()),
     }
 }
 
-/// Checks the keywords of the root.
+/// Rejects unsupported keywords in the schema's root object.
 pub(super) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
-    check(document, &OBJECT)?;
+    check(document, &OBJECT_KEYWORDS)?;
     match document.get("additionalProperties") {
         None | Some(Value::Bool(false)) => Ok(()),
         Some(_) => Err("has \"additionalProperties\"; only false is true of it".to_owned()),
     }
 }
 
-/// Checks the keywords of a column, field, value or item of the type `word`.
-pub(super) fn check_element(spec: &Map<String, Value>, word: &str) -> Result<(), String> {
-    let more: &[&str] = match word {
-        "object" => &OBJECT,
+/// Rejects keywords that do not apply to a definition of type `type_name`.
+pub(super) fn check_element(spec: &Map<String, Value>, type_name: &str) -> Result<(), String> {
+    let allowed: &[&str] = match type_name {
+        "object" => &OBJECT_KEYWORDS,
         "array" => &["items"],
         "integer" | "number" => &["format"],
         "string" => &["format", "contentEncoding"],
         _ => &[],
     };
-    check(spec, more)?;
+    check(spec, allowed)?;
     if spec.get("properties").is_some_and(|properties| !properties.is_object()) {
         return Err("\"properties\" must be an object".to_owned());
     }

@@ -1,7 +1,5 @@
-//! Schemas, rows and filters (wire.md sections 6, 12 and 13): pure functions over bytes.
-//!
-//! A [`Schema`] is compiled once per stream. Rows are validated and turned into canonical text in one pass by
-//! the encoder; a [`Predicate`] works on that text and never parses a row again.
+//! Stream schemas: compilation from JSON Schema, column types and the canonical schema text
+//! (docs/reference/column-types.md).
 
 mod binary;
 mod columns;
@@ -23,16 +21,16 @@ pub mod strategies;
 mod tests;
 mod verbatim;
 
-pub use binary::Encoding;
-pub use columns::{Column, ColumnKind, Columns, Element, Schema};
-pub use compile::{MAX_CANONICAL_BYTES, MAX_NESTING, SchemaError};
-pub use dispatch::Dispatch;
-pub use encode::{Unfit, push_any, push_row};
-pub use explain::explain;
-pub use filter::{Filter, FilterError};
+pub use binary::BinaryEncoding;
+pub use columns::{Column, ColumnKind, ColumnSet, ElementType, Schema};
+pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError};
+pub use dispatch::FilterIndex;
+pub use encode::{RowEncodeError, push_canonical_row, push_canonical_value};
+pub use explain::explain_invalid_rows;
+pub use filter::{FilterError, RowFilter};
 pub use index::RowIndex;
-pub use key_columns::KeyColumns;
-pub use node::{Node, TapeNode, View, Wide, to_members};
-pub use predicate::Predicate;
-pub use sieve::{Sieve, Sifted};
-pub use verbatim::Verbatim;
+pub use key_columns::ConflationKey;
+pub use node::{BigInteger, JsonNode, JsonView, TapeNode, collect_members};
+pub use predicate::CompiledFilter;
+pub use sieve::{CandidateRows, RowValueIndex};
+pub use verbatim::CanonicalScanner;

@@ -1,102 +1,102 @@
-//! One view of a JSON value for both parsers: the tape of the fast one and the tree of the exact one, so that
-//! validation and encoding exist once.
+//! Common interface over simd-json's tape and the strict parser's tree, so that one encoder serves both parsers.
 
 use simd_json::StaticNode;
 
-use super::json::{Json, Members};
+use super::json::{JsonValue, ObjectBuilder};
 
-/// An integer beyond `i64`.
+/// A JSON integer outside the `i64` range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wide<'a> {
-    /// It fits an unsigned 64-bit integer.
+pub enum BigInteger<'a> {
+    /// An integer above `i64::MAX` that fits in a `u64`.
     Unsigned(u64),
-    /// Its canonical digits, with `-` in front if negative.
+    /// An integer as canonical decimal digits, with an optional `-`.
     Digits(&'a str),
 }
 
-/// What a value is.
+/// Borrowed view of one parsed JSON value, independent of the parser.
 #[derive(Debug)]
-pub enum View<'a, N: Node<'a>> {
-    /// `null`.
+pub enum JsonView<'a, N: JsonNode<'a>> {
+    /// JSON `null`.
     Null,
-    /// `true` or `false`.
+    /// JSON `true` or `false`.
     Bool(bool),
-    /// An integer within `i64`.
+    /// An integer that fits in an `i64`.
     Int(i64),
-    /// An integer beyond `i64`.
-    Wide(Wide<'a>),
-    /// A finite double.
+    /// An integer outside the `i64` range.
+    BigInt(BigInteger<'a>),
+    /// A finite 64-bit float.
     Float(f64),
-    /// A string.
+    /// A JSON string with its escapes decoded.
     String(&'a str),
-    /// An array.
+    /// A JSON array, as an iterator over its items.
     Array(N::Items),
-    /// An object; keys may repeat, and then the last value counts, at the place of the first.
+    /// A JSON object, as an iterator over its entries. Keys may repeat; the last value wins, at the key's first
+    /// position.
     Object(N::Entries),
 }
 
-impl<'a, N: Node<'a>> View<'a, N> {
-    /// The value as a tree of its own.
+impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
+    /// Copies the value into an owned JSON tree.
     #[must_use]
-    pub fn to_json(self) -> Json {
+    pub(crate) fn to_json(self) -> JsonValue {
         match self {
-            View::Null => Json::Null,
-            View::Bool(value) => Json::Bool(value),
-            View::Int(value) => Json::Int(value),
-            View::Wide(Wide::Unsigned(value)) => Json::Wide(value.to_string()),
-            View::Wide(Wide::Digits(digits)) => Json::Wide(digits.to_owned()),
-            View::Float(value) => Json::Float(value),
-            View::String(text) => Json::String(text.to_owned()),
-            View::Array(items) => Json::Array(items.map(|item| item.view().to_json()).collect()),
-            View::Object(entries) => Json::Object(to_members::<N>(entries)),
+            JsonView::Null => JsonValue::Null,
+            JsonView::Bool(value) => JsonValue::Bool(value),
+            JsonView::Int(value) => JsonValue::Int(value),
+            JsonView::BigInt(BigInteger::Unsigned(value)) => JsonValue::BigInt(value.to_string()),
+            JsonView::BigInt(BigInteger::Digits(digits)) => JsonValue::BigInt(digits.to_owned()),
+            JsonView::Float(value) => JsonValue::Float(value),
+            JsonView::String(text) => JsonValue::String(text.to_owned()),
+            JsonView::Array(items) => JsonValue::Array(items.map(|item| item.view().to_json()).collect()),
+            JsonView::Object(entries) => JsonValue::Object(collect_members::<N>(entries)),
         }
     }
 }
 
-/// The members of an object, each key once.
-pub fn to_members<'a, N: Node<'a>>(entries: N::Entries) -> Vec<(String, Json)> {
-    let mut members = Members::default();
+/// Collects the entries of a JSON object into owned members with unique keys.
+pub fn collect_members<'a, N: JsonNode<'a>>(entries: N::Entries) -> Vec<(String, JsonValue)> {
+    let mut members = ObjectBuilder::default();
     for (key, value) in entries {
-        members.put(key.to_owned(), value.view().to_json());
+        members.insert(key.to_owned(), value.view().to_json());
     }
     members.into_vec()
 }
 
-/// A value of a parsed document.
-pub trait Node<'a>: Copy + Sized {
-    /// The items of an array.
+/// Handle to a value in a parsed JSON document.
+pub trait JsonNode<'a>: Copy + Sized {
+    /// Iterator over the items of an array.
     type Items: Iterator<Item = Self> + Clone;
-    /// The entries of an object.
+    /// Iterator over the key-value pairs of an object.
     type Entries: ExactSizeIterator<Item = (&'a str, Self)> + Clone;
 
-    /// Looks at the value.
-    fn view(self) -> View<'a, Self>;
+    /// Returns the value's type and contents.
+    fn view(self) -> JsonView<'a, Self>;
 }
 
-impl<'a> Node<'a> for &'a Json {
-    type Items = std::slice::Iter<'a, Json>;
-    type Entries = JsonEntries<'a>;
+impl<'a> JsonNode<'a> for &'a JsonValue {
+    type Items = std::slice::Iter<'a, JsonValue>;
+    type Entries = TreeEntries<'a>;
 
-    fn view(self) -> View<'a, Self> {
+    fn view(self) -> JsonView<'a, Self> {
         match self {
-            Json::Null => View::Null,
-            Json::Bool(value) => View::Bool(*value),
-            Json::Int(value) => View::Int(*value),
-            Json::Wide(digits) => View::Wide(Wide::Digits(digits)),
-            Json::Float(value) => View::Float(*value),
-            Json::String(text) => View::String(text),
-            Json::Array(items) => View::Array(items.iter()),
-            Json::Object(entries) => View::Object(JsonEntries(entries.iter())),
+            JsonValue::Null => JsonView::Null,
+            JsonValue::Bool(value) => JsonView::Bool(*value),
+            JsonValue::Int(value) => JsonView::Int(*value),
+            JsonValue::BigInt(digits) => JsonView::BigInt(BigInteger::Digits(digits)),
+            JsonValue::Float(value) => JsonView::Float(*value),
+            JsonValue::String(text) => JsonView::String(text),
+            JsonValue::Array(items) => JsonView::Array(items.iter()),
+            JsonValue::Object(entries) => JsonView::Object(TreeEntries(entries.iter())),
         }
     }
 }
 
-/// The entries of an object in a tree.
+/// Iterator over the entries of an object in the strict parser's tree.
 #[derive(Debug, Clone)]
-pub struct JsonEntries<'a>(std::slice::Iter<'a, (String, Json)>);
+pub struct TreeEntries<'a>(std::slice::Iter<'a, (String, JsonValue)>);
 
-impl<'a> Iterator for JsonEntries<'a> {
-    type Item = (&'a str, &'a Json);
+impl<'a> Iterator for TreeEntries<'a> {
+    type Item = (&'a str, &'a JsonValue);
 
     fn next(&mut self) -> Option<Self::Item> {
         self.0.next().map(|(key, value)| (key.as_str(), value))
@@ -107,25 +107,25 @@ impl<'a> Iterator for JsonEntries<'a> {
     }
 }
 
-impl ExactSizeIterator for JsonEntries<'_> {}
+impl ExactSizeIterator for TreeEntries<'_> {}
 
-/// A value on the tape of simd-json: its nodes lie in document order, a container before its content.
+/// A value on a simd-json tape. Tape nodes are in document order, with each container before its contents.
 #[derive(Debug, Clone, Copy)]
 pub struct TapeNode<'a> {
-    /// The value's node and everything behind it.
+    /// The tape from this value's first node to the end.
     rest: &'a [simd_json::Node<'a>],
 }
 
 impl<'a> TapeNode<'a> {
-    /// The document's root, if the tape is not empty.
+    /// Returns the document's root value, or `None` if the tape is empty.
     #[must_use]
-    pub fn root(tape: &'a simd_json::Tape<'a>) -> Option<Self> {
+    pub(crate) fn root(tape: &'a simd_json::Tape<'a>) -> Option<Self> {
         if tape.0.is_empty() { None } else { Some(TapeNode { rest: &tape.0 }) }
     }
 
-    /// How many nodes the value takes.
+    /// Returns the number of tape nodes that the value occupies.
     #[inline]
-    fn span(self) -> usize {
+    fn node_count(self) -> usize {
         match self.rest[0] {
             simd_json::Node::Object { count, .. } | simd_json::Node::Array { count, .. } => 1 + count,
             simd_json::Node::String(_) | simd_json::Node::Static(_) => 1,
@@ -133,33 +133,35 @@ impl<'a> TapeNode<'a> {
     }
 }
 
-impl<'a> Node<'a> for TapeNode<'a> {
+impl<'a> JsonNode<'a> for TapeNode<'a> {
     type Items = TapeItems<'a>;
     type Entries = TapeEntries<'a>;
 
     #[inline]
-    fn view(self) -> View<'a, Self> {
+    fn view(self) -> JsonView<'a, Self> {
         match self.rest[0] {
-            simd_json::Node::Static(StaticNode::Null) => View::Null,
-            simd_json::Node::Static(StaticNode::Bool(value)) => View::Bool(value),
-            simd_json::Node::Static(StaticNode::I64(value)) => View::Int(value),
+            simd_json::Node::Static(StaticNode::Null) => JsonView::Null,
+            simd_json::Node::Static(StaticNode::Bool(value)) => JsonView::Bool(value),
+            simd_json::Node::Static(StaticNode::I64(value)) => JsonView::Int(value),
             simd_json::Node::Static(StaticNode::U64(value)) => match i64::try_from(value) {
-                Ok(value) => View::Int(value),
-                Err(_) => View::Wide(Wide::Unsigned(value)),
+                Ok(value) => JsonView::Int(value),
+                Err(_) => JsonView::BigInt(BigInteger::Unsigned(value)),
             },
-            simd_json::Node::Static(StaticNode::F64(value)) => View::Float(value),
-            simd_json::Node::String(text) => View::String(text),
-            simd_json::Node::Array { len, .. } => View::Array(TapeItems { rest: &self.rest[1..], left: len }),
-            simd_json::Node::Object { len, .. } => View::Object(TapeEntries { rest: &self.rest[1..], left: len }),
+            simd_json::Node::Static(StaticNode::F64(value)) => JsonView::Float(value),
+            simd_json::Node::String(text) => JsonView::String(text),
+            simd_json::Node::Array { len, .. } => JsonView::Array(TapeItems { rest: &self.rest[1..], remaining: len }),
+            simd_json::Node::Object { len, .. } => {
+                JsonView::Object(TapeEntries { rest: &self.rest[1..], remaining: len })
+            }
         }
     }
 }
 
-/// The items of an array on the tape.
+/// Iterator over the items of an array on a simd-json tape.
 #[derive(Debug, Clone)]
 pub struct TapeItems<'a> {
     rest: &'a [simd_json::Node<'a>],
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a> Iterator for TapeItems<'a> {
@@ -167,18 +169,18 @@ impl<'a> Iterator for TapeItems<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         let item = TapeNode { rest: self.rest };
-        self.rest = &self.rest[item.span()..];
+        self.rest = &self.rest[item.node_count()..];
         Some(item)
     }
 }
 
-/// The entries of an object on the tape.
+/// Iterator over the entries of an object on a simd-json tape.
 #[derive(Debug, Clone)]
 pub struct TapeEntries<'a> {
     rest: &'a [simd_json::Node<'a>],
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a> Iterator for TapeEntries<'a> {
@@ -186,16 +188,16 @@ impl<'a> Iterator for TapeEntries<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         let simd_json::Node::String(key) = self.rest[0] else { return None };
         let value = TapeNode { rest: &self.rest[1..] };
-        self.rest = &self.rest[1 + value.span()..];
+        self.rest = &self.rest[1 + value.node_count()..];
         Some((key, value))
     }
 
     #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        (self.remaining, Some(self.remaining))
     }
 }
 

@@ -1,83 +1,89 @@
-//! Matching rows against a filter (wire.md section 6.2), on their canonical text.
+//! Evaluates `where=` filters directly on canonical row JSON (docs/reference/protocol.md#filters).
 //!
-//! A canonical value has one text per meaning, apart from numbers: 1 may be written `1`, `1.0` or `true`. So a
-//! filter's value becomes the few texts that are equal to it, and matching is comparing bytes. Numbers stay
-//! mathematically exact: a text is only added for a double that equals the filter's number without rounding.
+//! Each value has one canonical text, except numbers: 1 equals `1`, `1.0` and `true`. A filter value is compiled to the
+//! set of texts equal to it, so matching is a byte comparison. Numeric equality is exact: a float text is included only
+//! if it equals the filter's number without rounding.
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::binary::Encoding;
+use super::binary::BinaryEncoding;
 use super::columns::{Column, ColumnKind, Schema};
-use super::filter::{Filter, FilterError};
-use super::index::{self, Member, RowIndex};
-use super::json::{Json, push_f64, push_string};
+use super::filter::{FilterError, RowFilter};
+use super::index::{self, RawMember, RowIndex};
+use super::json::{JsonValue, push_f64, push_string};
 
-/// Terms of a filter: more than fit the 8 KiB that the Python server takes for a target.
+/// Maximum number of terms in a filter. More than fit in the Python server's 8 KiB request target.
 const MAX_TERMS: usize = 2_048;
 
-/// Up to so many terms are each searched for among the keys of a row. Of more, each key of the row is looked up among the terms:
-/// `null` holds for every key that a row does not have, so that the work would otherwise grow with the filter and not with the row.
-const FEW_TERMS: usize = 8;
+/// Filters with up to this many terms look up each term in the row. Larger filters look up each key of the row among
+/// the terms: `null` matches every absent column, so the cost would otherwise grow with the filter rather than the row.
+const LINEAR_SEARCH_MAX_TERMS: usize = 8;
 
-/// Doubles from here on do not fit 128 bits. Writing out all digits of one takes up to 45 µs, so a filter may have only some.
-const HUGE: f64 = 1e38;
+/// Floats of at least this magnitude may overflow an `i128`. Printing all their digits takes up to 45 µs, so their
+/// number per filter is limited.
+const HUGE_NUMBER_THRESHOLD: f64 = 1e38;
 const MAX_HUGE_NUMBERS: usize = 64;
 
-/// About what one text of a filter takes besides its bytes, which are there five times: in its term, in a [`Dispatch`](super::Dispatch)
-/// with a list of its own, in two keys, and as it was requested.
-const TEXT_BYTES: usize = 160;
+/// Estimated memory overhead per filter value. The value's text is additionally stored five times: in its term, in the
+/// filter index, in two keys and in the request.
+const VALUE_OVERHEAD_BYTES: usize = 160;
 
-/// A compiled filter.
+/// A `where=` filter compiled against a stream's schema, ready to match canonical JSON rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Predicate {
-    terms: Vec<Term>,
-    /// The places of the terms by their names, if they are more than [`FEW_TERMS`].
+pub struct CompiledFilter {
+    terms: Vec<FilterTerm>,
+    /// Maps column names to positions in `terms`. Empty unless there are more than [`LINEAR_SEARCH_MAX_TERMS`] terms.
     by_name: HashMap<Box<[u8]>, usize>,
-    /// How many of the terms fail for a row without their column.
-    required: usize,
+    /// Number of terms that do not match an absent column.
+    required_terms: usize,
     key: String,
 }
 
-/// What a filter asks of one column.
+/// A filter's condition on one column: the value must be in a given set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Term {
-    /// The column's name as canonical JSON.
+pub(super) struct FilterTerm {
+    /// Column name as a canonical JSON string, with quotes.
     pub(super) name: Box<[u8]>,
-    /// Its place in the schema.
-    pub(super) place: Option<usize>,
-    /// The canonical texts that match, sorted.
+    /// Position of the column in the schema; `None` without a schema.
+    pub(super) position: Option<usize>,
+    /// Canonical JSON texts of the accepted values, sorted.
     pub(super) texts: Vec<Box<[u8]>>,
-    /// Whether null, and with it an absent column, matches.
-    pub(super) null: bool,
+    /// Whether a null or absent value matches.
+    pub(super) matches_null: bool,
 }
 
-impl Term {
-    /// Has a term that was compiled without a schema match bytes as a log with the schema `then` has them: digits are small there.
-    fn spell_as_stored(&mut self, then: &Schema) {
-        let is_it = |column: &&Column| quoted(&column.name) == self.name;
-        if let Some(&Column { kind: ColumnKind::Binary { encoding, .. }, .. }) = then.columns().iter().find(is_it) {
-            self.texts = self.texts.iter().filter_map(|text| rewritten(text, encoding, encoding)).collect();
+impl FilterTerm {
+    /// Rewrites a term compiled without a schema to the canonical encoding (such as lower-case hex) of a binary column
+    /// in `old_schema`.
+    fn canonicalize_binary_values(&mut self, old_schema: &Schema) {
+        let is_same_column = |column: &&Column| quoted(&column.name) == self.name;
+        if let Some(&Column { kind: ColumnKind::Binary { encoding, .. }, .. }) =
+            old_schema.columns().iter().find(is_same_column)
+        {
+            self.texts = self.texts.iter().filter_map(|text| transcode(text, encoding, encoding)).collect();
             self.texts.sort_unstable();
         }
     }
 }
 
-/// A string as a canonical row has it.
+/// Encodes `text` as a canonical JSON string.
 fn quoted(text: &str) -> Box<[u8]> {
     let mut quoted = Vec::new();
     push_string(&mut quoted, text);
     quoted.into()
 }
 
-impl Predicate {
-    /// One that takes up to so much [memory](Predicate::memory_bytes) is never refused for that: a connection may have as much for other things.
-    pub const SMALL_BYTES: usize = 48 << 10;
+impl CompiledFilter {
+    /// A filter that needs at most this much [memory](Self::memory_bytes) is never rejected for lack of memory; it is
+    /// comparable to a connection's other overhead.
+    pub const ALWAYS_ADMITTED_BYTES: usize = 48 << 10;
 
-    /// Compiles a filter for a stream.
+    /// Compiles a filter against a stream's schema; `None` for a stream without a schema.
     ///
     /// # Errors
-    /// [`FilterError::TooMany`], then [`FilterError::Column`] in the order of wire.md section 6.1.
-    pub fn compile(filter: &Filter, schema: Option<&Schema>) -> Result<Predicate, FilterError> {
+    /// [`FilterError::TooMany`] if a limit is exceeded, otherwise [`FilterError::Column`] for the first invalid term
+    /// (docs/reference/protocol.md#filters).
+    pub fn compile(filter: &RowFilter, schema: Option<&Schema>) -> Result<CompiledFilter, FilterError> {
         let values = filter.terms.iter().flat_map(|(_, value)| members(value));
         if values.filter(|value| is_huge(value)).count() > MAX_HUGE_NUMBERS {
             return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers of over 38 digits"));
@@ -87,125 +93,127 @@ impl Predicate {
         }
         for (column, value) in &filter.terms {
             check_shape(value, schema.is_none_or(|schema| schema.find(column).is_some()))
-                .map_err(|why| FilterError::Column { column: column.clone(), why })?;
+                .map_err(|reason| FilterError::Column { column: column.clone(), reason })?;
         }
         let mut terms = Vec::with_capacity(filter.terms.len());
         for (column, value) in &filter.terms {
-            let place = schema.and_then(|schema| schema.find(column));
-            let kind = schema.zip(place).map(|(schema, place)| &schema.columns()[place].kind);
-            let term = Term::compile(column, place, kind, value)
-                .map_err(|why| FilterError::Column { column: column.clone(), why })?;
+            let position = schema.and_then(|schema| schema.find(column));
+            let kind = schema.zip(position).map(|(schema, position)| &schema.columns()[position].kind);
+            let term = FilterTerm::compile(column, position, kind, value)
+                .map_err(|reason| FilterError::Column { column: column.clone(), reason })?;
             terms.push(term);
         }
-        Ok(Predicate::of(terms))
+        Ok(CompiledFilter::from_terms(terms))
     }
 
-    fn of(terms: Vec<Term>) -> Predicate {
-        let named = if terms.len() > FEW_TERMS { terms.as_slice() } else { &[] };
-        Predicate {
+    fn from_terms(terms: Vec<FilterTerm>) -> CompiledFilter {
+        let named = if terms.len() > LINEAR_SEARCH_MAX_TERMS { terms.as_slice() } else { &[] };
+        CompiledFilter {
             by_name: named.iter().enumerate().map(|(at, term)| (term.name.clone(), at)).collect(),
-            required: terms.iter().filter(|term| !term.null).count(),
+            required_terms: terms.iter().filter(|term| !term.matches_null).count(),
             key: key(&terms),
             terms,
         }
     }
 
-    /// What every row matches.
+    /// Returns a filter that matches every row.
     #[must_use]
-    pub fn everything() -> Predicate {
-        Predicate::of(Vec::new())
+    pub fn match_all() -> CompiledFilter {
+        CompiledFilter::from_terms(Vec::new())
     }
 
-    /// The same filter for the rows of a log from before a migration, with the schema `then`; it was compiled with `now`. A
-    /// column keeps its type, but its bytes may have been written in another way, and its name in another case.
+    /// Adapts a filter compiled with `current_schema` to the rows of a pre-migration log with `old_schema`.
+    ///
+    /// A migration preserves a column's type, but may change its binary encoding and the case of its name.
     #[must_use]
-    pub fn for_earlier_log(&self, now: &Schema, then: &Schema) -> Predicate {
+    pub fn for_earlier_log(&self, current_schema: &Schema, old_schema: &Schema) -> CompiledFilter {
         let mut terms = self.terms.clone();
         for term in &mut terms {
-            let Some(column) = term.place.map(|place| &now.columns()[place]) else {
-                term.spell_as_stored(then);
+            let Some(column) = term.position.map(|position| &current_schema.columns()[position]) else {
+                term.canonicalize_binary_values(old_schema);
                 continue;
             };
-            let is_it = |before: &Column| before.name.eq_ignore_ascii_case(&column.name);
-            term.place = then.columns().iter().position(is_it).filter(|_| !then.is_any_object());
-            if let Some(place) = term.place {
-                term.name = quoted(&then.columns()[place].name);
+            let is_same_column = |old: &Column| old.name.eq_ignore_ascii_case(&column.name);
+            term.position =
+                old_schema.columns().iter().position(is_same_column).filter(|_| !old_schema.is_any_object());
+            if let Some(position) = term.position {
+                term.name = quoted(&old_schema.columns()[position].name);
             }
             let ColumnKind::Binary { encoding, .. } = column.kind else { continue };
-            match term.place.map(|place| &then.columns()[place].kind) {
-                Some(ColumnKind::Binary { encoding: before, .. }) => {
-                    term.texts = term.texts.iter().filter_map(|text| rewritten(text, encoding, *before)).collect();
+            match term.position.map(|position| &old_schema.columns()[position].kind) {
+                Some(ColumnKind::Binary { encoding: old, .. }) => {
+                    term.texts = term.texts.iter().filter_map(|text| transcode(text, encoding, *old)).collect();
                 }
-                // Without a schema digits stayed as they were sent.
-                None if encoding == Encoding::Base16 => {
-                    let capitals = term.texts.iter().filter(|text| text.starts_with(b"\""));
-                    let capitals: Vec<Box<[u8]>> = capitals.map(|text| text.to_ascii_uppercase().into()).collect();
-                    term.texts.extend(capitals);
+                // The old log had no such typed column, so hex digits were stored in the case they were published in.
+                None if encoding == BinaryEncoding::Base16 => {
+                    let uppercase = term.texts.iter().filter(|text| text.starts_with(b"\""));
+                    let uppercase: Vec<Box<[u8]>> = uppercase.map(|text| text.to_ascii_uppercase().into()).collect();
+                    term.texts.extend(uppercase);
                 }
                 _ => {}
             }
             term.texts.sort_unstable();
         }
-        Predicate::of(terms)
+        CompiledFilter::from_terms(terms)
     }
 
-    /// A text that two filters of one stream share exactly if they match the same rows by construction; it is
-    /// the same for reordered terms and members and for other forms of a number.
+    /// Returns a normalized key for deduplicating the filters of one stream. Term order, value order and number
+    /// spelling do not affect the key.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// About the memory that a subscriber with this filter takes for it, in bytes.
+    /// Estimates the memory in bytes that one subscriber needs for this filter.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let names = self.by_name.keys().map(|name| name.len() + size_of::<(Box<[u8]>, usize)>());
-        let texts = self.terms.iter().map(|term| (term.texts.len() + 1) * TEXT_BYTES);
+        let texts = self.terms.iter().map(|term| (term.texts.len() + 1) * VALUE_OVERHEAD_BYTES);
         names.chain(texts).sum::<usize>() + 5 * self.key.len()
     }
 
-    pub(super) fn terms(&self) -> &[Term] {
+    pub(super) fn terms(&self) -> &[FilterTerm] {
         &self.terms
     }
 
-    /// Whether a canonical row matches. It is read only as far as it takes to know.
+    /// Returns whether a canonical JSON row matches. Stops scanning the row as soon as the result is known.
     #[must_use]
     pub fn matches(&self, row: &[u8]) -> bool {
         self.matches_members(index::members(row))
     }
 
-    /// Whether the canonical row that `index` was scanned from matches; `index` must have been scanned with the
-    /// schema the predicate was compiled with.
+    /// Returns whether a canonical JSON row matches, using a prebuilt row index. `index` must have been scanned from
+    /// `row` with the schema that the filter was compiled against.
     #[inline]
     #[must_use]
     pub fn matches_indexed(&self, row: &[u8], index: &RowIndex) -> bool {
-        if self.terms.len() > FEW_TERMS
+        if self.terms.len() > LINEAR_SEARCH_MAX_TERMS
             && let Some(members) = index.members(row)
         {
             return self.matches_members(members);
         }
-        self.terms.iter().all(|term| term.matches(index.value(row, term.place, &term.name)))
+        self.terms.iter().all(|term| term.matches(index.value(row, term.position, &term.name)))
     }
 
-    /// Goes by the keys of a row, which has none of them twice.
-    fn matches_members<'r>(&self, mut members: impl Iterator<Item = Member<'r>>) -> bool {
-        let (mut unseen, mut required) = (self.terms.len(), self.required);
-        while unseen > 0
+    /// Evaluates the filter by iterating over a row's members. The row's keys must be unique.
+    fn matches_members<'r>(&self, mut members: impl Iterator<Item = RawMember<'r>>) -> bool {
+        let (mut remaining_terms, mut required) = (self.terms.len(), self.required_terms);
+        while remaining_terms > 0
             && let Some((name, value)) = members.next()
         {
             let Some(term) = self.term(name) else { continue };
             if !term.matches(Some(value)) {
                 return false;
             }
-            unseen -= 1;
-            required = required.saturating_sub(usize::from(!term.null));
+            remaining_terms -= 1;
+            required = required.saturating_sub(usize::from(!term.matches_null));
         }
         required == 0
     }
 
     #[inline]
-    fn term(&self, name: &[u8]) -> Option<&Term> {
-        if self.terms.len() > FEW_TERMS {
+    fn term(&self, name: &[u8]) -> Option<&FilterTerm> {
+        if self.terms.len() > LINEAR_SEARCH_MAX_TERMS {
             self.by_name.get(name).map(|at| &self.terms[*at])
         } else {
             self.terms.iter().find(|term| *term.name == *name)
@@ -213,55 +221,57 @@ impl Predicate {
     }
 }
 
-/// The canonical text of bytes.
-fn quoted_bytes(bytes: &[u8], encoding: Encoding) -> Box<[u8]> {
+/// Encodes `bytes` as a canonical JSON string.
+fn quoted_bytes(bytes: &[u8], encoding: BinaryEncoding) -> Box<[u8]> {
     let mut quoted = vec![b'"'];
     encoding.encode(bytes, &mut quoted);
     quoted.push(b'"');
     quoted.into()
 }
 
-/// The canonical text of the same bytes in another encoding; `None` for a text that is not one of bytes.
-fn rewritten(text: &[u8], from: Encoding, to: Encoding) -> Option<Box<[u8]>> {
+/// Converts a quoted binary value from one text encoding to another. Returns `None` if `text` does not decode.
+fn transcode(text: &[u8], from: BinaryEncoding, to: BinaryEncoding) -> Option<Box<[u8]>> {
     let mut bytes = Vec::new();
     from.decode(str::from_utf8(text.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok()?, &mut bytes)?;
     Some(quoted_bytes(&bytes, to))
 }
 
-/// The values that a term compares with.
-fn members(value: &Json) -> &[Json] {
-    if let Json::Array(items) = value { items } else { std::slice::from_ref(value) }
+/// Returns the values of a filter term: the items of an array, or the single value.
+fn members(value: &JsonValue) -> &[JsonValue] {
+    if let JsonValue::Array(items) = value { items } else { std::slice::from_ref(value) }
 }
 
-fn is_huge(value: &Json) -> bool {
+fn is_huge(value: &JsonValue) -> bool {
     match value {
-        Json::Float(value) => value.abs() >= HUGE,
-        Json::Wide(digits) => digits.parse::<i128>().is_err(),
+        JsonValue::Float(value) => value.abs() >= HUGE_NUMBER_THRESHOLD,
+        JsonValue::BigInt(digits) => digits.parse::<i128>().is_err(),
         _ => false,
     }
 }
 
-fn check_shape(value: &Json, declared: bool) -> Result<(), &'static str> {
+fn check_shape(value: &JsonValue, declared: bool) -> Result<(), &'static str> {
     if !declared {
         return Err("the stream has no such column");
     }
     match value {
-        Json::Object(_) => Err("takes a scalar or an array of them, no object"),
-        Json::Array(items) if items.is_empty() => Err("an empty array matches nothing; name at least one value"),
-        Json::Array(items) if items.iter().any(|item| matches!(item, Json::Array(_) | Json::Object(_))) => {
+        JsonValue::Object(_) => Err("takes a scalar or an array of them, no object"),
+        JsonValue::Array(items) if items.is_empty() => Err("an empty array matches nothing; name at least one value"),
+        JsonValue::Array(items)
+            if items.iter().any(|item| matches!(item, JsonValue::Array(_) | JsonValue::Object(_))) =>
+        {
             Err("an array may hold only null, booleans, numbers and strings")
         }
         _ => Ok(()),
     }
 }
 
-impl Term {
+impl FilterTerm {
     fn compile(
         column: &str,
-        place: Option<usize>,
+        position: Option<usize>,
         kind: Option<&ColumnKind>,
-        value: &Json,
-    ) -> Result<Term, &'static str> {
+        value: &JsonValue,
+    ) -> Result<FilterTerm, &'static str> {
         if kind.is_some_and(ColumnKind::is_nested) {
             return Err("structs, lists and maps cannot be compared");
         }
@@ -269,39 +279,39 @@ impl Term {
         let mut null = false;
         for value in members(value) {
             match (kind, value) {
-                (_, Json::Null) => null = true,
-                (Some(ColumnKind::Binary { encoding, .. }), Json::String(text)) => {
+                (_, JsonValue::Null) => null = true,
+                (Some(ColumnKind::Binary { encoding, .. }), JsonValue::String(text)) => {
                     let mut bytes = Vec::new();
                     encoding.decode(text, &mut bytes).ok_or("the text does not decode as the column's bytes")?;
                     texts.insert(quoted_bytes(&bytes, *encoding));
                 }
-                (_, Json::String(text)) => {
+                (_, JsonValue::String(text)) => {
                     texts.insert(quoted(text));
                 }
                 (_, value) => texts.extend(number_texts(value)),
             }
         }
-        Ok(Term { name: quoted(column), place, texts: texts.into_iter().collect(), null })
+        Ok(FilterTerm { name: quoted(column), position, texts: texts.into_iter().collect(), matches_null: null })
     }
 
     #[inline]
     fn matches(&self, value: Option<&[u8]>) -> bool {
         match value {
-            None | Some(b"null") => self.null,
+            None | Some(b"null") => self.matches_null,
             Some(value) if self.texts.len() <= 8 => self.texts.iter().any(|text| **text == *value),
             Some(value) => self.texts.binary_search_by(|text| (**text).cmp(value)).is_ok(),
         }
     }
 }
 
-/// Every canonical text of a value that equals a number or boolean; none for anything else.
-fn number_texts(value: &Json) -> Vec<Box<[u8]>> {
+/// Returns all canonical JSON texts that are numerically equal to a number or boolean; empty for other types.
+fn number_texts(value: &JsonValue) -> Vec<Box<[u8]>> {
     let (integer, double) = match value {
-        Json::Bool(value) => (Some(i64::from(*value).to_string()), Some(f64::from(*value))),
-        Json::Int(value) => (Some(value.to_string()), exact_double(&value.to_string())),
-        Json::Wide(digits) => (Some(digits.clone()), exact_double(digits)),
-        Json::Float(value) if value.fract() == 0.0 => (Some(all_digits(*value)), Some(*value)),
-        Json::Float(value) => (None, Some(*value)),
+        JsonValue::Bool(value) => (Some(i64::from(*value).to_string()), Some(f64::from(*value))),
+        JsonValue::Int(value) => (Some(value.to_string()), exact_double(&value.to_string())),
+        JsonValue::BigInt(digits) => (Some(digits.clone()), exact_double(digits)),
+        JsonValue::Float(value) if value.fract() == 0.0 => (Some(integer_digits(*value)), Some(*value)),
+        JsonValue::Float(value) => (None, Some(*value)),
         _ => return Vec::new(),
     };
     let mut texts = Vec::new();
@@ -321,26 +331,26 @@ fn number_texts(value: &Json) -> Vec<Box<[u8]>> {
     texts
 }
 
-/// The integer that an integral double is, never rounded.
-fn all_digits(double: f64) -> String {
-    if double.abs() < HUGE { (double as i128).to_string() } else { format!("{double:.0}") }
+/// Prints an integral float as an exact decimal integer.
+fn integer_digits(double: f64) -> String {
+    if double.abs() < HUGE_NUMBER_THRESHOLD { (double as i128).to_string() } else { format!("{double:.0}") }
 }
 
-/// The double that equals an integer exactly, if there is one.
+/// Converts a decimal integer to a float, if the float represents it exactly.
 fn exact_double(digits: &str) -> Option<f64> {
     let double = digits.parse::<f64>().ok().filter(|double| double.is_finite())?;
-    if all_digits(double) == digits { Some(double) } else { None }
+    if integer_digits(double) == digits { Some(double) } else { None }
 }
 
-/// The canonical text of a compiled filter.
-fn key(terms: &[Term]) -> String {
-    let mut terms: Vec<&Term> = terms.iter().collect();
+/// Builds the normalized key of a filter from its terms.
+fn key(terms: &[FilterTerm]) -> String {
+    let mut terms: Vec<&FilterTerm> = terms.iter().collect();
     terms.sort_by(|one, other| one.name.cmp(&other.name));
     let mut key = String::from("{");
     for term in terms {
         key.push_str(&String::from_utf8_lossy(&term.name));
         key.push('=');
-        if term.null {
+        if term.matches_null {
             key.push_str("null,");
         }
         for text in &term.texts {

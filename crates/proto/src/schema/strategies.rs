@@ -1,14 +1,14 @@
-//! Random schemas, rows and filters for the property tests.
+//! Proptest strategies that generate schemas, rows and JSON values.
 
 use proptest::prelude::*;
 
 use crate::schema::Schema;
-use crate::schema::json::Json;
+use crate::schema::json::JsonValue;
 
-/// The names that columns, fields and keys have.
+/// Names used for generated columns, struct fields and map keys.
 const NAMES: [&str; 6] = ["a", "b", "cc", "\u{e9}", "q\"", ""];
 
-/// A schema document's spec of one value, and whether it takes null.
+/// Generates the JSON Schema definition of one value, nullable or not.
 fn spec() -> impl Strategy<Value = String> {
     let scalar = prop_oneof![
         Just(("boolean", "")),
@@ -20,7 +20,7 @@ fn spec() -> impl Strategy<Value = String> {
         Just(("string", ",\"contentEncoding\":\"base16\"")),
         Just(("string", ",\"contentEncoding\":\"base64\",\"format\":\"bytes2\"")),
     ];
-    let leaf = (scalar, any::<bool>()).prop_map(|((word, more), nullable)| typed(word, more, nullable));
+    let leaf = (scalar, any::<bool>()).prop_map(|((type_name, more), nullable)| typed(type_name, more, nullable));
     leaf.prop_recursive(3, 12, 3, |inner| {
         prop_oneof![
             (inner.clone(), any::<bool>()).prop_map(|(items, nullable)| typed(
@@ -42,18 +42,18 @@ fn spec() -> impl Strategy<Value = String> {
     })
 }
 
-fn typed(word: &str, more: &str, nullable: bool) -> String {
+fn typed(type_name: &str, more: &str, nullable: bool) -> String {
     if nullable {
-        format!("{{\"type\":[\"{word}\",\"null\"]{more}}}")
+        format!("{{\"type\":[\"{type_name}\",\"null\"]{more}}}")
     } else {
-        format!("{{\"type\":\"{word}\"{more}}}")
+        format!("{{\"type\":\"{type_name}\"{more}}}")
     }
 }
 
-/// `"properties":{…},"required":[…]`.
+/// Generates the fragment `"properties":{…},"required":[…]`.
 fn properties(inner: impl Strategy<Value = String>) -> impl Strategy<Value = String> {
     (proptest::sample::subsequence(&NAMES[..], 1..4), proptest::collection::vec(inner, 4)).prop_map(|(names, specs)| {
-        let quoted: Vec<String> = names.iter().map(|name| Json::String((*name).to_owned()).to_text()).collect();
+        let quoted: Vec<String> = names.iter().map(|name| JsonValue::String((*name).to_owned()).to_text()).collect();
         let members: Vec<String> = quoted.iter().zip(&specs).map(|(name, spec)| format!("{name}:{spec}")).collect();
         let required: Vec<&str> = quoted
             .iter()
@@ -65,13 +65,13 @@ fn properties(inner: impl Strategy<Value = String>) -> impl Strategy<Value = Str
     })
 }
 
-/// A compiled schema.
-pub fn schema() -> impl Strategy<Value = Schema> {
+/// Generates a compiled schema with up to three columns, possibly nested.
+pub fn arb_schema() -> impl Strategy<Value = Schema> {
     properties(spec()).prop_map(|members| Schema::compile_text(&format!("{{{members}}}"), false).unwrap())
 }
 
-/// Null, booleans and numbers at the limits, some of them in several forms.
-pub const LIMITS: [&str; 31] = [
+/// JSON literals at type boundaries: null, booleans and extreme numbers, some in several spellings.
+pub const BOUNDARY_SCALARS: [&str; 31] = [
     "null",
     "true",
     "false",
@@ -105,17 +105,17 @@ pub const LIMITS: [&str; 31] = [
     "100000000000000000000000",
 ];
 
-/// Scalars around every limit.
-pub fn scalar() -> impl Strategy<Value = String> {
+/// Generates JSON scalars, biased towards type boundaries.
+pub fn arb_scalar() -> impl Strategy<Value = String> {
     prop_oneof![
-        3 => proptest::sample::select(&LIMITS[..]).prop_map(str::to_owned),
+        3 => proptest::sample::select(&BOUNDARY_SCALARS[..]).prop_map(str::to_owned),
         2 => string(),
         1 => any::<f64>().prop_filter("finite", |value| value.is_finite()).prop_map(|value| format!("{value:?}")),
         1 => any::<i64>().prop_map(|value| value.to_string()),
     ]
 }
 
-/// String literals with and without escapes.
+/// Generates JSON string literals with and without escapes.
 fn string() -> impl Strategy<Value = String> {
     const FIXED: [&str; 13] = [
         "\"\"",
@@ -135,9 +135,9 @@ fn string() -> impl Strategy<Value = String> {
     prop_oneof![proptest::sample::select(&FIXED[..]).prop_map(str::to_owned), "\"[a-z ,:{}]{0,20}\""]
 }
 
-/// Any value.
-pub fn value() -> impl Strategy<Value = String> {
-    scalar().prop_recursive(3, 16, 4, |inner| {
+/// Generates JSON values of any type, nested up to three levels.
+pub fn arb_value() -> impl Strategy<Value = String> {
+    arb_scalar().prop_recursive(3, 16, 4, |inner| {
         prop_oneof![
             proptest::collection::vec(inner.clone(), 0..4).prop_map(|items| format!("[{}]", items.join(","))),
             object(inner),
@@ -145,26 +145,26 @@ pub fn value() -> impl Strategy<Value = String> {
     })
 }
 
-/// Objects, sometimes with a key twice.
+/// Generates JSON objects, some with duplicate keys.
 fn object(inner: impl Strategy<Value = String>) -> impl Strategy<Value = String> {
     proptest::collection::vec((proptest::sample::select(&NAMES[..]), inner), 0..5).prop_map(|entries| {
         let members: Vec<String> = entries
             .iter()
-            .map(|(key, value)| format!("{}:{value}", Json::String((*key).to_owned()).to_text()))
+            .map(|(key, value)| format!("{}:{value}", JsonValue::String((*key).to_owned()).to_text()))
             .collect();
         format!("{{{}}}", members.join(","))
     })
 }
 
-/// Objects.
-pub fn row() -> impl Strategy<Value = String> {
-    object(value())
+/// Generates arbitrary JSON objects, unrelated to any schema.
+pub fn arb_row() -> impl Strategy<Value = String> {
+    object(arb_value())
 }
 
-/// A row that mostly fits a schema, with its members in declared order or in any.
-pub fn row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
-    use crate::schema::{Column, ColumnKind, Encoding};
-    fn fitting(kind: &ColumnKind, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
+/// Generates rows that usually match `schema`. Members are in declaration order unless `shuffled` is set.
+pub fn arb_row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
+    use crate::schema::{BinaryEncoding, Column, ColumnKind};
+    fn mostly_valid(kind: &ColumnKind, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
         let usual = match kind {
             ColumnKind::Bool => prop_oneof![Just("true"), Just("false"), Just("1")].prop_map(str::to_owned).boxed(),
             ColumnKind::Int32 => any::<i32>().prop_map(|value| value.to_string()).boxed(),
@@ -172,25 +172,27 @@ pub fn row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
             ColumnKind::Float32 => (-1e30f32..1e30).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnKind::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnKind::String => string().boxed(),
-            ColumnKind::Binary { encoding: Encoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
+            ColumnKind::Binary { encoding: BinaryEncoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
             ColumnKind::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
             ColumnKind::Struct(fields) => members(fields.as_slice(), shuffled),
-            ColumnKind::Map(values) => object(fitting(&values.kind, values.nullable, shuffled)).boxed(),
-            ColumnKind::List(items) => proptest::collection::vec(fitting(&items.kind, items.nullable, shuffled), 0..3)
-                .prop_map(|items| format!("[{}]", items.join(",")))
-                .boxed(),
+            ColumnKind::Map(values) => object(mostly_valid(&values.kind, values.nullable, shuffled)).boxed(),
+            ColumnKind::List(items) => {
+                proptest::collection::vec(mostly_valid(&items.kind, items.nullable, shuffled), 0..3)
+                    .prop_map(|items| format!("[{}]", items.join(",")))
+                    .boxed()
+            }
         };
         let null = if nullable { 2 } else { 0 };
-        prop_oneof![12 => usual, null => Just("null".to_owned()), 1 => scalar()].boxed()
+        prop_oneof![12 => usual, null => Just("null".to_owned()), 1 => arb_scalar()].boxed()
     }
     fn members(columns: &[Column], shuffled: bool) -> BoxedStrategy<String> {
         columns
             .iter()
             .map(|column| {
-                let name = Json::String(column.name.clone()).to_text();
+                let name = JsonValue::String(column.name.clone()).to_text();
                 let omitted = u32::from(column.nullable);
                 prop_oneof![
-                    9 => fitting(&column.kind, column.nullable, shuffled).prop_map(move |value| Some(format!("{name}:{value}"))),
+                    9 => mostly_valid(&column.kind, column.nullable, shuffled).prop_map(move |value| Some(format!("{name}:{value}"))),
                     omitted => Just(None),
                 ]
             })

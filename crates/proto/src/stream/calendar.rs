@@ -1,4 +1,4 @@
-//! Moments as days of the calendar and times of the day, in UTC.
+//! Conversion of timestamps to UTC calendar fields.
 
 /// A moment, in whole seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,24 +1,23 @@
-//! Offsets of a stream that hold no row, as they are kept in the journal and in the document of holes
-//! (docs/storage.md, "Holes").
+//! Holes and erasures, as stored in the journal and in the stream metadata (docs/internals/storage-format.md#holes).
 
-/// Offsets that hold no row: `[first, end)`.
+/// A hole: a range of offsets `[first, end)` that holds no rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hole {
-    /// The first of them.
+pub struct OffsetHole {
+    /// First offset of the hole.
     pub first: i64,
-    /// The offset after the last of them.
+    /// Exclusive end offset of the hole.
     pub end: i64,
-    /// The offset of the erasure that took the rows; `None` if there never were any.
+    /// Offset of the erasure marker that removed the rows; `None` if the offsets never held rows.
     pub marker: Option<i64>,
 }
 
-/// An erasure as it is recorded.
+/// Stored record of one erasure of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Erasure {
-    /// Its own offset.
+pub struct ErasureRecord {
+    /// Offset of the erasure's own marker in the stream.
     pub marker: i64,
-    /// How many rows it took.
+    /// Number of rows erased.
     pub records: u32,
-    /// When it was made, in microseconds.
+    /// Time of the erasure, in microseconds since the Unix epoch.
     pub ts_us: i64,
 }

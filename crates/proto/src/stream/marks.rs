@@ -1,58 +1,57 @@
-//! Exactly-once marks of one stream (wire.md section 5.3): which rows of a publisher are in the log already.
+//! Deduplication state for exactly-once publishers (docs/reference/protocol.md#marks).
 //!
-//! The truth is a table in the journal; this is the memory in front of it. Frames of one transaction are
-//! judged in queue order against marks that move tentatively, and the whole transaction settles or is
-//! abandoned together.
+//! The journal's table of marks is authoritative; this module is an LRU cache in front of it. The frames of a
+//! transaction are checked in queue order against uncommitted marks, which are then committed or rolled back together.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::stream::offsets::{AssignedOffset, CommitProof};
-use crate::wire::publish::Seq;
+use crate::wire::publish::SequenceNumber;
 
-/// Appended ranges whose offsets are remembered for one publisher.
-pub const REMEMBERED_RANGES: usize = 64;
+/// Number of recently appended ranges kept per publisher, used to report the offsets of duplicate rows.
+pub const MAX_CACHED_RANGES: usize = 64;
 
-/// Publishers remembered for one stream.
-pub const CACHED_PUBLISHERS: usize = 4096;
+/// Default number of publishers whose marks are cached per stream.
+pub const MAX_CACHED_PUBLISHERS: usize = 4096;
 
-/// How far one publisher's sequence is in the log.
+/// An exactly-once publisher's mark: the sequence number and offset of its last appended row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
-    /// The sequence number of its last row; 0 before the first.
+pub struct SequenceMark {
+    /// Sequence number of the publisher's last row; 0 if there is none.
     pub last_seq: u64,
-    /// The offset of that row; `None` while `last_seq` is 0.
+    /// Offset of the publisher's last row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
-    /// The run that has sent that row (wire.md section 5.7); 0 if it did not say.
+    /// Id of the publisher run that sent the last row (docs/reference/protocol.md#runs); 0 if none was given.
     pub run: u64,
 }
 
-/// What is to happen with one frame.
+/// Result of checking an exactly-once frame against the publisher's mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// The frame starts beyond the next sequence number: nothing of it may be appended.
+pub enum DedupDecision {
+    /// The frame skips sequence numbers, so none of its rows may be appended.
     Gap {
-        /// The sequence number it had to start at.
+        /// Next sequence number expected from the publisher.
         expected: u64,
     },
-    /// The first `prior.len()` rows are in the log; the rest is to be appended.
-    Take {
-        /// The offsets of the rows that are in the log, where they are remembered.
+    /// The first `prior.len()` rows are duplicates; the remaining rows must be appended.
+    Accept {
+        /// Offsets of the duplicate rows; `None` for each offset that is no longer cached.
         prior: Vec<Option<i64>>,
     },
 }
 
-/// Rows that were appended together: adjacent in sequence and in offset.
+/// Rows appended by one frame, with consecutive sequence numbers and offsets.
 #[derive(Debug, Clone, Copy)]
-struct Range {
+struct AppendedRange {
     first_seq: u64,
     rows: u32,
     first_offset: i64,
 }
 
-impl Range {
-    /// Fills in the offsets of the rows that `prior` (whose row 0 has number `first_seq`) shares with this range.
-    fn recall(&self, first_seq: u64, prior: &mut [Option<i64>]) {
+impl AppendedRange {
+    /// Fills `prior`, whose first entry has sequence number `first_seq`, with the offsets that this range covers.
+    fn fill_offsets(&self, first_seq: u64, prior: &mut [Option<i64>]) {
         let start = self.first_seq.max(first_seq);
         let end = (self.first_seq + u64::from(self.rows)).min(first_seq + prior.len() as u64);
         for seq in start..end {
@@ -61,37 +60,37 @@ impl Range {
     }
 }
 
-/// One publisher: what is settled, and what the open transaction would make of it.
+/// Cached state of one exactly-once publisher: its committed mark and any change by the open transaction.
 #[derive(Debug)]
-struct Entry {
-    mark: Mark,
-    ranges: VecDeque<Range>,
-    used: u64,
-    tentative: Option<Tentative>,
+struct PublisherState {
+    mark: SequenceMark,
+    ranges: VecDeque<AppendedRange>,
+    last_used: u64,
+    uncommitted: Option<UncommittedMark>,
 }
 
 #[derive(Debug)]
-struct Tentative {
-    mark: Mark,
-    ranges: VecDeque<Range>,
+struct UncommittedMark {
+    mark: SequenceMark,
+    ranges: VecDeque<AppendedRange>,
 }
 
-impl Entry {
-    fn current(&self) -> Mark {
-        self.tentative.as_ref().map_or(self.mark, |tentative| tentative.mark)
+impl PublisherState {
+    fn current(&self) -> SequenceMark {
+        self.uncommitted.as_ref().map_or(self.mark, |uncommitted| uncommitted.mark)
     }
 
-    /// The offsets of the `skip` rows from `first_seq` on. Older ranges than the last [`REMEMBERED_RANGES`],
-    /// those of the open transaction included, are forgotten.
-    fn recall(&self, first_seq: u64, skip: usize) -> Vec<Option<i64>> {
+    /// Returns the offsets of the `skip` rows starting at `first_seq`. Only the last [`MAX_CACHED_RANGES`] ranges,
+    /// uncommitted ones included, and the mark itself are consulted.
+    fn duplicate_offsets(&self, first_seq: u64, skip: usize) -> Vec<Option<i64>> {
         let mut prior = vec![None; skip];
-        let fresh = self.tentative.as_ref().map_or(0, |tentative| tentative.ranges.len());
-        let surplus = (self.ranges.len() + fresh).saturating_sub(REMEMBERED_RANGES);
-        for range in self.ranges.iter().skip(surplus) {
-            range.recall(first_seq, &mut prior);
+        let uncommitted_ranges = self.uncommitted.as_ref().map_or(0, |uncommitted| uncommitted.ranges.len());
+        let excess = (self.ranges.len() + uncommitted_ranges).saturating_sub(MAX_CACHED_RANGES);
+        for range in self.ranges.iter().skip(excess) {
+            range.fill_offsets(first_seq, &mut prior);
         }
-        for range in self.tentative.iter().flat_map(|tentative| &tentative.ranges) {
-            range.recall(first_seq, &mut prior);
+        for range in self.uncommitted.iter().flat_map(|uncommitted| &uncommitted.ranges) {
+            range.fill_offsets(first_seq, &mut prior);
         }
         let mark = self.current();
         if let Some(at) = mark.last_seq.checked_sub(first_seq).filter(|at| *at < skip as u64) {
@@ -101,81 +100,81 @@ impl Entry {
     }
 }
 
-fn remember(ranges: &mut VecDeque<Range>, range: Range) {
-    if ranges.len() == REMEMBERED_RANGES {
+fn push_range(ranges: &mut VecDeque<AppendedRange>, range: AppendedRange) {
+    if ranges.len() == MAX_CACHED_RANGES {
         ranges.pop_front();
     }
     ranges.push_back(range);
 }
 
-/// The marks of one stream, as far as they are in memory.
+/// LRU cache of the exactly-once publisher marks of one stream.
 #[derive(Debug)]
-pub struct Marks {
+pub struct MarkCache {
     capacity: usize,
-    entries: HashMap<Arc<str>, Entry>,
-    /// Publishers by the time of their last use; the first is the next to be forgotten.
-    by_use: BTreeMap<u64, Arc<str>>,
-    uses: u64,
-    /// Publishers that the open transaction moves, in the order it first touched them.
-    moving: Vec<Arc<str>>,
+    entries: HashMap<Arc<str>, PublisherState>,
+    /// Publisher ids ordered by last use; the first entry is evicted first.
+    lru: BTreeMap<u64, Arc<str>>,
+    clock: u64,
+    /// Publishers whose marks the open transaction has advanced, in order of first change.
+    dirty: Vec<Arc<str>>,
 }
 
-impl Default for Marks {
+impl Default for MarkCache {
     fn default() -> Self {
-        Self::with_capacity(CACHED_PUBLISHERS)
+        Self::with_capacity(MAX_CACHED_PUBLISHERS)
     }
 }
 
-impl Marks {
-    /// Marks that remember at most `capacity` publishers (at least one).
+impl MarkCache {
+    /// Creates a cache that holds the marks of `capacity` publishers (at least one).
     #[must_use]
-    pub fn with_capacity(capacity: usize) -> Self {
-        Self {
-            capacity: capacity.max(1),
-            entries: HashMap::new(),
-            by_use: BTreeMap::new(),
-            uses: 0,
-            moving: Vec::new(),
-        }
+    pub(crate) fn with_capacity(capacity: usize) -> Self {
+        Self { capacity: capacity.max(1), entries: HashMap::new(), lru: BTreeMap::new(), clock: 0, dirty: Vec::new() }
     }
 
-    /// The settled mark of `publisher` if it is in memory. If not, the caller reads the table and calls
-    /// [`Marks::admit`].
-    pub fn settled(&mut self, publisher: &str) -> Option<Mark> {
+    /// Returns the committed mark of `publisher`. On a cache miss, read the mark from the journal and call
+    /// [`MarkCache::insert`].
+    pub fn committed(&mut self, publisher: &str) -> Option<SequenceMark> {
         self.touch(publisher);
         self.entries.get(publisher).map(|entry| entry.mark)
     }
 
-    /// Takes the mark of a publisher that was not in memory from the table (the default if it has no row).
-    pub fn admit(&mut self, publisher: Arc<str>, mark: Mark) {
+    /// Caches the mark of `publisher` after a miss. Pass the default mark for a publisher that the journal does not
+    /// know.
+    pub fn insert(&mut self, publisher: Arc<str>, mark: SequenceMark) {
         debug_assert!(!self.entries.contains_key(&publisher), "only an unknown publisher is admitted");
-        self.uses += 1;
-        self.by_use.insert(self.uses, Arc::clone(&publisher));
-        self.entries.insert(publisher, Entry { mark, ranges: VecDeque::new(), used: self.uses, tentative: None });
-        // Those that move stay, and each newcomer would look at all of them. The end of the transaction makes up for it.
-        if self.moving.is_empty() {
-            self.forget_surplus();
+        self.clock += 1;
+        self.lru.insert(self.clock, Arc::clone(&publisher));
+        self.entries.insert(
+            publisher,
+            PublisherState { mark, ranges: VecDeque::new(), last_used: self.clock, uncommitted: None },
+        );
+        // Dirty entries cannot be evicted and each insert would rescan them, so defer eviction to the end of the
+        // transaction.
+        if self.dirty.is_empty() {
+            self.evict_excess();
         }
     }
 
-    /// Judges a frame of `rows` rows that starts at `first_seq`, on top of what the open transaction has
-    /// already moved. Changes nothing. `None` if the publisher is not in memory.
-    pub fn judge(&mut self, publisher: &str, first_seq: &Seq, rows: u32) -> Option<Verdict> {
+    /// Checks a frame of `rows` rows starting at `first_seq` against the publisher's mark, including uncommitted
+    /// changes. Does not advance the mark. Returns `None` on a cache miss.
+    pub fn deduplicate(&mut self, publisher: &str, first_seq: &SequenceNumber, rows: u32) -> Option<DedupDecision> {
         self.touch(publisher);
         let entry = self.entries.get(publisher)?;
         let expected = entry.current().last_seq + 1;
         let first_seq = match first_seq {
-            // 0 never gets here: the frame would have been `bad_frame`.
-            Seq::Small(seq) if (1..=expected).contains(seq) => *seq,
-            Seq::Small(_) | Seq::Huge(_) => return Some(Verdict::Gap { expected }),
+            // Sequence number 0 was already rejected as `bad_frame` by the parser.
+            SequenceNumber::Small(seq) if (1..=expected).contains(seq) => *seq,
+            SequenceNumber::Small(_) | SequenceNumber::Huge(_) => return Some(DedupDecision::Gap { expected }),
         };
         let skip = u64::from(rows).min(expected - first_seq) as usize;
-        Some(Verdict::Take { prior: entry.recall(first_seq, skip) })
+        Some(DedupDecision::Accept { prior: entry.duplicate_offsets(first_seq, skip) })
     }
 
-    /// Moves the mark over `rows` rows of `run` that the open transaction appends at `first_offset`.
+    /// Advances the publisher's uncommitted mark by `rows` rows that `run` appends at `first_offset`.
     ///
-    /// The publisher must have been judged in this transaction, and `rows` be what the verdict left over.
+    /// [`MarkCache::deduplicate`] must have accepted the frame in this transaction, and `rows` must exclude its
+    /// duplicates.
     pub fn advance(&mut self, publisher: &Arc<str>, run: u64, rows: u32, first_offset: AssignedOffset) {
         debug_assert!(rows > 0, "a frame without new rows moves no mark");
         let Some(entry) = self.entries.get_mut(publisher) else {
@@ -183,75 +182,75 @@ impl Marks {
             return;
         };
         let mark = entry.mark;
-        let tentative = entry.tentative.get_or_insert_with(|| {
-            self.moving.push(Arc::clone(publisher));
-            Tentative { mark, ranges: VecDeque::new() }
+        let uncommitted = entry.uncommitted.get_or_insert_with(|| {
+            self.dirty.push(Arc::clone(publisher));
+            UncommittedMark { mark, ranges: VecDeque::new() }
         });
-        let first_seq = tentative.mark.last_seq + 1;
-        remember(&mut tentative.ranges, Range { first_seq, rows, first_offset: first_offset.get() });
-        tentative.mark = Mark {
-            last_seq: tentative.mark.last_seq + u64::from(rows),
+        let first_seq = uncommitted.mark.last_seq + 1;
+        push_range(&mut uncommitted.ranges, AppendedRange { first_seq, rows, first_offset: first_offset.get() });
+        uncommitted.mark = SequenceMark {
+            last_seq: uncommitted.mark.last_seq + u64::from(rows),
             last_offset: Some(first_offset.get() + i64::from(rows) - 1),
             run,
         };
     }
 
-    /// The marks that the open transaction has to write.
-    pub fn moving(&self) -> impl Iterator<Item = (&str, Mark)> {
-        self.moving.iter().filter_map(|publisher| Some((&**publisher, self.entries.get(publisher)?.current())))
+    /// Returns the marks that the open transaction has changed and must write to the journal.
+    pub fn dirty(&self) -> impl Iterator<Item = (&str, SequenceMark)> {
+        self.dirty.iter().filter_map(|publisher| Some((&**publisher, self.entries.get(publisher)?.current())))
     }
 
-    /// The transaction committed.
-    pub fn settle(&mut self, _proof: &CommitProof) {
-        for publisher in self.moving.drain(..) {
+    /// Makes the open transaction's marks the committed ones.
+    pub fn commit(&mut self, _proof: &CommitProof) {
+        for publisher in self.dirty.drain(..) {
             let Some(entry) = self.entries.get_mut(&publisher) else { continue };
-            if let Some(tentative) = entry.tentative.take() {
-                entry.mark = tentative.mark;
-                for range in tentative.ranges {
-                    remember(&mut entry.ranges, range);
+            if let Some(uncommitted) = entry.uncommitted.take() {
+                entry.mark = uncommitted.mark;
+                for range in uncommitted.ranges {
+                    push_range(&mut entry.ranges, range);
                 }
             }
         }
-        self.forget_surplus();
+        self.evict_excess();
     }
 
-    /// The transaction failed: nothing moved.
-    pub fn abandon(&mut self) {
-        for publisher in self.moving.drain(..) {
+    /// Discards the marks of a failed transaction.
+    pub fn rollback(&mut self) {
+        for publisher in self.dirty.drain(..) {
             if let Some(entry) = self.entries.get_mut(&publisher) {
-                entry.tentative = None;
+                entry.uncommitted = None;
             }
         }
-        self.forget_surplus();
+        self.evict_excess();
     }
 
     fn touch(&mut self, publisher: &str) {
         if let Some(entry) = self.entries.get_mut(publisher)
-            && let Some(name) = self.by_use.remove(&entry.used)
+            && let Some(name) = self.lru.remove(&entry.last_used)
         {
-            self.uses += 1;
-            entry.used = self.uses;
-            self.by_use.insert(self.uses, name);
+            self.clock += 1;
+            entry.last_used = self.clock;
+            self.lru.insert(self.clock, name);
         }
     }
 
-    /// Forgets the longest unused publishers above the capacity, except those that are moving.
-    fn forget_surplus(&mut self) {
-        let surplus = self.entries.len().saturating_sub(self.capacity);
-        if surplus == 0 {
+    /// Evicts least recently used publishers down to the capacity, skipping those with uncommitted marks.
+    fn evict_excess(&mut self) {
+        let excess = self.entries.len().saturating_sub(self.capacity);
+        if excess == 0 {
             return;
         }
-        let still = |name: &Arc<str>| self.entries.get(name).is_some_and(|entry| entry.tentative.is_none());
-        let newest = self.uses;
+        let is_clean = |name: &Arc<str>| self.entries.get(name).is_some_and(|entry| entry.uncommitted.is_none());
+        let newest = self.clock;
         let victims: Vec<u64> = self
-            .by_use
+            .lru
             .iter()
-            .filter(|(used, name)| **used != newest && still(name))
-            .take(surplus)
-            .map(|(used, _)| *used)
+            .filter(|(last_used, name)| **last_used != newest && is_clean(name))
+            .take(excess)
+            .map(|(last_used, _)| *last_used)
             .collect();
-        for used in victims {
-            if let Some(name) = self.by_use.remove(&used) {
+        for last_used in victims {
+            if let Some(name) = self.lru.remove(&last_used) {
                 self.entries.remove(&name);
             }
         }

@@ -1,6 +1,4 @@
-//! Streams as pure state machines: offsets, exactly-once marks, replay resolution, names and records.
-//!
-//! Nothing here does I/O, reads a clock or starts a thread; time, stored facts and outcomes are arguments.
+//! Stream state without I/O: offsets, exactly-once marks, replay resolution, name rules and stored records.
 
 pub mod calendar;
 pub mod holes;

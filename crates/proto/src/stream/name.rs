@@ -1,10 +1,10 @@
-//! Which names a durable stream may have: its name is also the name of its directory.
+//! Naming rules for durable streams. A stream's name is also the name of its directory in the data root.
 
-/// The longest name, in bytes of UTF-8.
-pub const MAX_NAME_BYTES: usize = 128;
+/// Maximum length of a durable stream's name, in bytes of UTF-8.
+pub const MAX_STREAM_NAME_BYTES: usize = 128;
 
-/// Files of the journal, the registry and the lake, which lie beside the directories of the streams.
-pub const ROOT_FILES: [&str; 14] = [
+/// Files that the broker keeps in the data root, next to the stream directories. Streams cannot have these names.
+pub const DATA_ROOT_FILES: [&str; 14] = [
     "journal.db",
     "journal.db-wal",
     "journal.db-shm",
@@ -21,69 +21,69 @@ pub const ROOT_FILES: [&str; 14] = [
     "lake.db-journal",
 ];
 
-/// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
-/// called like it. It is made by the first deletion, and stays.
-pub const TRASH: &str = ".deleted";
+/// Directory in the data root that holds deleted streams, as `<UUID>/<name>`, until they are removed. The first
+/// deletion creates it. The leading dot prevents a clash with a stream name.
+pub const TRASH_DIRECTORY: &str = ".deleted";
 
-/// The console's stream.
-const CONSOLE: &str = "_console";
+/// Name of the console's internal stream.
+const CONSOLE_STREAM: &str = "_console";
 
-/// Why a name cannot be that of a durable stream.
+/// Error returned when a name is not valid for a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NameError {
-    /// The unnamed stream.
+pub enum StreamNameError {
+    /// The name is empty.
     #[error("a durable stream needs a name, because its directory is called by it; give it one or set durable = false")]
     Empty,
-    /// Longer than [`MAX_NAME_BYTES`].
-    #[error("the stream name {name:?} has {bytes} bytes; a durable stream's name has at most {MAX_NAME_BYTES}")]
+    /// The name is longer than [`MAX_STREAM_NAME_BYTES`].
+    #[error("the stream name {name:?} has {bytes} bytes; a durable stream's name has at most {MAX_STREAM_NAME_BYTES}")]
     TooLong {
-        /// The name.
+        /// The rejected stream name.
         name: String,
-        /// Its length.
+        /// Length of the name in bytes.
         bytes: usize,
     },
-    /// A leading dot, which would hide the directory or leave it.
+    /// The name starts with a dot, which would hide the stream's directory or escape the data root.
     #[error("the stream name {name:?} starts with a dot; the directory of a durable stream must not")]
     LeadingDot {
-        /// The name.
+        /// The rejected stream name.
         name: String,
     },
-    /// The name of a file that the broker keeps in the same directory, or of a stream of its own.
+    /// The name is reserved for a file in the data root or for an internal stream.
     #[error("the stream name {name:?} is the broker's own; call the stream something else")]
     Reserved {
-        /// The name.
+        /// The rejected stream name.
         name: String,
     },
-    /// A character that a directory name or a URI in the metadata cannot carry.
+    /// The name contains a character that is unsafe in a directory name or a metadata URI.
     #[error("the stream name {name:?} contains {character:?}, which the name of a durable stream must not")]
     Character {
-        /// The name.
+        /// The rejected stream name.
         name: String,
-        /// The first character that is refused.
+        /// First invalid character in the name.
         character: char,
     },
 }
 
-/// Checks that a durable stream may be called `name`: 1 to 128 bytes of UTF-8, no leading dot, no `/`, `%`,
-/// `"` and no control characters.
+/// Validates the name of a durable stream: 1 to 128 bytes of UTF-8, not reserved, no leading dot, and no `/`, `%`, `"`
+/// or control character.
 ///
 /// # Errors
-/// The first rule that `name` breaks.
-pub fn check_durable_name(name: &str) -> Result<(), NameError> {
+/// [`StreamNameError`] for the first rule that `name` violates.
+pub fn check_durable_name(name: &str) -> Result<(), StreamNameError> {
     if name.is_empty() {
-        return Err(NameError::Empty);
+        return Err(StreamNameError::Empty);
     }
-    if name.len() > MAX_NAME_BYTES {
-        return Err(NameError::TooLong { name: name.to_owned(), bytes: name.len() });
+    if name.len() > MAX_STREAM_NAME_BYTES {
+        return Err(StreamNameError::TooLong { name: name.to_owned(), bytes: name.len() });
     }
     if name.starts_with('.') {
-        return Err(NameError::LeadingDot { name: name.to_owned() });
+        return Err(StreamNameError::LeadingDot { name: name.to_owned() });
     }
-    if name == CONSOLE || ROOT_FILES.contains(&name) {
-        return Err(NameError::Reserved { name: name.to_owned() });
+    if name == CONSOLE_STREAM || DATA_ROOT_FILES.contains(&name) {
+        return Err(StreamNameError::Reserved { name: name.to_owned() });
     }
     match name.chars().find(|character| matches!(character, '/' | '%' | '"') || character.is_control()) {
-        Some(character) => Err(NameError::Character { name: name.to_owned(), character }),
+        Some(character) => Err(StreamNameError::Character { name: name.to_owned(), character }),
         None => Ok(()),
     }
 }
@@ -93,22 +93,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_can_be_directories_pass_and_others_say_why_not() {
+    fn validates_durable_stream_names() {
         for good in ["trades", "a b", "é", "x.y", "-", "_", &"n".repeat(128)] {
             assert_eq!(check_durable_name(good), Ok(()), "{good}");
         }
-        assert_eq!(check_durable_name(""), Err(NameError::Empty));
-        assert!(matches!(check_durable_name(&"é".repeat(65)), Err(NameError::TooLong { bytes: 130, .. })));
+        assert_eq!(check_durable_name(""), Err(StreamNameError::Empty));
+        assert!(matches!(check_durable_name(&"é".repeat(65)), Err(StreamNameError::TooLong { bytes: 130, .. })));
         for dotted in [".", "..", ".hidden"] {
-            assert!(matches!(check_durable_name(dotted), Err(NameError::LeadingDot { .. })), "{dotted}");
+            assert!(matches!(check_durable_name(dotted), Err(StreamNameError::LeadingDot { .. })), "{dotted}");
         }
         for file in ["journal.db", "lake.db", "lake.db-wal", "lake.db-shm", "_console"] {
-            assert!(matches!(check_durable_name(file), Err(NameError::Reserved { .. })), "{file}");
+            assert!(matches!(check_durable_name(file), Err(StreamNameError::Reserved { .. })), "{file}");
         }
-        for (bad, refused) in
+        for (bad, character) in
             [("a/b", '/'), ("a%b", '%'), ("a\"b", '"'), ("a\0b", '\0'), ("a\nb", '\n'), ("a\u{85}", '\u{85}')]
         {
-            assert_eq!(check_durable_name(bad), Err(NameError::Character { name: bad.to_owned(), character: refused }));
+            assert_eq!(
+                check_durable_name(bad),
+                Err(StreamNameError::Character { name: bad.to_owned(), character: character })
+            );
         }
     }
 }

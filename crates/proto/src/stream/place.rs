@@ -1,22 +1,24 @@
-//! Which places tables may be published to: names in a URI that no client of S3 takes for something else.
+//! Parsing and validation of `s3://` table locations. Only names that all S3 clients interpret alike are accepted.
 
-/// The bucket that `s3://bucket/key` names and the key, which may be empty; both unchecked. `None` of any other URI.
+/// Splits `s3://bucket/key` into the bucket and the possibly empty key, without validating either. Returns `None` for
+/// other schemes.
 #[must_use]
-pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
+pub fn split_s3_uri(uri: &str) -> Option<(&str, &str)> {
     uri.strip_prefix("s3://").map(|rest| rest.split_once('/').unwrap_or((rest, "")))
 }
 
-/// Whether a URI points into a bucket, and not to this machine.
+/// Returns whether `uri` has the `s3://` scheme.
 #[must_use]
-pub fn is_in_bucket(uri: &str) -> bool {
-    bucket_and_key(uri).is_some()
+pub fn is_s3_uri(uri: &str) -> bool {
+    split_s3_uri(uri).is_some()
 }
 
-/// Checks the name of a bucket.
+/// Validates a bucket name.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn check_bucket(name: &str) -> Result<(), &'static str> {
+/// A description of the problem if the name is empty or has characters other than ASCII letters, digits, `-`, `.` and
+/// `_`.
+pub fn check_bucket_name(name: &str) -> Result<(), &'static str> {
     if name.is_empty() {
         return Err("a bucket is missing after s3://");
     }
@@ -26,11 +28,11 @@ pub fn check_bucket(name: &str) -> Result<(), &'static str> {
     Err("a bucket's name has letters, digits, `-`, `.` and `_` only; keys and settings do not belong in a URI")
 }
 
-/// Checks the key of an object, or the directory that keys begin with; it may be empty.
+/// Validates an object key or key prefix, which may be empty.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn check_key(key: &str) -> Result<(), &'static str> {
+/// A description of the problem if a path segment is empty, `.` or `..`.
+pub fn check_object_key(key: &str) -> Result<(), &'static str> {
     if !key.is_empty() && key.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err("a key has no empty parts, `.` or `..`");
     }
@@ -42,18 +44,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_clients_take_as_they_are_pass() {
+    fn validates_bucket_names_and_keys() {
         for bucket in ["b", "my-bucket.example", "Old_Bucket"] {
-            assert_eq!(check_bucket(bucket), Ok(()), "{bucket}");
+            assert_eq!(check_bucket_name(bucket), Ok(()), "{bucket}");
         }
         for bucket in ["", "buck et", "key:secret@b", "b?x", "b#x", "b%20", "bücket"] {
-            assert!(check_bucket(bucket).is_err(), "{bucket}");
+            assert!(check_bucket_name(bucket).is_err(), "{bucket}");
         }
         for key in ["", "a", "a b/é/%20", "..a/b.."] {
-            assert_eq!(check_key(key), Ok(()), "{key}");
+            assert_eq!(check_object_key(key), Ok(()), "{key}");
         }
         for key in ["/a", "a/", "a//b", "./a", "a/..", "."] {
-            assert!(check_key(key).is_err(), "{key}");
+            assert!(check_object_key(key).is_err(), "{key}");
         }
     }
 }

@@ -1,43 +1,44 @@
-//! What is declared and what is recorded of a durable stream.
+//! The declared configuration and the journal record of a durable stream.
 
-/// A durable stream as the configuration declares it.
+/// Declared configuration of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamSpec {
-    /// The name it is served under; see [`crate::stream::name::check_durable_name`].
+    /// Name of the stream; must pass [`check_durable_name`](crate::check_durable_name).
     pub name: String,
-    /// Its columns in the canonical form of wire.md section 12.4.
+    /// Canonical JSON Schema text of the stream (docs/reference/column-types.md#canonical-schema).
     pub schema_canonical: String,
-    /// Columns that sealed files are sorted by; empty for offset order.
+    /// Columns by which sealed Parquet files are sorted; empty for offset order.
     pub sort_by: Vec<String>,
-    /// Whether publishers may name themselves (wire.md section 5).
+    /// Whether the stream accepts exactly-once publishers (docs/reference/protocol.md#exactly-once).
     pub exactly_once: bool,
-    /// Whether its frames may share a transaction with others (wire.md section 4.5). Not recorded.
+    /// Whether the stream's publish frames may share a transaction with other frames
+    /// (docs/reference/protocol.md#ordering-and-durability). Not stored in the journal.
     pub group_commit: bool,
 }
 
-/// A durable stream as the journal records it.
+/// The journal's record of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamRecord {
-    /// The number it has in this journal; names its table.
+    /// Journal-local id of the stream, used in the name of its SQLite table.
     pub id: u32,
-    /// The name it is served under.
+    /// Name of the stream.
     pub name: String,
-    /// The UUID minted when it was created, lower case with dashes.
+    /// UUID generated when the stream was created, lower case and hyphenated.
     pub stream_id: String,
-    /// The log that it is written to now: the stream's name, or a successor's after a migration (docs/storage.md).
+    /// Name of the current log: the stream's name, or the successor log's name after a migration.
     pub log: String,
-    /// Its columns in the canonical form of wire.md section 12.4.
+    /// Canonical JSON Schema text of the stream (docs/reference/column-types.md#canonical-schema).
     pub schema_canonical: String,
-    /// Columns that sealed files are sorted by.
+    /// Columns by which sealed Parquet files are sorted; empty for offset order.
     pub sort_by: Vec<String>,
-    /// Whether publishers may name themselves.
+    /// Whether the stream accepts exactly-once publishers.
     pub exactly_once: bool,
-    /// The offset of the first row it ever gave or will give.
+    /// Offset of the stream's first row, whether or not that row has been written yet.
     pub first_offset: i64,
-    /// The first offset of the log of a migrated stream (wire.md section 7.2); `None` if never migrated.
+    /// First offset of the current log if the stream was migrated; replays cannot start below it.
     pub floor: Option<i64>,
-    /// The offset its next row gets.
+    /// Offset that the next row will get.
     pub end_offset: i64,
-    /// The wall clock at its creation, in microseconds.
+    /// Creation time, in microseconds since the Unix epoch.
     pub created_us: i64,
 }

@@ -1,162 +1,169 @@
-//! Where a replay starts and why it may not (wire.md sections 7.2 to 7.5): the decision, without the I/O.
+//! Decides where a replay starts, or why it is refused (docs/reference/protocol.md#replay). The caller supplies all
+//! I/O.
 
-/// The `offset=` of a subscriber.
+/// Start position requested for a replay or an HTTP read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Requested {
-    /// `offset=0`: the first row that can be read.
+pub enum RequestedOffset {
+    /// `offset=0`: start at the first readable row.
     Earliest,
-    /// From this offset on, inclusive; at least 1.
+    /// Start at exactly this offset, which is at least 1.
     At(i64),
-    /// From the boundary before this offset on (docs/batches.md, "Positions"): offsets that never held a row, or hold
-    /// none any more by intention, are passed over.
+    /// Start at a batch API cursor just before this offset (docs/reference/http-api.md#cursors-and-ids). Holes are
+    /// skipped, whether their offsets were never assigned or erased.
     After(i64),
-    /// A legal integer above 63 bits, as digits: beyond every frontier.
-    Beyond(String),
+    /// A valid integer above `i64::MAX`, as decimal digits. Always ahead of the frontier.
+    BeyondI64(String),
 }
 
-/// What a replay is asked for.
+/// Input for deciding where a replay starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResolveRequest {
-    /// Where it should start.
-    pub offset: Requested,
-    /// The offset after the last row that was delivered; the replay ends before it.
+pub struct ReplayStartRequest {
+    /// Requested start position.
+    pub offset: RequestedOffset,
+    /// Offset after the last row delivered live; the exclusive end of the replay.
     pub frontier: i64,
-    /// First offset of the current log of a migrated stream.
+    /// First offset of the current log, if the stream was migrated.
     pub floor: Option<i64>,
-    /// The most rows a replay may have; `None` for any number.
+    /// Maximum number of rows in the replay; `None` for no limit.
     pub max_replay: Option<u64>,
 }
 
-/// Why a replay is refused with close code 4416.
+/// Reason for refusing a replay with close code 4416.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotReplayable {
-    /// The offset is above the frontier.
+pub enum ReplayRefusal {
+    /// The requested offset is above the frontier.
     Ahead {
-        /// The offset as requested, in digits.
+        /// Requested offset as decimal digits, since it may exceed `i64`.
         offset: String,
-        /// The frontier.
+        /// The stream's frontier.
         end_offset: i64,
     },
-    /// More rows than `max_replay`.
+    /// The replay would have more rows than `max_replay`.
     TooOld {
-        /// The offset, resolved.
+        /// Start offset, with "earliest" resolved.
         offset: i64,
-        /// Rows from there to the frontier.
+        /// Number of rows between the start offset and the frontier.
         behind: u64,
-        /// The limit.
+        /// The stream's replay limit, in rows.
         max_replay: u64,
     },
-    /// The rows from there on are not readable here any more.
+    /// The row at the requested offset is no longer available for replay.
     Evicted {
-        /// The offset, resolved.
+        /// Start offset, with "earliest" resolved.
         offset: i64,
-        /// The lowest offset that can be asked for.
+        /// Lowest offset from which a replay is possible.
         earliest: i64,
     },
 }
 
-/// The answer to a [`ResolveRequest`].
+/// Outcome of a replay request: serve from an offset, refuse, or fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Resolution {
-    /// Rows of `[start, frontier)` can be read.
+pub enum ReplayDecision {
+    /// The rows in `[start, frontier)` can be replayed.
     Serve {
-        /// The first offset of the replay.
+        /// First offset of the replay.
         start: i64,
     },
-    /// Refused, with the reason.
-    Refuse(NotReplayable),
-    /// The log could not be read; the text is for the operator.
+    /// The replay is refused.
+    Refuse(ReplayRefusal),
+    /// Reading the log failed. Holds the error message for the operator.
     Failed(String),
 }
 
-/// What the decision asks about the log. Every answer counts only rows below the frontier.
-pub trait LogFacts {
-    /// Why the log could not be asked.
+/// Offset queries on a stream's log that replay resolution needs. Only offsets below the frontier are considered.
+pub trait LogOffsets {
+    /// Error returned when the log cannot be read.
     type Error;
 
-    /// The offset of the first row at or above `offset`, if there is one below `frontier`.
+    /// Returns the offset of the first row in `[offset, frontier)`, if any.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// If the log cannot be read.
     fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, Self::Error>;
 
-    /// How many offsets of `[offset, frontier)` never held a row, because they were skipped on purpose.
+    /// Returns the number of offsets in `[offset, frontier)` that lie in holes.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// If the log cannot be read.
     fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, Self::Error>;
 
-    /// Whether the offset held a row that has been erased, or marks an erasure (docs/batches.md). Who was to go on
-    /// there goes on behind it.
+    /// Returns whether `offset` is an erased row or an erasure marker (docs/reference/http-api.md#erasures). A replay
+    /// from such an offset continues at the next row.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// If the log cannot be read.
     fn is_erased(&mut self, _offset: i64) -> Result<bool, Self::Error> {
         Ok(false)
     }
 }
 
-/// Decides where a replay starts.
+/// Decides where a replay starts, or why it must be refused (docs/reference/protocol.md#replay).
 ///
 /// # Errors
-/// When `facts` fails.
-pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<Resolution, F::Error> {
+/// Any error from `log_offsets`.
+pub fn resolve_replay<F: LogOffsets>(
+    request: &ReplayStartRequest,
+    log_offsets: &mut F,
+) -> Result<ReplayDecision, F::Error> {
     let frontier = request.frontier;
     let offset = match &request.offset {
-        Requested::Earliest => match facts.first_row_at_or_above(i64::MIN, frontier)? {
+        RequestedOffset::Earliest => match log_offsets.first_row_at_or_above(i64::MIN, frontier)? {
             Some(first) => first,
             None => request.floor.unwrap_or(frontier),
         },
-        Requested::At(offset) | Requested::After(offset) => *offset,
-        Requested::Beyond(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
+        RequestedOffset::At(offset) | RequestedOffset::After(offset) => *offset,
+        RequestedOffset::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    // Whoever has had the last row before a migration has missed nothing, also where erasures came after it. A cursor
-    // asks for no row, and passes the gap of a restore as well.
-    let is_after = matches!(request.offset, Requested::After(_));
+    // A reader below the floor has missed nothing if only holes lie between its offset and the floor. That applies to
+    // an erased offset, and to a cursor, which may also cross the offsets skipped by a restore.
+    let is_after = matches!(request.offset, RequestedOffset::After(_));
     if let Some(floor) = request.floor.filter(|floor| offset < *floor)
-        && !((is_after || facts.is_erased(offset)?) && facts.skipped_between(offset, floor)? == floor.abs_diff(offset))
+        && !((is_after || log_offsets.is_erased(offset)?)
+            && log_offsets.skipped_between(offset, floor)? == floor.abs_diff(offset))
     {
-        // A cursor is told where it can go on, and the present log may have lost its first rows as well.
-        let earliest = if is_after { facts.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
-        return Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest }));
+        // A cursor gets the first row that still exists, because retention may have trimmed the current log too.
+        let earliest =
+            if is_after { log_offsets.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
+        return Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest }));
     }
     if offset > frontier {
         return Ok(refuse_ahead(offset.to_string(), frontier));
     }
     let distance = frontier.abs_diff(offset);
-    let first = facts.first_row_at_or_above(offset, frontier)?;
-    let is_at = matches!(request.offset, Requested::At(_));
+    let first = log_offsets.first_row_at_or_above(offset, frontier)?;
+    let is_at = matches!(request.offset, RequestedOffset::At(_));
     if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
         && let Some(first) = first
     {
-        // Rows are dense but for what was skipped, so they need not be counted one by one.
-        let behind = frontier.abs_diff(first).saturating_sub(facts.skipped_between(first, frontier)?);
-        // The official client catches up from a table only if that has the very row it wants next, and whoever had every row
-        // when some were erased wants the marker.
-        if behind > max_replay && !(is_at && facts.is_erased(offset)?) {
-            return Ok(Resolution::Refuse(NotReplayable::TooOld { offset, behind, max_replay }));
+        // Offsets are dense apart from holes, so the row count follows from the distance.
+        let behind = frontier.abs_diff(first).saturating_sub(log_offsets.skipped_between(first, frontier)?);
+        // Do not refuse an erased offset as too old. The Python client can catch up from the table only if the table
+        // has the exact row it wants next, and a subscriber that was up to date at an erasure asks for the marker's
+        // offset.
+        if behind > max_replay && !(is_at && log_offsets.is_erased(offset)?) {
+            return Ok(ReplayDecision::Refuse(ReplayRefusal::TooOld { offset, behind, max_replay }));
         }
     }
-    if is_after || (is_at && first != Some(offset) && facts.is_erased(offset)?) {
+    if is_after || (is_at && first != Some(offset) && log_offsets.is_erased(offset)?) {
         let end = first.unwrap_or(frontier);
-        return Ok(if facts.skipped_between(offset, end)? == end.abs_diff(offset) {
-            Resolution::Serve { start: offset }
+        return Ok(if log_offsets.skipped_between(offset, end)? == end.abs_diff(offset) {
+            ReplayDecision::Serve { start: offset }
         } else {
-            Resolution::Refuse(NotReplayable::Evicted { offset, earliest: end })
+            ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: end })
         });
     }
     match first {
-        Some(first) if first == offset => Ok(Resolution::Serve { start: offset }),
-        Some(earliest) => Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest })),
-        None if distance > facts.skipped_between(offset, frontier)? => {
-            Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest: frontier }))
+        Some(first) if first == offset => Ok(ReplayDecision::Serve { start: offset }),
+        Some(earliest) => Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest })),
+        None if distance > log_offsets.skipped_between(offset, frontier)? => {
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: frontier }))
         }
-        None => Ok(Resolution::Serve { start: offset }),
+        None => Ok(ReplayDecision::Serve { start: offset }),
     }
 }
 
-fn refuse_ahead(offset: String, end_offset: i64) -> Resolution {
-    Resolution::Refuse(NotReplayable::Ahead { offset, end_offset })
+fn refuse_ahead(offset: String, end_offset: i64) -> ReplayDecision {
+    ReplayDecision::Refuse(ReplayRefusal::Ahead { offset, end_offset })
 }
 
 #[cfg(test)]
@@ -165,13 +172,13 @@ mod tests {
 
     use super::*;
 
-    /// A log as lists of offsets, and of half-open ranges that were skipped.
-    struct Log {
+    /// In-memory log: the offsets of its rows, and its holes as half-open ranges.
+    struct FakeLog {
         rows: Vec<i64>,
         skipped: Vec<(i64, i64)>,
     }
 
-    impl LogFacts for Log {
+    impl LogOffsets for FakeLog {
         type Error = Infallible;
 
         fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, Infallible> {
@@ -184,41 +191,47 @@ mod tests {
         }
     }
 
-    fn log(rows: impl IntoIterator<Item = i64>) -> Log {
-        Log { rows: rows.into_iter().collect(), skipped: Vec::new() }
+    fn log(rows: impl IntoIterator<Item = i64>) -> FakeLog {
+        FakeLog { rows: rows.into_iter().collect(), skipped: Vec::new() }
     }
 
-    fn at(offset: i64) -> Requested {
-        if offset == 0 { Requested::Earliest } else { Requested::At(offset) }
+    fn at(offset: i64) -> RequestedOffset {
+        if offset == 0 { RequestedOffset::Earliest } else { RequestedOffset::At(offset) }
     }
 
-    fn serve(start: i64) -> Resolution {
-        Resolution::Serve { start }
+    fn serve(start: i64) -> ReplayDecision {
+        ReplayDecision::Serve { start }
     }
 
-    fn ahead(offset: &str, end_offset: i64) -> Resolution {
+    fn ahead(offset: &str, end_offset: i64) -> ReplayDecision {
         refuse_ahead(offset.to_owned(), end_offset)
     }
 
-    fn too_old(offset: i64, behind: u64, max_replay: u64) -> Resolution {
-        Resolution::Refuse(NotReplayable::TooOld { offset, behind, max_replay })
+    fn too_old(offset: i64, behind: u64, max_replay: u64) -> ReplayDecision {
+        ReplayDecision::Refuse(ReplayRefusal::TooOld { offset, behind, max_replay })
     }
 
-    fn evicted(offset: i64, earliest: i64) -> Resolution {
-        Resolution::Refuse(NotReplayable::Evicted { offset, earliest })
+    fn evicted(offset: i64, earliest: i64) -> ReplayDecision {
+        ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest })
     }
 
     #[track_caller]
-    fn check(log: &mut Log, frontier: i64, floor: Option<i64>, max_replay: Option<u64>, cases: &[(i64, Resolution)]) {
+    fn check(
+        log: &mut FakeLog,
+        frontier: i64,
+        floor: Option<i64>,
+        max_replay: Option<u64>,
+        cases: &[(i64, ReplayDecision)],
+    ) {
         for (offset, expected) in cases {
-            let request = ResolveRequest { offset: at(*offset), frontier, floor, max_replay };
-            let Ok(found) = resolve(&request, log);
+            let request = ReplayStartRequest { offset: at(*offset), frontier, floor, max_replay };
+            let Ok(found) = resolve_replay(&request, log);
             assert_eq!(found, *expected, "offset={offset} frontier={frontier} max_replay={max_replay:?}");
         }
     }
 
     #[test]
-    fn an_empty_log_serves_its_end_and_nothing_else() {
+    fn empty_log_serves_only_its_end() {
         check(&mut log([]), 1, None, Some(100), &[(0, serve(1)), (1, serve(1)), (2, ahead("2", 1))]);
     }
 
@@ -232,9 +245,13 @@ mod tests {
     #[test]
     fn an_integer_of_any_size_is_ahead() {
         let digits = "99999999999999999999";
-        let request =
-            ResolveRequest { offset: Requested::Beyond(digits.into()), frontier: 5, floor: None, max_replay: None };
-        assert_eq!(resolve(&request, &mut log(1..5)), Ok(ahead(digits, 5)));
+        let request = ReplayStartRequest {
+            offset: RequestedOffset::BeyondI64(digits.into()),
+            frontier: 5,
+            floor: None,
+            max_replay: None,
+        };
+        assert_eq!(resolve_replay(&request, &mut log(1..5)), Ok(ahead(digits, 5)));
     }
 
     #[test]
@@ -244,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_left_the_log_are_evicted() {
+    fn removed_rows_are_reported_as_evicted() {
         let all_gone =
             [(0, serve(11)), (1, evicted(1, 11)), (5, evicted(5, 11)), (10, evicted(10, 11)), (11, serve(11))];
         check(&mut log([]), 11, None, Some(100), &all_gone);
@@ -254,9 +271,9 @@ mod tests {
     }
 
     #[test]
-    fn skipped_offsets_are_no_rows() {
+    fn skipped_offsets_do_not_count_as_rows() {
         const END: i64 = 1_048_582;
-        let mut fenced = Log { rows: (1..=5).collect(), skipped: vec![(6, END)] };
+        let mut fenced = FakeLog { rows: (1..=5).collect(), skipped: vec![(6, END)] };
         check(&mut fenced, END, None, Some(100), &[(0, serve(1)), (1, serve(1)), (6, serve(6)), (1000, serve(1000))]);
         fenced.rows.push(END);
         let after = [(5, serve(5)), (6, evicted(6, END)), (1000, evicted(1000, END)), (END, serve(END))];
@@ -264,20 +281,24 @@ mod tests {
     }
 
     #[test]
-    fn a_boundary_passes_over_what_was_left_out_on_purpose_and_nothing_else() {
+    fn cursor_crosses_holes_but_not_evicted_rows() {
         const END: i64 = 1_048_582;
-        let mut log = Log { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)] };
-        let mut ask = |offset| {
-            let request =
-                ResolveRequest { offset: Requested::After(offset), frontier: END + 2, floor: None, max_replay: None };
-            let Ok(resolution) = resolve(&request, &mut log);
+        let mut log = FakeLog { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)] };
+        let mut decide = |offset| {
+            let request = ReplayStartRequest {
+                offset: RequestedOffset::After(offset),
+                frontier: END + 2,
+                floor: None,
+                max_replay: None,
+            };
+            let Ok(resolution) = resolve_replay(&request, &mut log);
             resolution
         };
         for offset in [3, 5, 6, 1000, END, END + 1, END + 2] {
-            assert_eq!(ask(offset), serve(offset), "{offset}");
+            assert_eq!(decide(offset), serve(offset), "{offset}");
         }
-        assert_eq!((ask(1), ask(2)), (evicted(1, 3), evicted(2, 3)));
-        assert_eq!(ask(END + 3), ahead("1048585", END + 2));
+        assert_eq!((decide(1), decide(2)), (evicted(1, 3), evicted(2, 3)));
+        assert_eq!(decide(END + 3), ahead("1048585", END + 2));
     }
 
     #[test]
@@ -287,30 +308,31 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_passes_a_gap_that_ends_at_the_floor() {
-        let ask = |offset| {
-            let request = ResolveRequest { offset, frontier: 22, floor: Some(21), max_replay: None };
-            let Ok(resolution) = resolve(&request, &mut Log { rows: vec![21], skipped: vec![(5, 21)] });
+    fn cursor_crosses_a_hole_that_ends_at_the_floor() {
+        let decide = |offset| {
+            let request = ReplayStartRequest { offset, frontier: 22, floor: Some(21), max_replay: None };
+            let Ok(resolution) = resolve_replay(&request, &mut FakeLog { rows: vec![21], skipped: vec![(5, 21)] });
             resolution
         };
-        let asked = [Requested::After(5), Requested::After(4), Requested::At(5)];
-        assert_eq!(asked.map(ask), [serve(5), evicted(4, 21), evicted(5, 21)]);
+        let requested = [RequestedOffset::After(5), RequestedOffset::After(4), RequestedOffset::At(5)];
+        assert_eq!(requested.map(decide), [serve(5), evicted(4, 21), evicted(5, 21)]);
     }
 
     #[test]
-    fn a_cursor_before_the_floor_is_told_the_first_row_that_is_left() {
+    fn cursor_below_the_floor_gets_the_earliest_retained_offset() {
         for earliest in [21, 23, 25] {
-            let asked = [Requested::After(4), Requested::After(earliest), Requested::At(4)].map(|offset| {
-                let request = ResolveRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
-                let Ok(resolution) = resolve(&request, &mut log(earliest..25));
-                resolution
-            });
-            assert_eq!(asked, [evicted(4, earliest), serve(earliest), evicted(4, 21)]);
+            let requested =
+                [RequestedOffset::After(4), RequestedOffset::After(earliest), RequestedOffset::At(4)].map(|offset| {
+                    let request = ReplayStartRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
+                    let Ok(resolution) = resolve_replay(&request, &mut log(earliest..25));
+                    resolution
+                });
+            assert_eq!(requested, [evicted(4, earliest), serve(earliest), evicted(4, 21)]);
         }
     }
 
     #[test]
-    fn rows_at_or_above_the_frontier_are_not_the_replays() {
+    fn rows_at_or_above_the_frontier_are_ignored() {
         check(&mut log(1..9), 5, None, Some(4), &[(0, serve(1)), (5, serve(5)), (6, ahead("6", 5))]);
         check(&mut log(5..9), 5, None, Some(4), &[(0, serve(5))]);
     }

@@ -1,100 +1,101 @@
-//! Close codes and their reasons (wire.md section 9).
+//! WebSocket close codes and reasons (docs/reference/protocol.md#close-codes).
 
 use super::target::OffsetParam;
-use crate::frame::push_close;
+use crate::frame::push_close_frame;
 use crate::schema::json::{push_i64, push_string};
 
-/// The longest reason a close frame can carry, in bytes of UTF-8 (RFC 6455 section 5.5).
-pub const MAX_REASON_BYTES: usize = 123;
+/// Maximum length of a close frame's reason, in bytes of UTF-8 (RFC 6455 section 5.5).
+pub const MAX_CLOSE_REASON_BYTES: usize = 123;
 
-/// The longest `detail`, in characters, before it is put into a reason.
-pub const MAX_DETAIL_CHARS: usize = 80;
+/// The `detail` of a 4400 close reason is truncated to this many characters.
+pub const MAX_CLOSE_DETAIL_CHARS: usize = 80;
 
-/// Why the server closes a connection.
+/// Reason for which the broker closes a WebSocket connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloseReason {
-    /// 4400: the request target or its filter cannot be understood.
+    /// 4400: the request target or its filter is invalid.
     BadRequest {
-        /// What is wrong, for a person. Must not contain the word that section 9.3 reserves.
+        /// Human-readable description. Must not contain the word `publisher`, which clients take to mean that the
+        /// broker lacks exactly-once support.
         detail: String,
     },
-    /// 4401: what the caller showed has expired or is no longer accepted. It may come back with something new.
+    /// 4401: the client's credentials expired or were revoked. The client may reconnect with new ones.
     CredentialsExpired,
-    /// 4404: no stream of that name, or none that is active.
+    /// 4404: the stream does not exist or is not active.
     NoSuchStream {
-        /// The sorted names of the static streams; `None` with a registry.
+        /// Sorted names of the configured streams; `None` if streams are managed by the registry.
         serves: Option<Vec<String>>,
     },
-    /// 4409: a newer connection claimed the exactly-once id.
+    /// 4409: a newer connection claimed the same exactly-once publisher id.
     Superseded,
-    /// 4410: nobody publishes to a retired stream.
+    /// 4410: the stream is retired and accepts no publishers.
     StreamRetired {
-        /// When it was retired, microseconds since the epoch.
+        /// Time of retirement, in microseconds since the Unix epoch.
         at_us: i64,
-        /// The offset after its last row.
+        /// Offset after the stream's last row.
         end_offset: i64,
     },
-    /// 4412: the stream has no exactly-once publishing.
+    /// 4412: exactly-once publishing is not enabled for the stream.
     ExactlyOnceUnavailable,
-    /// 4416: a stream without a log has no replay.
+    /// 4416: a replay was requested from a live-only stream.
     NotDurable,
-    /// 4416: the offset is beyond the frontier.
+    /// 4416: the requested offset is above the frontier.
     Ahead {
-        /// The requested offset.
+        /// Offset that the subscriber requested.
         offset: OffsetParam,
-        /// The frontier.
+        /// The stream's frontier.
         end_offset: i64,
     },
-    /// 4416: more rows would be replayed than the stream allows.
+    /// 4416: the replay would exceed the stream's `max_replay`.
     TooOld {
-        /// The offset the replay would start at.
+        /// Offset at which the replay would start.
         offset: i64,
-        /// How many rows lie between it and the frontier.
+        /// Number of rows between the start offset and the frontier.
         behind: i64,
-        /// The stream's limit in rows.
+        /// The stream's replay limit, in rows.
         max_replay: i64,
     },
-    /// 4416: the offset's rows are no longer here.
+    /// 4416: the row at the requested offset is no longer available for replay.
     Evicted {
-        /// The requested offset.
+        /// Offset that the subscriber requested.
         offset: i64,
-        /// The first offset that can be served.
+        /// Lowest offset from which a replay is possible.
         earliest: i64,
     },
-    /// 4429: the subscriber fell further behind than the stream allows.
+    /// 4429: the subscriber's backlog exceeded the stream's limit.
     TooSlow {
-        /// The stream's `max_backlog` in frames.
+        /// The stream's `max_backlog`, in frames.
         backlog: u64,
     },
-    /// 1001: the stream is being taken offline.
+    /// 1001: the stream is being stopped.
     StreamStopping,
-    /// 1002: the peer broke the WebSocket protocol.
+    /// 1002: the client violated the WebSocket protocol.
     ProtocolError,
-    /// 1007: a text frame was not UTF-8.
+    /// 1007: a text frame contained invalid UTF-8.
     InvalidUtf8,
-    /// 1009: a publish frame is over the stream's limit.
+    /// 1009: a publish frame exceeds the stream's message size limit.
     TooBig {
-        /// The frame's size in bytes.
+        /// Size of the publish frame, in bytes.
         size: u64,
-        /// The limit in bytes.
+        /// The stream's message size limit, in bytes.
         limit: u64,
-        /// The stream's name.
+        /// Name of the stream.
         stream: String,
     },
-    /// 1009: a frame is over the transport's limit.
+    /// 1009: a WebSocket frame exceeds the transport's size limit.
     FrameTooLarge,
-    /// 1011: something failed that should not have.
-    Unexpected,
-    /// 1013: the rest of a large message does not come, and others wait for the room that it takes.
-    Unfinished,
-    /// 1013: the filters of others have the memory that this one needs.
-    NoRoomForFilter,
-    /// 1013: there is no place for the caller now, or who it is cannot be found out now.
-    NotNow,
+    /// 1011: the broker hit an internal error.
+    InternalError,
+    /// 1013: a large message stalled halfway while other connections were waiting for its buffer memory.
+    IncompleteMessage,
+    /// 1013: the memory budget for filters is exhausted.
+    FilterMemoryExhausted,
+    /// 1013: the broker is at its connection limit, or cannot verify credentials at the moment.
+    TryAgainLater,
 }
 
 impl CloseReason {
-    /// The close code.
+    /// Returns the WebSocket close code.
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
@@ -102,8 +103,8 @@ impl CloseReason {
             CloseReason::ProtocolError => 1002,
             CloseReason::InvalidUtf8 => 1007,
             CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => 1009,
-            CloseReason::Unexpected => 1011,
-            CloseReason::Unfinished | CloseReason::NoRoomForFilter | CloseReason::NotNow => 1013,
+            CloseReason::InternalError => 1011,
+            CloseReason::IncompleteMessage | CloseReason::FilterMemoryExhausted | CloseReason::TryAgainLater => 1013,
             CloseReason::BadRequest { .. } => 4400,
             CloseReason::CredentialsExpired => 4401,
             CloseReason::NoSuchStream { .. } => 4404,
@@ -118,69 +119,76 @@ impl CloseReason {
         }
     }
 
-    /// The whole close frame.
+    /// Encodes the complete WebSocket close frame.
     #[must_use]
     pub fn frame(&self) -> Vec<u8> {
         let mut frame = Vec::new();
-        push_close(&mut frame, self.code(), &self.reason());
+        push_close_frame(&mut frame, self.code(), &self.reason());
         frame
     }
 
-    /// The reason text, at most [`MAX_REASON_BYTES`].
+    /// Returns the reason text, at most [`MAX_CLOSE_REASON_BYTES`] long.
     #[must_use]
     pub fn reason(&self) -> String {
         match self {
             CloseReason::BadRequest { detail } => {
-                let detail: String = detail.chars().take(MAX_DETAIL_CHARS).collect();
-                json("bad_request", &[("detail", Member::Text(&detail))])
+                let detail: String = detail.chars().take(MAX_CLOSE_DETAIL_CHARS).collect();
+                reason_json("bad_request", &[("detail", ReasonValue::Text(&detail))])
             }
             CloseReason::NoSuchStream { serves: Some(names) } => {
-                json("no_such_stream", &[("serves", Member::Names(names))])
+                reason_json("no_such_stream", &[("serves", ReasonValue::Names(names))])
             }
-            CloseReason::NoSuchStream { serves: None } => json("no_such_stream", &[]),
-            CloseReason::CredentialsExpired => json("credentials_expired", &[]),
-            CloseReason::Superseded => json("superseded", &[]),
-            CloseReason::StreamRetired { at_us, end_offset } => {
-                json("stream_retired", &[("at", Member::Int(*at_us)), ("end_offset", Member::Int(*end_offset))])
+            CloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
+            CloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
+            CloseReason::Superseded => reason_json("superseded", &[]),
+            CloseReason::StreamRetired { at_us, end_offset } => reason_json(
+                "stream_retired",
+                &[("at", ReasonValue::Int(*at_us)), ("end_offset", ReasonValue::Int(*end_offset))],
+            ),
+            CloseReason::ExactlyOnceUnavailable => {
+                reason_json("exactly_once_unavailable", &[("why", ReasonValue::Text("stream"))])
             }
-            CloseReason::ExactlyOnceUnavailable => json("exactly_once_unavailable", &[("why", Member::Text("stream"))]),
-            CloseReason::NotDurable => json("not_replayable", &[("why", Member::Text("not_durable"))]),
-            CloseReason::Ahead { offset, end_offset } => json(
+            CloseReason::NotDurable => reason_json("not_replayable", &[("why", ReasonValue::Text("not_durable"))]),
+            CloseReason::Ahead { offset, end_offset } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", Member::Text("ahead")),
-                    ("offset", Member::Offset(offset)),
-                    ("end_offset", Member::Int(*end_offset)),
+                    ("why", ReasonValue::Text("ahead")),
+                    ("offset", ReasonValue::Offset(offset)),
+                    ("end_offset", ReasonValue::Int(*end_offset)),
                 ],
             ),
-            CloseReason::TooOld { offset, behind, max_replay } => json(
+            CloseReason::TooOld { offset, behind, max_replay } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", Member::Text("too_old")),
-                    ("offset", Member::Int(*offset)),
-                    ("behind", Member::Int(*behind)),
-                    ("max_replay", Member::Int(*max_replay)),
+                    ("why", ReasonValue::Text("too_old")),
+                    ("offset", ReasonValue::Int(*offset)),
+                    ("behind", ReasonValue::Int(*behind)),
+                    ("max_replay", ReasonValue::Int(*max_replay)),
                 ],
             ),
-            CloseReason::Evicted { offset, earliest } => json(
+            CloseReason::Evicted { offset, earliest } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", Member::Text("evicted")),
-                    ("offset", Member::Int(*offset)),
-                    ("earliest", Member::Int(*earliest)),
+                    ("why", ReasonValue::Text("evicted")),
+                    ("offset", ReasonValue::Int(*offset)),
+                    ("earliest", ReasonValue::Int(*earliest)),
                 ],
             ),
-            CloseReason::TooSlow { backlog } => json("too_slow", &[("backlog", Member::Size(*backlog))]),
-            CloseReason::TooBig { size, limit, stream } => json(
+            CloseReason::TooSlow { backlog } => reason_json("too_slow", &[("backlog", ReasonValue::Size(*backlog))]),
+            CloseReason::TooBig { size, limit, stream } => reason_json(
                 "too_big",
-                &[("size", Member::Size(*size)), ("limit", Member::Size(*limit)), ("stream", Member::Text(stream))],
+                &[
+                    ("size", ReasonValue::Size(*size)),
+                    ("limit", ReasonValue::Size(*limit)),
+                    ("stream", ReasonValue::Text(stream)),
+                ],
             ),
-            CloseReason::Unexpected => "stream unavailable".to_owned(),
-            CloseReason::Unfinished => "a message was left unfinished while memory is short".to_owned(),
-            CloseReason::NoRoomForFilter => {
+            CloseReason::InternalError => "stream unavailable".to_owned(),
+            CloseReason::IncompleteMessage => "a message was left unfinished while memory is short".to_owned(),
+            CloseReason::FilterMemoryExhausted => {
                 "no room for so long a where now; come back, or name fewer values".to_owned()
             }
-            CloseReason::NotNow => "no place, or credentials cannot be checked now; come back".to_owned(),
+            CloseReason::TryAgainLater => "no place, or credentials cannot be checked now; come back".to_owned(),
             CloseReason::StreamStopping => "stream stopping".to_owned(),
             CloseReason::ProtocolError => "protocol error".to_owned(),
             CloseReason::InvalidUtf8 => String::new(),
@@ -189,7 +197,7 @@ impl CloseReason {
     }
 }
 
-enum Member<'a> {
+enum ReasonValue<'a> {
     Int(i64),
     Size(u64),
     Offset(&'a OffsetParam),
@@ -197,8 +205,8 @@ enum Member<'a> {
     Names(&'a [String]),
 }
 
-/// A reason as JSON; members are dropped from the last on until it fits.
-fn json(error: &str, members: &[(&str, Member<'_>)]) -> String {
+/// Encodes a close reason as a JSON object, dropping trailing members until it fits in a close frame.
+fn reason_json(error: &str, members: &[(&str, ReasonValue<'_>)]) -> String {
     let mut out = b"{\"error\":".to_vec();
     push_string(&mut out, error);
     for (key, member) in members {
@@ -207,23 +215,23 @@ fn json(error: &str, members: &[(&str, Member<'_>)]) -> String {
         push_string(&mut out, key);
         out.push(b':');
         push_member(&mut out, member);
-        if out.len() + 1 > MAX_REASON_BYTES {
+        if out.len() + 1 > MAX_CLOSE_REASON_BYTES {
             out.truncate(before);
             break;
         }
     }
     out.push(b'}');
-    // Everything pushed comes from `str`s and ASCII literals.
+    // Cannot fail: the buffer holds only `str` contents and ASCII literals.
     String::from_utf8(out).unwrap_or_default()
 }
 
-fn push_member(out: &mut Vec<u8>, member: &Member<'_>) {
+fn push_member(out: &mut Vec<u8>, member: &ReasonValue<'_>) {
     match member {
-        Member::Int(value) | Member::Offset(OffsetParam::At(value)) => push_i64(out, *value),
-        Member::Offset(OffsetParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
-        Member::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
-        Member::Text(text) => push_string(out, text),
-        Member::Names(names) => {
+        ReasonValue::Int(value) | ReasonValue::Offset(OffsetParam::At(value)) => push_i64(out, *value),
+        ReasonValue::Offset(OffsetParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
+        ReasonValue::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        ReasonValue::Text(text) => push_string(out, text),
+        ReasonValue::Names(names) => {
             out.push(b'[');
             for (index, name) in names.iter().enumerate() {
                 if index > 0 {
@@ -245,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_of_section_9() {
+    fn codes_and_reasons_match_the_protocol() {
         check(CloseReason::BadRequest { detail: "x".to_owned() }, 4400, r#"{"error":"bad_request","detail":"x"}"#);
         let serves = Some(vec![String::new(), "a\"b".to_owned(), "\u{e9}".to_owned()]);
         check(
@@ -288,11 +296,11 @@ mod tests {
             r#"{"error":"too_big","size":208,"limit":200,"stream":"r"}"#,
         );
         check(CloseReason::FrameTooLarge, 1009, "frame too large");
-        check(CloseReason::Unexpected, 1011, "stream unavailable");
+        check(CloseReason::InternalError, 1011, "stream unavailable");
     }
 
     #[test]
-    fn the_last_member_goes_first() {
+    fn oversized_reason_drops_trailing_members() {
         let digits = OffsetParam::BeyondI64("9".repeat(60));
         check(
             CloseReason::Ahead { offset: digits, end_offset: 6 },
@@ -306,20 +314,20 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_of_the_longest_length_is_kept_whole() {
+    fn reason_at_the_size_limit_is_not_truncated() {
         let empty = CloseReason::NoSuchStream { serves: Some(vec![String::new()]) }.reason().len();
-        for (length, kept) in [(MAX_REASON_BYTES - empty, true), (MAX_REASON_BYTES - empty + 1, false)] {
+        for (length, kept) in [(MAX_CLOSE_REASON_BYTES - empty, true), (MAX_CLOSE_REASON_BYTES - empty + 1, false)] {
             let reason = CloseReason::NoSuchStream { serves: Some(vec!["n".repeat(length)]) }.reason();
             assert_eq!(reason.contains("serves"), kept);
-            assert!(reason.len() <= MAX_REASON_BYTES);
+            assert!(reason.len() <= MAX_CLOSE_REASON_BYTES);
         }
     }
 
     #[test]
-    fn details_are_cut_to_characters_and_dropped_when_still_too_long() {
+    fn detail_is_truncated_then_dropped_if_too_long() {
         let reason = |detail: String| CloseReason::BadRequest { detail }.reason();
         let cut = reason("x".repeat(500));
-        assert_eq!(cut, format!("{{\"error\":\"bad_request\",\"detail\":\"{}\"}}", "x".repeat(MAX_DETAIL_CHARS)));
+        assert_eq!(cut, format!("{{\"error\":\"bad_request\",\"detail\":\"{}\"}}", "x".repeat(MAX_CLOSE_DETAIL_CHARS)));
         assert_eq!(reason("\u{e9}".repeat(80)), r#"{"error":"bad_request"}"#);
         assert_eq!(reason("\"".repeat(80)), r#"{"error":"bad_request"}"#);
         assert!(reason("\u{e9}".repeat(40)).contains(&"\u{e9}".repeat(40)));

@@ -1,66 +1,68 @@
-//! The first frame of every accepted connection (wire.md section 2.1).
+//! The greeting: the first frame on every accepted connection (docs/reference/protocol.md#greeting).
 
 use std::sync::Arc;
 
 use crate::schema::json::{push_i64, push_string};
 
-/// The wire protocol this server speaks.
-const PROTOCOL: &str = "4";
+/// Wire protocol version that the broker announces in the greeting.
+const PROTOCOL_VERSION: &str = "4";
 
-/// What a greeting tells.
+/// Borrowed contents of a greeting frame, for encoding by the broker.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Greeting<'a> {
-    /// The stream's name; empty for the unnamed stream.
+pub struct GreetingRef<'a> {
+    /// Name of the stream; empty for the unnamed stream.
     pub stream: &'a str,
-    /// The frontier at attach; `None` without a log.
+    /// The stream's frontier when the connection attached; `None` for a live-only stream.
     pub end_offset: Option<i64>,
-    /// The half-open window of the replay, if one was asked for.
+    /// Half-open offset range of the replay, if the subscriber requested one.
     pub replay: Option<(i64, i64)>,
-    /// Whether a log is attached.
+    /// Whether the stream stores its rows in a log.
     pub durable: bool,
-    /// Whether publish frames may share a transaction.
+    /// Whether publish frames may share a journal transaction.
     pub group_commit: bool,
-    /// The canonical schema, JSON text.
+    /// Canonical JSON Schema text; `None` for a stream without a schema.
     pub schema: Option<&'a Arc<str>>,
-    /// URI of the plain metadata copy.
+    /// URI of the unversioned copy of the stream metadata.
     pub metadata: Option<&'a str>,
-    /// URI of the metadata's version hint.
+    /// URI of the stream metadata's version hint file.
     pub metadata_hint: Option<&'a str>,
-    /// The stream's UUID.
+    /// UUID of the stream.
     pub stream_id: Option<&'a str>,
-    /// The applied filter as requested, JSON text.
+    /// The subscriber's `where=` filter, as JSON text.
     pub filter: Option<&'a str>,
-    /// Only the latest rows are sent: the columns that tell what one is about, and the least time between two about the same,
-    /// in milliseconds. Both keys are absent otherwise.
+    /// Conflation settings: the key columns, and the minimum interval between rows with the same key, in milliseconds.
+    /// Omitted from the JSON if `None`.
     pub conflate: Option<(&'a [String], u32)>,
-    /// The mark of an exactly-once connection; the key is absent otherwise.
-    pub publisher: Option<PublisherMark<'a>>,
+    /// Mark of an exactly-once publisher. Omitted from the JSON if `None`.
+    pub publisher: Option<PublisherMarkRef<'a>>,
 }
 
-/// How far an exactly-once publisher has come.
+/// An exactly-once publisher's id and mark, borrowed for encoding in the greeting.
 #[derive(Debug, Clone, Copy)]
-pub struct PublisherMark<'a> {
-    /// Its id.
+pub struct PublisherMarkRef<'a> {
+    /// Id that the publisher connected with.
     pub id: &'a str,
-    /// The number of its last appended row; 0 before the first.
+    /// Sequence number of the publisher's last appended row; 0 if there is none.
     pub last_seq: u64,
-    /// That row's offset, `None` while `last_seq` is 0.
+    /// Offset of the publisher's last appended row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
 }
 
-impl Greeting<'_> {
-    /// The greeting's JSON without the text of its schema, which may be long and is the same for all, and the byte at which that
-    /// belongs. Without a schema it is whole.
+impl GreetingRef<'_> {
+    /// Encodes the greeting as JSON, leaving out the schema text, and returns the byte position at which to insert the
+    /// schema.
+    ///
+    /// The schema can be large, so connections share one copy. If there is no schema, the returned JSON is complete.
     #[must_use]
-    pub fn to_json_around_schema(&self) -> (Vec<u8>, usize) {
+    pub fn encode_without_schema(&self) -> (Vec<u8>, usize) {
         let mut out = Vec::with_capacity(512);
         out.extend_from_slice(b"{\"streamcast\":");
-        out.extend_from_slice(PROTOCOL.as_bytes());
-        key(&mut out, "stream");
+        out.extend_from_slice(PROTOCOL_VERSION.as_bytes());
+        push_key(&mut out, "stream");
         push_string(&mut out, self.stream);
-        key(&mut out, "end_offset");
-        integer(&mut out, self.end_offset);
-        key(&mut out, "replay");
+        push_key(&mut out, "end_offset");
+        push_optional_integer(&mut out, self.end_offset);
+        push_key(&mut out, "replay");
         match self.replay {
             Some((start, end)) => {
                 out.push(b'[');
@@ -71,11 +73,11 @@ impl Greeting<'_> {
             }
             None => out.extend_from_slice(b"null"),
         }
-        key(&mut out, "durable");
-        boolean(&mut out, self.durable);
-        key(&mut out, "group_commit");
-        boolean(&mut out, self.group_commit);
-        key(&mut out, "schema");
+        push_key(&mut out, "durable");
+        push_bool(&mut out, self.durable);
+        push_key(&mut out, "group_commit");
+        push_bool(&mut out, self.group_commit);
+        push_key(&mut out, "schema");
         let schema_at = out.len();
         if self.schema.is_none() {
             out.extend_from_slice(b"null");
@@ -83,32 +85,32 @@ impl Greeting<'_> {
         for (name, text) in
             [("metadata", self.metadata), ("metadata_hint", self.metadata_hint), ("stream_id", self.stream_id)]
         {
-            key(&mut out, name);
+            push_key(&mut out, name);
             match text {
                 Some(text) => push_string(&mut out, text),
                 None => out.extend_from_slice(b"null"),
             }
         }
-        key(&mut out, "where");
+        push_key(&mut out, "where");
         out.extend_from_slice(self.filter.unwrap_or("null").as_bytes());
         if let Some((columns, every_ms)) = self.conflate {
-            key(&mut out, "conflate");
+            push_key(&mut out, "conflate");
             for (at, column) in columns.iter().enumerate() {
                 out.push(if at == 0 { b'[' } else { b',' });
                 push_string(&mut out, column);
             }
             out.push(b']');
-            key(&mut out, "every_ms");
+            push_key(&mut out, "every_ms");
             push_i64(&mut out, i64::from(every_ms));
         }
         if let Some(mark) = self.publisher {
-            key(&mut out, "publisher");
+            push_key(&mut out, "publisher");
             out.extend_from_slice(b"{\"id\":");
             push_string(&mut out, mark.id);
-            key(&mut out, "last_seq");
+            push_key(&mut out, "last_seq");
             out.extend_from_slice(itoa::Buffer::new().format(mark.last_seq).as_bytes());
-            key(&mut out, "last_offset");
-            integer(&mut out, mark.last_offset);
+            push_key(&mut out, "last_offset");
+            push_optional_integer(&mut out, mark.last_offset);
             out.push(b'}');
         }
         out.push(b'}');
@@ -116,20 +118,20 @@ impl Greeting<'_> {
     }
 }
 
-fn key(out: &mut Vec<u8>, name: &str) {
+fn push_key(out: &mut Vec<u8>, name: &str) {
     out.extend_from_slice(b",\"");
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b"\":");
 }
 
-fn integer(out: &mut Vec<u8>, value: Option<i64>) {
+fn push_optional_integer(out: &mut Vec<u8>, value: Option<i64>) {
     match value {
         Some(value) => push_i64(out, value),
         None => out.extend_from_slice(b"null"),
     }
 }
 
-fn boolean(out: &mut Vec<u8>, value: bool) {
+fn push_bool(out: &mut Vec<u8>, value: bool) {
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
@@ -137,16 +139,16 @@ fn boolean(out: &mut Vec<u8>, value: bool) {
 mod tests {
     use super::*;
 
-    fn json(greeting: &Greeting<'_>) -> String {
-        let (json, schema_at) = greeting.to_json_around_schema();
+    fn json(greeting: &GreetingRef<'_>) -> String {
+        let (json, schema_at) = greeting.encode_without_schema();
         let mut json = String::from_utf8(json).unwrap();
         json.insert_str(schema_at, greeting.schema.map_or("", |schema| schema));
         json
     }
 
     #[test]
-    fn a_live_only_stream() {
-        let greeting = Greeting { stream: "live", ..Greeting::default() };
+    fn encodes_live_only_greeting() {
+        let greeting = GreetingRef { stream: "live", ..GreetingRef::default() };
         assert_eq!(
             json(&greeting),
             "{\"streamcast\":4,\"stream\":\"live\",\"end_offset\":null,\"replay\":null,\"durable\":false,\
@@ -156,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_stream_and_an_exactly_once_mark() {
-        let greeting = Greeting {
+    fn encodes_durable_greeting_with_publisher_mark() {
+        let greeting = GreetingRef {
             stream: "a\"b",
             end_offset: Some(6),
             replay: Some((2, 6)),
@@ -169,7 +171,7 @@ mod tests {
             stream_id: Some("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14"),
             filter: Some("{\"a\":1.0}"),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
-            publisher: Some(PublisherMark { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
+            publisher: Some(PublisherMarkRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(
             json(&greeting),

@@ -1,5 +1,5 @@
-//! The wire (wire.md sections 1 to 9): request targets, greetings, publish frames and their replies, row frames,
-//! close reasons. Pure functions: no sockets, no clocks, no threads.
+//! Messages of the WebSocket protocol: request targets, greetings, publish frames, replies, row frames and close
+//! reasons (docs/reference/protocol.md).
 
 pub mod batch;
 pub mod close;
@@ -12,7 +12,7 @@ pub mod target;
 
 pub use batch::RowBatch;
 pub use close::CloseReason;
-pub use greeting::{Greeting, PublisherMark};
-pub use publish::{FrameParser, Numbering, PublishFrame, Refusal, Seq};
-pub use run::{RUN_HEADER, Run};
-pub use target::{BadTarget, Conflate, OffsetParam, Target};
+pub use greeting::{GreetingRef, PublisherMarkRef};
+pub use publish::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, SequenceNumber};
+pub use run::{PublisherRun, RUN_HEADER};
+pub use target::{ConflationParams, InvalidTarget, OffsetParam, RequestTarget};

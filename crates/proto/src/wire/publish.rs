@@ -1,206 +1,214 @@
-//! Publish frames (wire.md sections 4.1 to 4.4, 5.2 and 13): from a message's bytes to canonical rows.
+//! Parses publish frames into canonical JSON rows (docs/reference/protocol.md#publishing).
 //!
-//! A frame whose rows are canonical already, or nearly, is copied. Any other is read once into a tape in reused buffers by the fast
-//! parser. What that does not read - broken JSON, integers beyond 64 bits, deep nesting - is read again by the exact
-//! parser, whose word is final. Both feed the same encoder.
+//! There are three paths, tried in order:
+//! 1. Rows in or near canonical form are validated and copied without parsing.
+//! 2. Other frames are parsed by simd-json into reused buffers.
+//! 3. Frames that simd-json rejects (invalid JSON, integers beyond 64 bits, deep nesting) go to the strict parser,
+//!    which is authoritative.
+//!
+//! Both parsers feed the same encoder.
 
 use simd_json::{Buffers, INPUT_PADDING, Tape};
 
 use super::batch::RowBatch;
-use crate::schema::json::{self, Json, MAX_DEPTH};
-use crate::schema::{Node, Schema, TapeNode, Unfit, Verbatim, View, Wide, explain, push_any, push_row, to_members};
+use crate::schema::json::{self, JsonValue, MAX_DEPTH};
+use crate::schema::{
+    BigInteger, CanonicalScanner, JsonNode, JsonView, RowEncodeError, Schema, TapeNode, collect_members,
+    explain_invalid_rows, push_canonical_row, push_canonical_value,
+};
 
-/// Omitted columns are written out, so a frame's rows can take much more room than the frame: up to this many bytes
-/// and four times the frame.
-pub const BODY_ALLOWANCE_BYTES: usize = 16 * 1024 * 1024;
+/// A frame's canonical rows may take this many bytes plus four times the frame's size. Rows can grow because omitted
+/// columns are written as `null`.
+pub const ROW_EXPANSION_ALLOWANCE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The fast parser counts depth in its own way; below this it agrees with the exact one.
-const FAST_DEPTH: usize = MAX_DEPTH - 2;
+/// Depth limit for simd-json, which counts depth differently. Up to this limit it agrees with the strict parser.
+const SIMD_MAX_DEPTH: usize = MAX_DEPTH - 2;
 
-/// What an average frame needs; buffers grow beyond it when they must.
-const USUAL_FRAME_BYTES: usize = 16 * 1024;
+/// Initial size of the parser's buffers. They grow for larger frames.
+const INITIAL_BUFFER_BYTES: usize = 16 * 1024;
 
-/// After a frame over this size the buffers, several times its size, are given back.
-const KEPT_FRAME_BYTES: usize = 256 * 1024;
+/// After parsing a frame larger than this, the parser frees its buffers, which are several times the frame's size.
+const MAX_RETAINED_FRAME_BYTES: usize = 256 * 1024;
 
-/// Whether a connection numbers its rows.
+/// Format of a connection's publish frames: with or without sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Numbering {
-    /// Frames are a row or an array of rows.
+pub enum PublishMode {
+    /// Each frame is a row or an array of rows.
     Plain,
-    /// Frames are `[seq, row]` or `[seq, [row, …]]`.
+    /// Each frame is `[seq, row]` or `[seq, [row, …]]`.
     ExactlyOnce,
 }
 
-/// The number of an exactly-once frame's first row.
+/// Sequence number of the first row in an exactly-once publish frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seq {
-    /// A number, at least 1.
+pub enum SequenceNumber {
+    /// A sequence number that fits in a `u64`; at least 1.
     Small(u64),
-    /// A legal number beyond 64 bits, which can only be a gap: its digits.
+    /// A valid integer above `u64::MAX`, as decimal digits. Always answered with a `gap` reply.
     Huge(String),
 }
 
-/// An accepted frame.
+/// A parsed and validated publish frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublishFrame {
-    /// The number of the first row; `None` on a plain connection.
-    pub first_seq: Option<Seq>,
-    /// The rows, at least one.
+    /// Sequence number of the first row; `None` unless the publisher is exactly-once.
+    pub first_seq: Option<SequenceNumber>,
+    /// The frame's rows in canonical form; never empty.
     pub rows: RowBatch,
 }
 
-/// Why a frame is refused; the text is the reply's `detail`.
+/// Error returned for an invalid publish frame. The message becomes the `detail` of the reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// Not JSON, or not a row or batch.
+pub enum PublishFrameError {
+    /// The frame is not valid JSON, or is neither a row nor an array of rows.
     #[error("{0}")]
     BadFrame(String),
-    /// A row does not fit the schema.
+    /// A row does not match the schema, or the encoded rows are too large.
     #[error("{0}")]
     Rejected(String),
 }
 
-/// Parses publish frames. It holds the buffers of the fast parser: have one per shard and use it for every frame.
-pub struct FrameParser {
+/// Parser of publish frames. It owns reusable simd-json buffers, so keep one per shard.
+pub struct PublishFrameParser {
     input: Vec<u8>,
     buffers: Buffers,
     tape: Tape<'static>,
 }
 
-impl std::fmt::Debug for FrameParser {
+impl std::fmt::Debug for PublishFrameParser {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FrameParser").field("capacity_bytes", &self.input.capacity()).finish_non_exhaustive()
     }
 }
 
-impl Default for FrameParser {
+impl Default for PublishFrameParser {
     fn default() -> Self {
-        FrameParser::new()
+        PublishFrameParser::new()
     }
 }
 
-impl FrameParser {
-    /// A parser with buffers for a usual frame.
+impl PublishFrameParser {
+    /// Creates a parser with buffers sized for a typical frame.
     #[must_use]
     pub fn new() -> Self {
-        FrameParser {
-            input: Vec::with_capacity(USUAL_FRAME_BYTES + INPUT_PADDING),
-            buffers: Buffers::with_max_depth(USUAL_FRAME_BYTES, FAST_DEPTH),
+        PublishFrameParser {
+            input: Vec::with_capacity(INITIAL_BUFFER_BYTES + INPUT_PADDING),
+            buffers: Buffers::with_max_depth(INITIAL_BUFFER_BYTES, SIMD_MAX_DEPTH),
             tape: Tape(Vec::new()),
         }
     }
 
-    /// Parses, validates and encodes one frame.
+    /// Parses one publish frame, validates its rows and encodes them as canonical JSON.
     ///
     /// # Errors
-    /// [`Refusal::BadFrame`] before [`Refusal::Rejected`]; all rows of a frame are accepted or none is.
+    /// [`PublishFrameError::BadFrame`] takes precedence over [`PublishFrameError::Rejected`]. One invalid row rejects
+    /// the whole frame.
     pub fn parse(
         &mut self,
         schema: Option<&Schema>,
-        numbering: Numbering,
+        mode: PublishMode,
         payload: &[u8],
-    ) -> Result<PublishFrame, Refusal> {
-        if let Some(frame) = schema.and_then(|schema| verbatim(schema, numbering, payload)) {
+    ) -> Result<PublishFrame, PublishFrameError> {
+        if let Some(frame) = schema.and_then(|schema| copy_canonical(schema, mode, payload)) {
             return Ok(frame);
         }
-        self.fast(schema, numbering, payload).unwrap_or_else(|| exact(schema, numbering, payload))
+        self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))
     }
 
-    /// The fast path. `None` says nothing about the frame: the exact parser decides.
-    fn fast(
+    /// Parses a frame with simd-json. Returns `None` if simd-json fails, in which case the strict parser decides.
+    fn parse_simd(
         &mut self,
         schema: Option<&Schema>,
-        numbering: Numbering,
+        mode: PublishMode,
         payload: &[u8],
-    ) -> Option<Result<PublishFrame, Refusal>> {
+    ) -> Option<Result<PublishFrame, PublishFrameError>> {
         self.input.clear();
         self.input.extend_from_slice(payload);
         self.input.resize(payload.len() + INPUT_PADDING, b' ');
-        // Strings without a backslash in their source hold nothing that needs an escape.
-        let plain = memchr::memchr(b'\\', payload).is_none();
+        // If the frame has no backslash, none of its strings needs escaping.
+        let escape_free = memchr::memchr(b'\\', payload).is_none();
         let mut tape = std::mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let parsed = simd_json::fill_tape_padded(&mut self.input, payload.len(), &mut self.buffers, &mut tape);
-        let verdict = match (parsed, TapeNode::root(&tape)) {
-            (Ok(()), Some(root)) => Some(judge(root, schema, numbering, plain, payload.len())),
+        let result = match (parsed, TapeNode::root(&tape)) {
+            (Ok(()), Some(root)) => Some(encode_or_explain(root, schema, mode, escape_free, payload.len())),
             _ => None,
         };
         self.tape = tape.reset();
-        if payload.len() > KEPT_FRAME_BYTES {
-            *self = FrameParser::new();
+        if payload.len() > MAX_RETAINED_FRAME_BYTES {
+            *self = PublishFrameParser::new();
         }
-        verdict
+        result
     }
 }
 
-/// A frame of rows that are in canonical form, or nearly. `None` says nothing about the frame.
-fn verbatim(schema: &Schema, numbering: Numbering, payload: &[u8]) -> Option<PublishFrame> {
-    let mut text = Verbatim::new(payload);
-    let first_seq = match numbering {
-        Numbering::Plain => None,
-        Numbering::ExactlyOnce => {
-            let seq = if text.skip(b'[') { text.number()? } else { return None };
-            Some(Seq::Small(if text.comma() { seq } else { return None }))
+/// Copies a frame whose rows are in or near canonical form. Returns `None` if the frame needs a parser.
+fn copy_canonical(schema: &Schema, mode: PublishMode, payload: &[u8]) -> Option<PublishFrame> {
+    let mut text = CanonicalScanner::new(payload);
+    let first_seq = match mode {
+        PublishMode::Plain => None,
+        PublishMode::ExactlyOnce => {
+            let seq = if text.skip(b'[') { text.sequence_number()? } else { return None };
+            Some(SequenceNumber::Small(if text.skip_comma() { seq } else { return None }))
         }
     };
-    let many = text.skip(b'[');
+    let is_array = text.skip(b'[');
     let mut rows = RowBatch::for_frame(payload.len());
-    // A line feed follows.
-    let most = body_limit(payload.len()) - 1;
-    text.row(schema, &mut rows.body, most)?;
+    // Reserve one byte for the row's newline.
+    let max_bytes = body_limit(payload.len()) - 1;
+    text.copy_row(schema, &mut rows.body, max_bytes)?;
     rows.ends.reserve(payload.len() / rows.body.len() + 1);
-    rows.end_row();
-    while many && text.comma() {
-        text.row(schema, &mut rows.body, most)?;
-        rows.end_row();
+    rows.finish_row();
+    while is_array && text.skip_comma() {
+        text.copy_row(schema, &mut rows.body, max_bytes)?;
+        rows.finish_row();
     }
-    let closed = (!many || text.skip(b']')) && (numbering == Numbering::Plain || text.skip(b']'));
-    (closed && text.is_at_end()).then(|| PublishFrame { first_seq, rows: rows.fitted() })
+    let closed = (!is_array || text.skip(b']')) && (mode == PublishMode::Plain || text.skip(b']'));
+    (closed && text.is_at_end()).then(|| PublishFrame { first_seq, rows: rows.shrink_if_sparse() })
 }
 
-fn exact(schema: Option<&Schema>, numbering: Numbering, payload: &[u8]) -> Result<PublishFrame, Refusal> {
-    let value = json::parse(payload).map_err(|error| Refusal::BadFrame(error.to_string()))?;
-    judge(&value, schema, numbering, false, payload.len())
+fn parse_strict(schema: Option<&Schema>, mode: PublishMode, payload: &[u8]) -> Result<PublishFrame, PublishFrameError> {
+    let value = json::parse(payload).map_err(|error| PublishFrameError::BadFrame(error.to_string()))?;
+    encode_or_explain(&value, schema, mode, false, payload.len())
 }
 
-/// Accepts a parsed frame or finds the words for why not.
-fn judge<'a, N: Node<'a>>(
+/// Encodes a parsed frame, or builds the error message that explains its rejection.
+fn encode_or_explain<'a, N: JsonNode<'a>>(
     root: N,
     schema: Option<&Schema>,
-    numbering: Numbering,
-    plain: bool,
+    mode: PublishMode,
+    escape_free: bool,
     payload_bytes: usize,
-) -> Result<PublishFrame, Refusal> {
-    frame(root, schema, numbering, plain, payload_bytes).map_err(|failure| match failure {
-        Failure::Shape(detail) => Refusal::BadFrame(detail.to_owned()),
-        Failure::TooMuch => Refusal::Rejected(format!(
+) -> Result<PublishFrame, PublishFrameError> {
+    encode_frame(root, schema, mode, escape_free, payload_bytes).map_err(|failure| match failure {
+        FrameEncodeError::Shape(detail) => PublishFrameError::BadFrame(detail.to_owned()),
+        FrameEncodeError::TooLarge => PublishFrameError::Rejected(format!(
             "the frame's rows take over {} bytes when written out; publish fewer rows at once, or shorter lists",
             body_limit(payload_bytes)
         )),
-        Failure::Row => Refusal::Rejected(
+        FrameEncodeError::Row => PublishFrameError::Rejected(
             schema
-                .and_then(|schema| explain(schema, &objects(root, numbering)))
+                .and_then(|schema| explain_invalid_rows(schema, &collect_rows(root, mode)))
                 .unwrap_or_else(|| "a row does not fit the schema".to_owned()),
         ),
     })
 }
 
-/// The most bytes that the rows of a frame may take. Rows are addressed with 32 bits.
+/// Returns the size limit for a frame's canonical rows. Capped at 4 GiB because row positions are `u32`.
 fn body_limit(payload_bytes: usize) -> usize {
-    payload_bytes.saturating_mul(4).saturating_add(BODY_ALLOWANCE_BYTES).min(u32::MAX as usize)
+    payload_bytes.saturating_mul(4).saturating_add(ROW_EXPANSION_ALLOWANCE_BYTES).min(u32::MAX as usize)
 }
 
-/// The rows of a frame whose shape is right.
-fn objects<'a, N: Node<'a>>(root: N, numbering: Numbering) -> Vec<Vec<(String, Json)>> {
-    let rows = match (numbering, root.view()) {
-        (Numbering::ExactlyOnce, View::Array(mut pair)) => pair.nth(1).unwrap_or(root),
+/// Collects the rows of a well-formed frame as owned JSON members.
+fn collect_rows<'a, N: JsonNode<'a>>(root: N, mode: PublishMode) -> Vec<Vec<(String, JsonValue)>> {
+    let rows = match (mode, root.view()) {
+        (PublishMode::ExactlyOnce, JsonView::Array(mut pair)) => pair.nth(1).unwrap_or(root),
         _ => root,
     };
     match rows.view() {
-        View::Object(entries) => vec![to_members::<N>(entries)],
-        View::Array(items) => items
+        JsonView::Object(entries) => vec![collect_members::<N>(entries)],
+        JsonView::Array(items) => items
             .filter_map(|item| match item.view() {
-                View::Object(entries) => Some(to_members::<N>(entries)),
+                JsonView::Object(entries) => Some(collect_members::<N>(entries)),
                 _ => None,
             })
             .collect(),
@@ -208,95 +216,102 @@ fn objects<'a, N: Node<'a>>(root: N, numbering: Numbering) -> Vec<Vec<(String, J
     }
 }
 
-enum Failure {
+enum FrameEncodeError {
     Shape(&'static str),
     Row,
-    TooMuch,
+    TooLarge,
 }
 
-const ROW_SHAPE: Failure = Failure::Shape("a frame must be an object or a non-empty array of objects");
-const NUMBERED_SHAPE: Failure = Failure::Shape(
+const ROW_SHAPE: FrameEncodeError =
+    FrameEncodeError::Shape("a frame must be an object or a non-empty array of objects");
+const NUMBERED_SHAPE: FrameEncodeError = FrameEncodeError::Shape(
     "a frame of an exactly-once connection must be [seq, row] or [seq, [row, ...]] with an integer seq from 1 on",
 );
 
-fn frame<'a, N: Node<'a>>(
+fn encode_frame<'a, N: JsonNode<'a>>(
     root: N,
     schema: Option<&Schema>,
-    numbering: Numbering,
-    plain: bool,
+    mode: PublishMode,
+    escape_free: bool,
     payload_bytes: usize,
-) -> Result<PublishFrame, Failure> {
-    let (first_seq, rows) = match (numbering, root.view()) {
-        (Numbering::Plain, _) => (None, root),
-        (Numbering::ExactlyOnce, View::Array(mut pair)) => match (pair.next(), pair.next(), pair.next()) {
-            (Some(number), Some(rows), None) => (Some(seq(number).ok_or(NUMBERED_SHAPE)?), rows),
+) -> Result<PublishFrame, FrameEncodeError> {
+    let (first_seq, rows) = match (mode, root.view()) {
+        (PublishMode::Plain, _) => (None, root),
+        (PublishMode::ExactlyOnce, JsonView::Array(mut pair)) => match (pair.next(), pair.next(), pair.next()) {
+            (Some(number), Some(rows), None) => (Some(parse_sequence_number(number).ok_or(NUMBERED_SHAPE)?), rows),
             _ => return Err(NUMBERED_SHAPE),
         },
-        (Numbering::ExactlyOnce, _) => return Err(NUMBERED_SHAPE),
+        (PublishMode::ExactlyOnce, _) => return Err(NUMBERED_SHAPE),
     };
-    let wrong = || if numbering == Numbering::Plain { ROW_SHAPE } else { NUMBERED_SHAPE };
-    let mut encoder =
-        Rows { batch: RowBatch::for_frame(payload_bytes), schema, plain, limit_bytes: body_limit(payload_bytes) };
+    let shape_error = || if mode == PublishMode::Plain { ROW_SHAPE } else { NUMBERED_SHAPE };
+    let mut encoder = BatchEncoder {
+        batch: RowBatch::for_frame(payload_bytes),
+        schema,
+        escape_free,
+        limit_bytes: body_limit(payload_bytes),
+    };
     match rows.view() {
-        View::Object(entries) => encoder.push(rows, entries)?,
-        View::Array(items) => {
-            // The whole frame's shape comes before the first row's validity.
+        JsonView::Object(entries) => encoder.push(rows, entries)?,
+        JsonView::Array(items) => {
+            // Check all items first: `bad_frame` takes precedence over a schema violation in an earlier row.
             let mut count = 0;
             for item in items.clone() {
-                if !matches!(item.view(), View::Object(_)) {
-                    return Err(wrong());
+                if !matches!(item.view(), JsonView::Object(_)) {
+                    return Err(shape_error());
                 }
                 count += 1;
             }
             if count == 0 {
-                return Err(wrong());
+                return Err(shape_error());
             }
             encoder.batch.ends.reserve(count);
             for item in items {
-                if let View::Object(entries) = item.view() {
+                if let JsonView::Object(entries) = item.view() {
                     encoder.push(item, entries)?;
                 }
             }
         }
-        _ => return Err(wrong()),
+        _ => return Err(shape_error()),
     }
-    Ok(PublishFrame { first_seq, rows: encoder.batch.fitted() })
+    Ok(PublishFrame { first_seq, rows: encoder.batch.shrink_if_sparse() })
 }
 
-/// The number of an exactly-once frame: an integer from 1 on.
-fn seq<'a, N: Node<'a>>(number: N) -> Option<Seq> {
+/// Reads the sequence number of an exactly-once frame, which must be a positive integer.
+fn parse_sequence_number<'a, N: JsonNode<'a>>(number: N) -> Option<SequenceNumber> {
     match number.view() {
-        View::Int(value) if value >= 1 => Some(Seq::Small(value.unsigned_abs())),
-        View::Wide(Wide::Unsigned(value)) => Some(Seq::Small(value)),
-        View::Wide(Wide::Digits(digits)) if !digits.starts_with('-') => {
-            Some(digits.parse().map_or_else(|_| Seq::Huge(digits.to_owned()), Seq::Small))
+        JsonView::Int(value) if value >= 1 => Some(SequenceNumber::Small(value.unsigned_abs())),
+        JsonView::BigInt(BigInteger::Unsigned(value)) => Some(SequenceNumber::Small(value)),
+        JsonView::BigInt(BigInteger::Digits(digits)) if !digits.starts_with('-') => {
+            Some(digits.parse().map_or_else(|_| SequenceNumber::Huge(digits.to_owned()), SequenceNumber::Small))
         }
         _ => None,
     }
 }
 
-struct Rows<'s> {
+struct BatchEncoder<'s> {
     batch: RowBatch,
     schema: Option<&'s Schema>,
-    plain: bool,
+    escape_free: bool,
     limit_bytes: usize,
 }
 
-impl Rows<'_> {
+impl BatchEncoder<'_> {
     #[inline]
-    fn push<'a, N: Node<'a>>(&mut self, row: N, entries: N::Entries) -> Result<(), Failure> {
+    fn push<'a, N: JsonNode<'a>>(&mut self, row: N, entries: N::Entries) -> Result<(), FrameEncodeError> {
         let body = &mut self.batch.body;
         match self.schema {
             Some(schema) => {
-                let pushed = push_row::<N>(body, schema, entries, self.plain, self.limit_bytes);
-                pushed.map_err(|unfit| if unfit == Unfit::TooMuch { Failure::TooMuch } else { Failure::Row })?;
+                let pushed = push_canonical_row::<N>(body, schema, entries, self.escape_free, self.limit_bytes);
+                pushed.map_err(|error| {
+                    if error == RowEncodeError::TooLarge { FrameEncodeError::TooLarge } else { FrameEncodeError::Row }
+                })?;
             }
-            None => push_any(body, row, self.plain),
+            None => push_canonical_value(body, row, self.escape_free),
         }
         if body.len() >= self.limit_bytes {
-            return Err(Failure::TooMuch);
+            return Err(FrameEncodeError::TooLarge);
         }
-        self.batch.end_row();
+        self.batch.finish_row();
         Ok(())
     }
 }

@@ -1,46 +1,50 @@
-//! Row frames, `[offset,ts,row]` (wire.md section 3.1).
+//! Row frames: `[offset,ts,row]` (docs/reference/protocol.md#row-frames).
 
 use crate::frame::opcode;
-use crate::{Block, frame};
+use crate::{FrameBlock, frame};
 
-/// What a frame adds to a row at most: a header of 10 bytes, two integers of up to 20, brackets and commas.
+/// Upper bound on a row frame's overhead: a 10-byte header, two 20-character integers, brackets and commas.
 const OVERHEAD_BYTES: usize = 56;
 
-/// Makes the WebSocket text frames of rows. Printing the two numbers would be most of the work, but a row mostly has the stamp
-/// of the one before and the next offset: what stands before it is kept and counted on.
+/// Encoder of rows as WebSocket text frames.
+///
+/// Formatting the offset and timestamp would dominate the cost. Consecutive rows usually share a timestamp, so the
+/// encoder caches the previous prefix and increments its offset digits in place.
 #[derive(Debug, Default)]
 pub struct RowFramer {
-    /// `[offset,ts,` of the last frame.
-    lead: Vec<u8>,
-    /// Where the offset ends in it.
-    comma: usize,
-    /// The offset and the stamp that the lead can be counted on to.
-    expected: Option<(Option<i64>, i64)>,
+    /// The `[offset,ts,` prefix of the previous frame.
+    prefix: Vec<u8>,
+    /// Position in `prefix` just past the offset's digits.
+    offset_end: usize,
+    /// Offset and timestamp of the next row for which the cached prefix can be reused.
+    expected_next: Option<(Option<i64>, i64)>,
 }
 
 impl RowFramer {
-    /// Appends the frame of one row, whatever came before it. `offset` is `None` where nothing assigns offsets; `ts_us` are
-    /// microseconds since the epoch; `row` is canonical JSON.
+    /// Appends the WebSocket frame of one row. Rows may be passed in any order.
+    ///
+    /// `offset` is `None` on a live-only stream, `ts_us` is in microseconds since the Unix epoch, and `row` is
+    /// canonical JSON.
     #[inline]
     pub fn push(&mut self, out: &mut Vec<u8>, offset: Option<i64>, ts_us: i64, row: &[u8]) {
-        if self.expected != Some((offset, ts_us)) || (offset.is_some() && !self.count_on()) {
-            self.print(offset, ts_us);
+        if self.expected_next != Some((offset, ts_us)) || (offset.is_some() && !self.increment_offset()) {
+            self.format_prefix(offset, ts_us);
         }
-        self.expected = match offset {
+        self.expected_next = match offset {
             None => Some((None, ts_us)),
             Some(offset @ 0..) => offset.checked_add(1).map(|next| (Some(next), ts_us)),
             Some(_) => None,
         };
-        frame::push_header(out, opcode::TEXT, self.lead.len() + row.len() + 1);
-        out.extend_from_slice(&self.lead);
+        frame::push_frame_header(out, opcode::OPCODE_TEXT, self.prefix.len() + row.len() + 1);
+        out.extend_from_slice(&self.prefix);
         out.extend_from_slice(row);
         out.push(b']');
     }
 
-    /// Adds one to the printed offset; false if that takes another digit.
+    /// Increments the offset digits in the cached prefix. Returns false if the result needs an additional digit.
     #[inline]
-    fn count_on(&mut self) -> bool {
-        for digit in self.lead[1..self.comma].iter_mut().rev() {
+    fn increment_offset(&mut self) -> bool {
+        for digit in self.prefix[1..self.offset_end].iter_mut().rev() {
             if *digit < b'9' {
                 *digit += 1;
                 return true;
@@ -50,51 +54,50 @@ impl RowFramer {
         false
     }
 
-    fn print(&mut self, offset: Option<i64>, ts_us: i64) {
+    fn format_prefix(&mut self, offset: Option<i64>, ts_us: i64) {
         let mut digits = itoa::Buffer::new();
-        self.lead.clear();
-        self.lead.reserve(OVERHEAD_BYTES);
-        self.lead.push(b'[');
-        self.lead.extend_from_slice(offset.map_or("null", |offset| digits.format(offset)).as_bytes());
-        self.comma = self.lead.len();
-        self.lead.push(b',');
-        self.lead.extend_from_slice(digits.format(ts_us).as_bytes());
-        self.lead.push(b',');
+        self.prefix.clear();
+        self.prefix.reserve(OVERHEAD_BYTES);
+        self.prefix.push(b'[');
+        self.prefix.extend_from_slice(offset.map_or("null", |offset| digits.format(offset)).as_bytes());
+        self.offset_end = self.prefix.len();
+        self.prefix.push(b',');
+        self.prefix.extend_from_slice(digits.format(ts_us).as_bytes());
+        self.prefix.push(b',');
     }
 }
 
-/// The bytes of the frame that [`RowFramer::push`] appends for a row of `row_bytes` bytes.
+/// Returns the size of the frame that [`RowFramer::push`] writes for a row of `row_bytes` bytes.
 #[must_use]
 #[inline]
 pub fn row_frame_bytes(offset: Option<i64>, ts_us: i64, row_bytes: usize) -> usize {
-    let payload = offset.map_or("null".len(), printed_bytes) + printed_bytes(ts_us) + row_bytes + 4;
-    frame::header_bytes(payload) + payload
+    let payload = offset.map_or("null".len(), decimal_len) + decimal_len(ts_us) + row_bytes + 4;
+    frame::frame_header_bytes(payload) + payload
 }
 
-/// How many bytes a number takes in decimal.
+/// Returns the length of `number` in decimal notation, sign included.
 #[inline]
-fn printed_bytes(number: i64) -> usize {
+fn decimal_len(number: i64) -> usize {
     let digits = number.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1;
     digits + usize::from(number < 0)
 }
 
-/// Builds the block of rows that were committed together.
+/// Encodes rows that were committed together as one block of WebSocket frames.
 ///
-/// `stamps` holds one `(rows, ts_us)` per publish frame, in order; `rows` yields as many rows as they say together.
-/// `body_bytes` is about the length of all rows and only saves reallocations. All frames of a block must stay below
-/// 4 GiB: the caller bounds what it commits at once.
+/// `stamps` has one `(row count, ts_us)` pair per publish frame, and the counts must add up to the length of `rows`.
+/// `body_bytes` is a capacity hint: the approximate total size of the rows. The caller must keep the block below 4 GiB.
 #[must_use]
 pub fn build_block<'a>(
     first_offset: Option<i64>,
     stamps: &[(u32, i64)],
     rows: impl Iterator<Item = &'a [u8]>,
     body_bytes: usize,
-) -> Block {
+) -> FrameBlock {
     let count: usize = stamps.iter().map(|&(rows, _)| rows as usize).sum();
-    let mut block = Block {
+    let mut block = FrameBlock {
         frames: Vec::with_capacity(body_bytes + count * OVERHEAD_BYTES),
         ends: Vec::with_capacity(count),
-        ..Block::default()
+        ..FrameBlock::default()
     };
     let stamps = stamps.iter().flat_map(|&(rows, ts_us)| std::iter::repeat_n(ts_us, rows as usize));
     let (mut offset, mut framer) = (first_offset, RowFramer::default());
@@ -109,10 +112,10 @@ pub fn build_block<'a>(
     block
 }
 
-/// The row inside a frame that [`RowFramer::push`] built.
+/// Extracts the row's JSON from a frame encoded by [`RowFramer::push`].
 #[must_use]
 pub fn row_of_frame(frame: &[u8]) -> &[u8] {
-    let payload = frame::payload(frame);
+    let payload = frame::frame_payload(frame);
     let mut commas = memchr::memchr_iter(b',', payload);
     match (commas.next(), commas.next()) {
         (Some(_), Some(second)) => payload.get(second + 1..payload.len() - 1).unwrap_or_default(),
@@ -120,17 +123,17 @@ pub fn row_of_frame(frame: &[u8]) -> &[u8] {
     }
 }
 
-/// The offset in a row frame of ours.
+/// Extracts the offset from a frame encoded by [`RowFramer::push`]; `None` on a live-only stream.
 pub fn offset_of_frame(frame: &[u8]) -> Option<i64> {
-    let digits = frame::payload(frame).get(1..)?;
+    let digits = frame::frame_payload(frame).get(1..)?;
     let end = memchr::memchr(b',', digits)?;
     std::str::from_utf8(&digits[..end]).ok()?.parse().ok()
 }
 
-/// How many bytes of some frames belong to rows below `offset`.
-pub fn bytes_below(frames: &[u8], offset: i64) -> usize {
+/// Returns the total size of the leading frames in `frames` whose offsets are below `offset`.
+pub fn frame_bytes_below(frames: &[u8], offset: i64) -> usize {
     let is_below = |frame: &&[u8]| offset_of_frame(frame).is_none_or(|found| found < offset);
-    frame::each(frames).take_while(is_below).map(<[u8]>::len).sum()
+    frame::iter_frames(frames).take_while(is_below).map(<[u8]>::len).sum()
 }
 
 #[cfg(test)]
@@ -145,7 +148,7 @@ mod tests {
         assert_eq!(out[0], 0x81, "one unfragmented text frame");
         assert_eq!(out[1] & 0x80, 0, "unmasked");
         assert_eq!(row_of_frame(&out), row.as_bytes());
-        String::from_utf8(frame::payload(&out).to_vec()).unwrap()
+        String::from_utf8(frame::frame_payload(&out).to_vec()).unwrap()
     }
 
     #[test]
@@ -157,30 +160,30 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_frame_does_not_depend_on_those_before_it(
+        fn cached_prefix_does_not_affect_output(
             runs in prop::collection::vec((prop::option::of(first_offsets()), 9_i64..11, 1_i64..25, 0_usize..130), 1..8),
         ) {
-            let (mut framer, mut got, mut wanted) = (RowFramer::default(), Vec::new(), Vec::new());
+            let (mut framer, mut got, mut expected) = (RowFramer::default(), Vec::new(), Vec::new());
             for (first, ts_us, rows, length) in runs {
                 let row = "x".repeat(length);
                 for offset in (0..rows).map(|number| first.map(|first| first.wrapping_add(number))) {
                     framer.push(&mut got, offset, ts_us, row.as_bytes());
                     let text = format!("[{},{ts_us},{row}]", serde_json::json!(offset));
-                    frame::push_frame(&mut wanted, opcode::TEXT, text.as_bytes());
+                    frame::push_frame(&mut expected, opcode::OPCODE_TEXT, text.as_bytes());
                 }
             }
-            prop_assert_eq!(got, wanted);
+            prop_assert_eq!(got, expected);
         }
     }
 
-    /// Shortly before digits carry, the sign changes, or numbers end.
+    /// Generates offsets just before a decimal carry, a sign change or `i64::MAX`.
     fn first_offsets() -> impl Strategy<Value = i64> {
         let round = (-2_i64..3, 0_u32..19).prop_map(|(times, zeros)| times * 10_i64.pow(zeros));
         (prop_oneof![round, Just(0), Just(i64::MAX)], 0_i64..12).prop_map(|(edge, before)| edge - before)
     }
 
     #[test]
-    fn headers_of_every_length() {
+    fn encodes_all_header_sizes() {
         for length in [100, 120, 121, 122, 123, 65_529, 65_530, 65_531, 70_000] {
             let row = format!("{{\"a\":\"{}\"}}", "x".repeat(length - 8));
             let text = payload(Some(1), 2, &row);
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_a_frame_is_known_without_it() {
+    fn predicted_frame_size_matches_encoding() {
         let rows = [2, 99, 100, 101, 120, 65_509, 65_510, 65_511, 70_000].map(|length| "x".repeat(length));
         for offset in [None, Some(0), Some(9), Some(10), Some(999_999), Some(1_000_000), Some(i64::MAX)] {
             for ts_us in [0, -1, 1, 1_700_000_000_000_000, i64::MIN, i64::MAX] {
@@ -208,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn blocks_number_their_rows_and_share_stamps() {
+    fn block_assigns_offsets_and_timestamps() {
         let rows: [&[u8]; 3] = [b"{}", b"{\"a\":1}", b"{}"];
         let block = build_block(Some(5), &[(2, 70), (1, 80)], rows.into_iter(), 20);
-        let payloads: Vec<&[u8]> = (0..block.count()).map(|index| frame::payload(block.frame(index))).collect();
+        let payloads: Vec<&[u8]> = (0..block.count()).map(|index| frame::frame_payload(block.frame(index))).collect();
         assert_eq!(payloads, [&b"[5,70,{}]"[..], b"[6,70,{\"a\":1}]", b"[7,80,{}]"]);
         assert_eq!(block.end_offset, Some(8));
         let block = build_block(None, &[(1, 70)], rows[..1].iter().copied(), 0);
-        assert_eq!(frame::payload(block.frame(0)), b"[null,70,{}]");
+        assert_eq!(frame::frame_payload(block.frame(0)), b"[null,70,{}]");
         assert_eq!(block.end_offset, None);
     }
 

@@ -1,35 +1,37 @@
-//! The header by which the connections of one run of a publisher are told from those of another (wire.md section 5.7).
+//! The `streamcast-run` header, which distinguishes successive runs of a publisher with the same id
+//! (docs/reference/protocol.md#runs).
 
-/// Its name.
+/// Name of the HTTP header that identifies a publisher run.
 pub const RUN_HEADER: &str = "streamcast-run";
 
-/// What stands between the two numbers once the run has been greeted.
-const AFTER: &str = " after ";
+/// Separator between the run id and the last acknowledged sequence number in the header value.
+const AFTER_SEPARATOR: &str = " after ";
 
-/// The run that a connection belongs to. The default stands for all that do not say.
+/// Identity of one run of an exactly-once publisher, shared by all its reconnects. The default value stands for
+/// connections without the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Run {
-    /// The same in all its connections, and not 0.
+pub struct PublisherRun {
+    /// Run id, the same on all connections of the run. Never 0 in a header.
     pub id: u64,
-    /// If it has been greeted before: the number of the last row that it knows to be stored.
+    /// Last sequence number that the run knows to be stored; `None` on the run's first connection.
     pub after: Option<u64>,
 }
 
-impl Run {
-    /// Reads the value of the header.
+impl PublisherRun {
+    /// Parses the header value, `ID` or `ID after SEQ`. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
         let value = std::str::from_utf8(value).ok()?;
-        let (id, after) = match value.split_once(AFTER) {
+        let (id, after) = match value.split_once(AFTER_SEPARATOR) {
             Some((id, after)) => (id, Some(after.parse().ok()?)),
             None => (value, None),
         };
         Some(Self { id: id.parse().ok().filter(|id| *id != 0)?, after })
     }
 
-    /// The value of the header.
+    /// Formats the header value, `ID` or `ID after SEQ`.
     #[must_use]
-    pub fn header(self) -> String {
-        self.after.map_or_else(|| self.id.to_string(), |after| format!("{}{AFTER}{after}", self.id))
+    pub fn to_header_value(self) -> String {
+        self.after.map_or_else(|| self.id.to_string(), |after| format!("{}{AFTER_SEPARATOR}{after}", self.id))
     }
 }

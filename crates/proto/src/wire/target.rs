@@ -1,119 +1,125 @@
-//! Request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…` (wire.md section 1.3).
+//! Parsing of WebSocket request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…`
+//! (docs/reference/protocol.md#urls-and-parameters).
 
-use crate::schema::Filter;
+use crate::schema::RowFilter;
 
-/// The longest managed name.
-const MAX_MANAGED_NAME: usize = 128;
+/// Maximum name length of a stream managed through the control API, in bytes.
+const MAX_MANAGED_NAME_BYTES: usize = 128;
 
-/// The longest exactly-once id, in bytes of UTF-8.
-pub const MAX_PUBLISHER_BYTES: usize = 128;
+/// Maximum length of an exactly-once publisher id, in bytes of UTF-8.
+pub const MAX_PUBLISHER_ID_BYTES: usize = 128;
 
-/// The longest integer that is read, in digits.
+/// Maximum number of digits in the `offset=` parameter.
 const MAX_OFFSET_DIGITS: usize = 4300;
 
-/// An `offset=` parameter.
+/// Value of the `offset=` query parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OffsetParam {
-    /// An offset; 0 stands for the earliest row.
+    /// A non-negative offset; 0 means the earliest row.
     At(i64),
-    /// A legal offset that no stream will reach: its digits.
+    /// A valid integer above `i64::MAX`, as decimal digits. No stream reaches such an offset.
     BeyondI64(String),
 }
 
-/// How often conflated rows go out if nothing else is asked for, in milliseconds, and at least.
+/// Default and maximum conflation interval, in milliseconds.
 const DEFAULT_EVERY_MS: u32 = 100;
 const MAX_EVERY_MS: u32 = 60_000;
 
-/// Columns that `conflate` may name: each is looked up in every row.
+/// Maximum number of `conflate=` key columns. Each one is looked up in every row.
 const MAX_KEY_COLUMNS: usize = 16;
 
-/// Bytes of their names together. A stream without a schema takes any name, and a subscriber keeps its own.
+/// Maximum length of the `conflate=` value, in bytes. Streams without a schema accept any names, and each subscriber
+/// keeps a copy.
 const MAX_KEY_NAMES_BYTES: usize = 4_096;
 
-/// What `conflate=` and `every_ms=` ask for (wire.md section 6.4).
+/// Conflation settings from the `conflate=` and `every_ms=` query parameters (docs/reference/protocol.md#conflation).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Conflate {
-    /// The columns that tell what a row is about; one at least, all different.
+pub struct ConflationParams {
+    /// Names of the key columns; non-empty and without duplicates.
     pub columns: Vec<String>,
-    /// The least time between two rows about the same, in milliseconds.
+    /// Minimum interval between two rows with the same key, in milliseconds.
     pub every_ms: u32,
 }
 
-/// What a request asks for.
+/// Parsed path and query of a WebSocket upgrade request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Target {
-    /// The stream's name, whatever it is: checking it against the streams comes after everything here.
+pub struct RequestTarget {
+    /// Percent-decoded stream name. Not validated; the stream may not exist.
     pub name: String,
-    /// Where a replay starts, if one is wanted.
+    /// Offset at which to start a replay; `None` for live rows only.
     pub offset: Option<OffsetParam>,
-    /// The filter, not yet checked against a schema.
-    pub filter: Option<Filter>,
-    /// Whether only the latest rows are wanted; the columns are not yet checked against a schema.
-    pub conflate: Option<Conflate>,
-    /// Whether the connection publishes.
+    /// The `where=` filter, not yet checked against the stream's schema.
+    pub filter: Option<RowFilter>,
+    /// Conflation settings, not yet checked against the stream's schema.
+    pub conflate: Option<ConflationParams>,
+    /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
-    /// The exactly-once id.
+    /// Exactly-once publisher id.
     pub publisher: Option<String>,
 }
 
-/// A target that is refused with 4400. Authorization needs its name and action all the same.
+/// Error for an invalid request target, answered with close code 4400. Includes the stream name and action, which
+/// authorization still needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
-pub struct BadTarget {
-    /// What is wrong, for a person.
+pub struct InvalidTarget {
+    /// Human-readable description of the problem.
     pub detail: String,
-    /// The decoded name.
+    /// Percent-decoded stream name.
     pub name: String,
-    /// Whether the query has the key `publish`.
+    /// Whether the query contains the `publish` parameter.
     pub publish: bool,
 }
 
-/// Parses the target of an upgrade request as it stands in the request line.
+/// Parses the raw request target of a WebSocket upgrade request.
 ///
 /// # Errors
-/// [`BadTarget`] for the first of the checks 1 to 8 that fails. Check 9, the name, needs the set of streams.
-pub fn parse(raw_target: &[u8]) -> Result<Target, BadTarget> {
+/// [`InvalidTarget`] for the first invalid query parameter (docs/reference/protocol.md#urls-and-parameters). The stream
+/// name is not checked.
+pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidTarget> {
     let (path, query) = match memchr::memchr(b'?', raw_target) {
         Some(at) => (&raw_target[..at], &raw_target[at + 1..]),
         None => (raw_target, &b""[..]),
     };
-    let path = decode(path, false);
+    let path = percent_decode(path, false);
     let name = path.trim_start_matches('/').to_owned();
-    let parameters = Parameters::split(query);
+    let parameters = QueryParameters::split(query);
     let publish = parameters.publish.is_some();
     match parameters.check() {
         Ok((offset, filter, conflate)) => {
-            Ok(Target { name, offset, filter, conflate, publish, publisher: parameters.publisher })
+            Ok(RequestTarget { name, offset, filter, conflate, publish, publisher: parameters.publisher })
         }
-        Err(detail) => Err(BadTarget { detail, name, publish }),
+        Err(detail) => Err(InvalidTarget { detail, name, publish }),
     }
 }
 
-/// What a target is about, however wrong it is: the path behind its first slash, and whether the connection would publish.
-/// This is what a caller must be allowed before anything else is looked at (wire.md section 1.2). More slashes lead to the
-/// same stream, and have to be allowed themselves.
+/// Returns the resource that a request target must be authorized for, and whether the connection publishes. Works on
+/// invalid targets too, because authorization comes first (docs/reference/protocol.md#handshake).
+///
+/// Only one leading slash is stripped: `//name` reaches the same stream as `/name`, but needs its own grant.
 #[must_use]
-pub fn wanted(raw_target: &[u8]) -> (String, bool) {
-    let publish = match parse(raw_target) {
+pub fn target_access(raw_target: &[u8]) -> (String, bool) {
+    let publish = match parse_target(raw_target) {
         Ok(target) => target.publish,
-        Err(bad) => bad.publish,
+        Err(invalid) => invalid.publish,
     };
-    let path = decode(raw_target.split(|&byte| byte == b'?').next().unwrap_or_default(), false);
+    let path = percent_decode(raw_target.split(|&byte| byte == b'?').next().unwrap_or_default(), false);
     (path.strip_prefix('/').unwrap_or(&path).to_owned(), publish)
 }
 
-/// Whether a name may be given to a managed stream.
+/// Returns whether `name` is valid for a managed stream: up to 128 ASCII letters, digits, `_`, `.` and `-`, starting
+/// with a letter or digit.
 #[must_use]
 pub fn is_managed_name(name: &str) -> bool {
     let bytes = name.as_bytes();
-    bytes.len() <= MAX_MANAGED_NAME
+    bytes.len() <= MAX_MANAGED_NAME_BYTES
         && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'))
 }
 
-/// The query's parameters by key; the last of equal keys counts.
+/// Decoded query parameters of a request target. For a repeated key the last value wins.
 #[derive(Default)]
-struct Parameters {
+struct QueryParameters {
     offset: Option<String>,
     filter: Option<String>,
     conflate: Option<String>,
@@ -123,19 +129,19 @@ struct Parameters {
     unknown: Vec<String>,
 }
 
-/// What a subscriber asks for.
-type Checked = (Option<OffsetParam>, Option<Filter>, Option<Conflate>);
+/// A subscriber's validated offset, filter and conflation parameters.
+type SubscriberOptions = (Option<OffsetParam>, Option<RowFilter>, Option<ConflationParams>);
 
-impl Parameters {
+impl QueryParameters {
     fn split(query: &[u8]) -> Self {
-        let mut parameters = Parameters::default();
+        let mut parameters = QueryParameters::default();
         for segment in query.split(|&byte| byte == b'&').filter(|segment| !segment.is_empty()) {
             let (key, value) = match memchr::memchr(b'=', segment) {
                 Some(at) => (&segment[..at], &segment[at + 1..]),
                 None => (segment, &b""[..]),
             };
-            let key = decode(key, true);
-            let value = Some(decode(value, true));
+            let key = percent_decode(key, true);
+            let value = Some(percent_decode(value, true));
             match key.as_str() {
                 "offset" => parameters.offset = value,
                 "where" => parameters.filter = value,
@@ -151,8 +157,9 @@ impl Parameters {
         parameters
     }
 
-    /// The checks in their order. The details must not hold the word that section 9.3 reserves.
-    fn check(&self) -> Result<Checked, String> {
+    /// Validates the parameters in protocol order. Error texts must not contain the word `publisher`, which clients
+    /// take to mean that exactly-once is unsupported.
+    fn check(&self) -> Result<SubscriberOptions, String> {
         if !self.unknown.is_empty() {
             let names = self.unknown.join(",");
             return Err(if names.contains("publisher") {
@@ -162,7 +169,7 @@ impl Parameters {
             });
         }
         let filter = match &self.filter {
-            Some(text) => Some(Filter::parse(text).map_err(|error| error.to_string())?),
+            Some(text) => Some(RowFilter::parse(text).map_err(|error| error.to_string())?),
             None => None,
         };
         if self.publish.is_some() {
@@ -175,8 +182,8 @@ impl Parameters {
             if self.conflate.is_some() {
                 return Err("publish does not go with conflate".to_owned());
             }
-            if self.publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > MAX_PUBLISHER_BYTES) {
-                return Err(format!("the exactly-once id must have 1 to {MAX_PUBLISHER_BYTES} bytes"));
+            if self.publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > MAX_PUBLISHER_ID_BYTES) {
+                return Err(format!("the exactly-once id must have 1 to {MAX_PUBLISHER_ID_BYTES} bytes"));
             }
         } else if self.publisher.is_some() {
             return Err("an exactly-once id needs publish".to_owned());
@@ -188,7 +195,7 @@ impl Parameters {
         Ok((offset, filter, self.conflation()?))
     }
 
-    fn conflation(&self) -> Result<Option<Conflate>, String> {
+    fn conflation(&self) -> Result<Option<ConflationParams>, String> {
         let Some(columns) = &self.conflate else {
             return match self.every_ms {
                 Some(_) => Err("every_ms needs conflate".to_owned()),
@@ -202,8 +209,8 @@ impl Parameters {
             return Err(format!("conflate may have {MAX_KEY_NAMES_BYTES} bytes at most"));
         }
         let columns: Vec<String> = columns.split(',').map(str::to_owned).collect();
-        let is_twice = |(at, column): (usize, &String)| columns[..at].contains(column);
-        if columns.iter().any(String::is_empty) || columns.iter().enumerate().any(is_twice) {
+        let is_duplicate = |(at, column): (usize, &String)| columns[..at].contains(column);
+        if columns.iter().any(String::is_empty) || columns.iter().enumerate().any(is_duplicate) {
             return Err("conflate must name one column or several different ones, separated by commas".to_owned());
         }
         let every_ms = match &self.every_ms {
@@ -217,13 +224,13 @@ impl Parameters {
                 in_range.ok_or_else(|| format!("every_ms must be a number from 1 to {MAX_EVERY_MS}"))?
             }
         };
-        Ok(Some(Conflate { columns, every_ms }))
+        Ok(Some(ConflationParams { columns, every_ms }))
     }
 }
 
-/// Percent-decodes to UTF-8: what is not UTF-8 becomes U+FFFD, what is no escape stays.
+/// Percent-decodes `text`. Invalid UTF-8 becomes U+FFFD, and malformed escapes are kept literally.
 #[must_use]
-pub fn decode(text: &[u8], plus_is_space: bool) -> String {
+pub fn percent_decode(text: &[u8], plus_is_space: bool) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, tail)) = rest.split_first() {
@@ -251,7 +258,7 @@ fn offset(text: &str) -> Result<OffsetParam, String> {
         [b'+', ..] => (false, &text[1..]),
         _ => (false, text),
     };
-    // Single underscores between digits are legal, so every piece between them is a run of digits.
+    // As in Python's `int()`, single underscores may separate digits.
     if !digits.split('_').all(|run| !run.is_empty() && run.bytes().all(|byte| byte.is_ascii_digit())) {
         return Err("offset must be an integer; 0 is the earliest row".to_owned());
     }

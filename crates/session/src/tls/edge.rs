@@ -1,52 +1,52 @@
-//! Where one TLS record ends and the next begins in what was received.
+//! Tracks TLS record boundaries in a received byte stream.
 
-/// Bytes of a record's header: type, version, length (RFC 8446 section 5.1).
+/// Size of a TLS record header: type, version and length (RFC 8446 section 5.1).
 const HEADER_BYTES: u8 = 5;
 
-/// Follows received bytes from record to record without opening them.
+/// Follows the record boundaries of incoming TLS data without decrypting it.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RecordEdge {
-    /// Bytes of a header that have come.
-    header: u8,
-    /// The length, as far as it has come; then what is still to come of the record.
-    left: u16,
+pub struct TlsRecordTracker {
+    /// Header bytes of the current record received so far.
+    header_bytes: u8,
+    /// The partial length field while the header is incomplete; afterwards, the payload bytes still to come.
+    remaining: u16,
 }
 
-impl RecordEdge {
-    /// Takes the bytes that follow those from before, and tells how many records end in them.
-    pub fn pass(&mut self, mut bytes: &[u8]) -> usize {
+impl TlsRecordTracker {
+    /// Consumes the next received bytes and returns the number of records that end in them.
+    pub fn advance(&mut self, mut bytes: &[u8]) -> usize {
         let mut records = 0;
         while !bytes.is_empty() {
             self.take_record(&mut bytes);
-            records += usize::from(self.is_whole());
+            records += usize::from(self.is_at_boundary());
         }
         records
     }
 
-    /// Takes of such bytes those up to the end of a record, or all if none ends in them.
-    pub fn take_record<'b>(&mut self, bytes: &mut &'b [u8]) -> &'b [u8] {
+    /// Splits off the prefix of `bytes` up to the end of the current record, or all of `bytes` if the record continues.
+    pub(crate) fn take_record<'b>(&mut self, bytes: &mut &'b [u8]) -> &'b [u8] {
         let mut taken = 0;
-        while self.header < HEADER_BYTES
+        while self.header_bytes < HEADER_BYTES
             && let Some(&byte) = bytes.get(taken)
         {
-            if self.header >= 3 {
-                self.left = self.left << 8 | u16::from(byte);
+            if self.header_bytes >= 3 {
+                self.remaining = self.remaining << 8 | u16::from(byte);
             }
-            self.header += 1;
+            self.header_bytes += 1;
             taken += 1;
         }
-        let skipped = (bytes.len() - taken).min(usize::from(self.left));
-        self.left -= skipped as u16;
-        if self.header == HEADER_BYTES && self.left == 0 {
+        let skipped = (bytes.len() - taken).min(usize::from(self.remaining));
+        self.remaining -= skipped as u16;
+        if self.header_bytes == HEADER_BYTES && self.remaining == 0 {
             *self = Self::default();
         }
         bytes.split_off(..taken + skipped).unwrap_or_default()
     }
 
-    /// Whether the last record that has begun has come whole.
+    /// Returns whether the bytes consumed so far end on a record boundary.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.header == 0
+    pub(crate) fn is_at_boundary(&self) -> bool {
+        self.header_bytes == 0
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edges_are_found_however_the_bytes_are_cut() {
+    fn boundaries_are_found_for_any_chunking() {
         let mut bytes = Vec::new();
         let mut edges = vec![0];
         for length in [0u16, 1, 5, 255, 256, 16_640, 0, 0, 700] {
@@ -65,13 +65,13 @@ mod tests {
             edges.push(bytes.len());
         }
         for piece in [1, 2, 3, 4, 5, 6, 7, 255, 1_000, 20_000] {
-            let (mut edge, mut at, mut records) = (RecordEdge::default(), 0, 0);
-            assert!(edge.is_whole());
+            let (mut edge, mut at, mut records) = (TlsRecordTracker::default(), 0, 0);
+            assert!(edge.is_at_boundary());
             for bytes in bytes.chunks(piece) {
-                records += edge.pass(bytes);
+                records += edge.advance(bytes);
                 at += bytes.len();
                 assert_eq!(records, edges[1..].iter().filter(|edge| **edge <= at).count());
-                assert_eq!(edge.is_whole(), edges.contains(&at), "{piece} at {at}");
+                assert_eq!(edge.is_at_boundary(), edges.contains(&at), "{piece} at {at}");
             }
         }
     }

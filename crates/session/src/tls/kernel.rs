@@ -1,4 +1,5 @@
-//! Records made by the kernel (kTLS): after the handshake it is given the keys, and a shard sends and reads plain bytes.
+//! Kernel TLS (kTLS) offload: installs the session keys on the socket after the handshake, so that the shard reads and
+//! writes plaintext.
 
 use std::io;
 use std::mem::size_of_val;
@@ -9,108 +10,111 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use libc::{TLS_CIPHER_AES_GCM_128, TLS_CIPHER_AES_GCM_256, TLS_CIPHER_CHACHA20_POLY1305, TLS_RX, TLS_TX};
 use rustls::{CipherSuite, ProtocolVersion, ServerConnection};
-use streamcast_shards::Encryption;
+use streamcast_shards::TlsMode;
 
-use super::RecordEdge;
-use super::layout::CryptoInfo;
-use super::record::Record;
+use super::TlsRecordTracker;
+use super::layout::KtlsCryptoInfo;
+use super::record::RustlsRecordLayer;
 
-/// Blocks of 16 bytes that one key may encrypt with AES-GCM, where records count one more: the 2^24.5 full records of
-/// RFC 8446 section 5.5, rounded down. The kernel has no way to change keys before Linux 6.14, so the connection ends there.
+/// AES-GCM usage limit per key in 16-byte blocks, counting one extra per record: the 2^24.5 full records of RFC 8446
+/// section 5.5, rounded down. kTLS cannot rekey before Linux 6.14, so the connection is closed at the limit.
 const AES_BLOCKS: u64 = 1 << 34;
-/// Blocks of a full record.
+/// Blocks charged for one full-size record.
 const RECORD_BLOCKS: u64 = 16 * 1024 / 16 + 1;
 
 const CIPHERS: [(u16, usize); 3] =
     [(TLS_CIPHER_AES_GCM_128, 16), (TLS_CIPHER_AES_GCM_256, 32), (TLS_CIPHER_CHACHA20_POLY1305, 32)];
 
-/// Why the kernel makes no records here.
+/// Reason why kTLS is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelTlsError {
-    /// The module is not there, or cannot be loaded by this process.
+    /// The `tls` kernel module is missing, or this process cannot load it.
     #[error("the kernel has no TLS here; load it with `modprobe tls`, if it was built with CONFIG_TLS")]
     Missing,
-    /// It is there, and has none of the ciphers.
+    /// The kernel supports kTLS, but none of the broker's ciphers.
     #[error("the kernel's TLS has none of our ciphers; load them with `modprobe gcm` and `modprobe chacha20poly1305`")]
     NoCipher,
-    /// The kernel cannot be asked.
+    /// The loopback probe failed for another reason.
     #[error("the kernel cannot be asked for TLS over 127.0.0.1: {0}")]
     Other(#[from] io::Error),
 }
 
-/// A connection whose handshake is over and that has become a WebSocket.
-pub struct Handshaken {
-    /// Its keys.
-    pub keys: Box<ServerConnection>,
-    /// How much was read of a record that has not come whole.
-    pub edge: RecordEdge,
+/// A TLS connection that has completed both its handshake and the WebSocket upgrade.
+pub struct EstablishedTlsSession {
+    /// The rustls session, which holds the keys.
+    pub connection: Box<ServerConnection>,
+    /// Position within the incoming record stream.
+    pub records: TlsRecordTracker,
 }
 
-/// The kernel as the one that makes records.
+/// Offloads TLS sessions to the kernel, for the versions and ciphers that it supports.
 pub struct KernelTls {
-    known: Vec<(ProtocolVersion, u16)>,
-    /// It refused what it had agreed to before.
+    supported: Vec<(ProtocolVersion, u16)>,
+    /// The kernel rejected keys that the probe had found supported, so offload is disabled.
     failed: AtomicBool,
 }
 
 impl KernelTls {
-    /// Asks the kernel for every version and cipher, over connections to this process itself.
+    /// Probes every TLS version and cipher over loopback connections.
     ///
     /// # Errors
-    /// When it has none.
+    /// If the kernel supports none of them.
     pub fn probe() -> Result<Self, KernelTlsError> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let mut known = Vec::new();
+        let mut supported = Vec::new();
         for version in [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2] {
             for (cipher, key_bytes) in CIPHERS {
                 let socket = TcpStream::connect(listener.local_addr()?)?;
                 let _peer = listener.accept()?;
-                if let Err(error) = begin(&socket) {
-                    return Err(missing(error));
+                if let Err(error) = enable_ulp(&socket) {
+                    return Err(classify_ulp_error(error));
                 }
-                let Some(info) = CryptoInfo::of(version, cipher, 0, &[0; 32][..key_bytes], &[0; 12]) else { continue };
-                if give(&socket, TLS_TX, &info).and_then(|()| give(&socket, TLS_RX, &info)).is_ok() {
-                    known.push((version, cipher));
+                let Some(info) = KtlsCryptoInfo::from_parts(version, cipher, 0, &[0; 32][..key_bytes], &[0; 12]) else {
+                    continue;
+                };
+                if install_keys(&socket, TLS_TX, &info).and_then(|()| install_keys(&socket, TLS_RX, &info)).is_ok() {
+                    supported.push((version, cipher));
                 }
             }
         }
-        if known.is_empty() {
+        if supported.is_empty() {
             Err(KernelTlsError::NoCipher)
         } else {
-            Ok(Self { known, failed: AtomicBool::new(false) })
+            Ok(Self { supported, failed: AtomicBool::new(false) })
         }
     }
 
-    /// Gives a connection's keys to the kernel; where that cannot be done the shard keeps them.
+    /// Installs a session's keys in the kernel, or falls back to userspace TLS if that is not possible.
     ///
     /// # Errors
-    /// When the kernel refuses what it has agreed to before, which costs the connection. Others stay with their shards then.
-    pub fn take_over(&self, socket: &TcpStream, handshaken: Handshaken) -> io::Result<Encryption> {
-        let Handshaken { keys, edge } = &handshaken;
-        let suite = keys.protocol_version().zip(keys.negotiated_cipher_suite().and_then(|suite| cipher(suite.suite())));
-        let known = suite.filter(|suite| self.known.contains(suite));
+    /// If the kernel rejects keys that the probe had found supported. That connection is lost, and later ones use
+    /// userspace TLS.
+    pub fn offload(&self, socket: &TcpStream, session: EstablishedTlsSession) -> io::Result<TlsMode> {
+        let EstablishedTlsSession { connection, records } = &session;
+        let suite = connection
+            .protocol_version()
+            .zip(connection.negotiated_cipher_suite().and_then(|suite| cipher(suite.suite())));
+        let supported = suite.filter(|suite| self.supported.contains(suite));
         let Some((version, cipher)) =
-            known.filter(|_| edge.is_whole() && !keys.wants_write() && !self.failed.load(Relaxed))
+            supported.filter(|_| records.is_at_boundary() && !connection.wants_write() && !self.failed.load(Relaxed))
         else {
-            return Ok(Record::encryption(handshaken));
+            return Ok(RustlsRecordLayer::tls_mode(session));
         };
-        if begin(socket).is_err() {
-            return Ok(Record::encryption(handshaken));
+        if enable_ulp(socket).is_err() {
+            return Ok(RustlsRecordLayer::tls_mode(session));
         }
-        // The keys are gone from here on: there is no way back.
-        let given = handshaken.keys.dangerous_extract_secrets().map_err(io::Error::other).and_then(|secrets| {
+        // Extracting the secrets consumes the session, so no fallback is possible after this point.
+        let installed = session.connection.dangerous_extract_secrets().map_err(io::Error::other).and_then(|secrets| {
             let (sent, tx) = secrets.tx;
-            let tx = CryptoInfo::new(version, sent, &tx).ok_or(io::ErrorKind::Unsupported)?;
-            let rx = CryptoInfo::new(version, secrets.rx.0, &secrets.rx.1).ok_or(io::ErrorKind::Unsupported)?;
-            give(socket, TLS_TX, &tx)?;
-            give(socket, TLS_RX, &rx)?;
+            let tx = KtlsCryptoInfo::new(version, sent, &tx).ok_or(io::ErrorKind::Unsupported)?;
+            let rx = KtlsCryptoInfo::new(version, secrets.rx.0, &secrets.rx.1).ok_or(io::ErrorKind::Unsupported)?;
+            install_keys(socket, TLS_TX, &tx)?;
+            install_keys(socket, TLS_RX, &rx)?;
             Ok(sent)
         });
-        match given {
-            Ok(_) if cipher == TLS_CIPHER_CHACHA20_POLY1305 => Ok(Encryption::Kernel { blocks: u64::MAX }),
-            Ok(sent) => {
-                Ok(Encryption::Kernel { blocks: AES_BLOCKS.saturating_sub(sent.saturating_mul(RECORD_BLOCKS)) })
-            }
+        match installed {
+            Ok(_) if cipher == TLS_CIPHER_CHACHA20_POLY1305 => Ok(TlsMode::Kernel { blocks: u64::MAX }),
+            Ok(sent) => Ok(TlsMode::Kernel { blocks: AES_BLOCKS.saturating_sub(sent.saturating_mul(RECORD_BLOCKS)) }),
             Err(error) => {
                 self.failed.store(true, Relaxed);
                 Err(error)
@@ -121,7 +125,7 @@ impl KernelTls {
 
 impl std::fmt::Display for KernelTls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (index, (version, cipher)) in self.known.iter().enumerate() {
+        for (index, (version, cipher)) in self.supported.iter().enumerate() {
             let version = if *version == ProtocolVersion::TLSv1_2 { "TLS 1.2" } else { "TLS 1.3" };
             let cipher = match *cipher {
                 TLS_CIPHER_AES_GCM_128 => "AES-128-GCM",
@@ -134,7 +138,7 @@ impl std::fmt::Display for KernelTls {
     }
 }
 
-/// The kernel's number of what a suite encrypts with.
+/// Returns the kTLS cipher constant for a cipher suite.
 fn cipher(suite: CipherSuite) -> Option<u16> {
     use CipherSuite as Suite;
     match suite {
@@ -151,24 +155,25 @@ fn cipher(suite: CipherSuite) -> Option<u16> {
     }
 }
 
-fn missing(error: io::Error) -> KernelTlsError {
+fn classify_ulp_error(error: io::Error) -> KernelTlsError {
     match error.raw_os_error() {
-        // A sandbox may say that it does not know the option.
+        // A sandbox may report the socket option as unknown.
         Some(libc::ENOENT | libc::ENOPROTOOPT | libc::EOPNOTSUPP | libc::EPERM) => KernelTlsError::Missing,
         _ => KernelTlsError::Other(error),
     }
 }
 
-/// Makes a connected socket one that can be given keys; without any it is what it was.
-fn begin(socket: &TcpStream) -> io::Result<()> {
-    set(socket, libc::IPPROTO_TCP, libc::TCP_ULP, b"tls")
+/// Attaches the `tls` upper-layer protocol to a connected socket. The socket behaves as before until keys are
+/// installed.
+fn enable_ulp(socket: &TcpStream) -> io::Result<()> {
+    set_socket_option(socket, libc::IPPROTO_TCP, libc::TCP_ULP, b"tls")
 }
 
-fn give(socket: &TcpStream, direction: libc::c_int, info: &CryptoInfo) -> io::Result<()> {
-    set(socket, libc::SOL_TLS, direction, info.as_bytes())
+fn install_keys(socket: &TcpStream, direction: libc::c_int, info: &KtlsCryptoInfo) -> io::Result<()> {
+    set_socket_option(socket, libc::SOL_TLS, direction, info.as_bytes())
 }
 
-fn set(socket: &TcpStream, level: libc::c_int, option: libc::c_int, value: &[u8]) -> io::Result<()> {
+fn set_socket_option(socket: &TcpStream, level: libc::c_int, option: libc::c_int, value: &[u8]) -> io::Result<()> {
     let length = size_of_val(value) as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes of `value`.
     let done = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value.as_ptr().cast(), length) };

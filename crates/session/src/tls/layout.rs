@@ -1,4 +1,4 @@
-//! A connection's keys in the form in which the kernel takes them (`linux/tls.h`).
+//! Encodes session keys as the kernel's `tls12_crypto_info_*` structures (`linux/tls.h`).
 
 use std::mem::size_of;
 use std::sync::atomic::{Ordering, compiler_fence};
@@ -10,36 +10,43 @@ use libc::{
 };
 use rustls::{ConnectionTrafficSecrets, ProtocolVersion};
 
-/// The longest of the structures.
+/// Size of the largest `crypto_info` structure.
 const MAX_BYTES: usize = size_of::<Aes256>();
 
-/// The bytes of nonces that are the same for all records of TLS 1.2 with AES.
+/// Length of the implicit nonce prefix (salt) of AES-GCM.
 const SALT_BYTES: usize = 4;
 
-/// Keys, initial vector and record number of one direction. Overwritten when it goes.
-pub(crate) struct CryptoInfo {
+/// Key, IV and record sequence number of one direction, in kernel layout. Zeroed on drop.
+pub(crate) struct KtlsCryptoInfo {
     bytes: [u8; MAX_BYTES],
     length: usize,
 }
 
-impl CryptoInfo {
-    /// The structure for what comes with record `sequence`; `None` if the kernel has no such cipher or version.
-    pub fn new(version: ProtocolVersion, sequence: u64, secrets: &ConnectionTrafficSecrets) -> Option<Self> {
+impl KtlsCryptoInfo {
+    /// Encodes `secrets` with `sequence` as the next record number. Returns `None` for a version or cipher that kTLS
+    /// lacks.
+    pub(crate) fn new(version: ProtocolVersion, sequence: u64, secrets: &ConnectionTrafficSecrets) -> Option<Self> {
         let (cipher, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (TLS_CIPHER_AES_GCM_128, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (TLS_CIPHER_AES_GCM_256, key, iv),
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (TLS_CIPHER_CHACHA20_POLY1305, key, iv),
             _ => return None,
         };
-        Self::of(version, cipher, sequence, key.as_ref(), iv.as_ref())
+        Self::from_parts(version, cipher, sequence, key.as_ref(), iv.as_ref())
     }
 
-    /// The same from its parts.
+    /// Encodes raw key material. Returns `None` if the version or a length is invalid.
     ///
-    /// With TLS 1.2 and AES a record says its nonce, which the kernel counts up from the vector. rustls has used the vector
-    /// with the number of the record on top for the records before: the highest bit keeps the nonces apart. A nonce that is
-    /// used twice gives the key away.
-    pub fn of(version: ProtocolVersion, cipher: u16, sequence: u64, key: &[u8], iv: &[u8]) -> Option<Self> {
+    /// With AES-GCM in TLS 1.2, each record carries an explicit nonce, which the kernel counts up from the IV. rustls
+    /// used the IV XOR the sequence number for earlier records. Flipping the top bit keeps the two ranges disjoint,
+    /// because nonce reuse breaks GCM.
+    pub(crate) fn from_parts(
+        version: ProtocolVersion,
+        cipher: u16,
+        sequence: u64,
+        key: &[u8],
+        iv: &[u8],
+    ) -> Option<Self> {
         let number = match version {
             ProtocolVersion::TLSv1_2 => TLS_1_2_VERSION,
             ProtocolVersion::TLSv1_3 => TLS_1_3_VERSION,
@@ -52,9 +59,9 @@ impl CryptoInfo {
             info.push(iv);
             info.push(key);
         } else {
-            let (salt, counted) = iv.split_at_checked(SALT_BYTES)?;
+            let (salt, explicit_nonce) = iv.split_at_checked(SALT_BYTES)?;
             let begin = info.length;
-            info.push(counted);
+            info.push(explicit_nonce);
             if number == TLS_1_2_VERSION {
                 info.bytes[begin] ^= 0x80;
             }
@@ -65,23 +72,23 @@ impl CryptoInfo {
         (info.length == length_of(cipher)).then_some(info)
     }
 
-    /// What `setsockopt` is given.
-    pub fn as_bytes(&self) -> &[u8] {
+    /// Returns the option value for `setsockopt`.
+    pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.length]
     }
 
     fn push(&mut self, bytes: &[u8]) {
-        if let Some(place) = self.bytes.get_mut(self.length..self.length + bytes.len()) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = self.bytes.get_mut(self.length..self.length + bytes.len()) {
+            target.copy_from_slice(bytes);
         }
         self.length += bytes.len();
     }
 }
 
-impl Drop for CryptoInfo {
+impl Drop for KtlsCryptoInfo {
     fn drop(&mut self) {
         for byte in &mut self.bytes {
-            // SAFETY: a reference can be written to.
+            // SAFETY: `byte` is a valid mutable reference.
             unsafe { std::ptr::write_volatile(byte, 0) };
         }
         compiler_fence(Ordering::SeqCst);
@@ -104,29 +111,31 @@ mod tests {
 
     const IV: [u8; 12] = [1, 2, 3, 4, 0x15, 6, 7, 8, 9, 10, 11, 12];
 
-    fn read<T>(info: &CryptoInfo) -> T {
+    fn read<T>(info: &KtlsCryptoInfo) -> T {
         assert_eq!(info.as_bytes().len(), size_of::<T>());
-        // SAFETY: the structures are made of integers, and this one is as long.
+        // SAFETY: `T` contains only integers, and its size was checked above.
         unsafe { std::ptr::read_unaligned(info.as_bytes().as_ptr().cast()) }
     }
 
     #[test]
     fn aes_is_laid_out_as_the_kernel_reads_it() {
-        let info = CryptoInfo::of(ProtocolVersion::TLSv1_3, TLS_CIPHER_AES_GCM_128, 0x0102, &[7; 16], &IV).unwrap();
+        let info = KtlsCryptoInfo::from_parts(ProtocolVersion::TLSv1_3, TLS_CIPHER_AES_GCM_128, 0x0102, &[7; 16], &IV)
+            .unwrap();
         let found: Aes128 = read(&info);
         assert_eq!((found.info.version, found.info.cipher_type), (0x0304, 51));
         assert_eq!((found.iv, found.salt), ([0x15, 6, 7, 8, 9, 10, 11, 12], [1, 2, 3, 4]));
         assert_eq!((found.key, found.rec_seq), ([7; 16], [0, 0, 0, 0, 0, 0, 1, 2]));
         let secrets = ConnectionTrafficSecrets::Aes256Gcm { key: AeadKey::from([7; 32]), iv: Iv::new(IV) };
-        let found: Aes256 = read(&CryptoInfo::new(ProtocolVersion::TLSv1_3, u64::MAX, &secrets).unwrap());
+        let found: Aes256 = read(&KtlsCryptoInfo::new(ProtocolVersion::TLSv1_3, u64::MAX, &secrets).unwrap());
         assert_eq!((found.info.version, found.info.cipher_type), (0x0304, 52));
         assert_eq!((found.iv, found.salt), ([0x15, 6, 7, 8, 9, 10, 11, 12], [1, 2, 3, 4]));
         assert_eq!((found.key, found.rec_seq), ([7; 32], [0xff; 8]));
     }
 
     #[test]
-    fn nonces_of_tls_12_are_none_that_were_used() {
-        let info = CryptoInfo::of(ProtocolVersion::TLSv1_2, TLS_CIPHER_AES_GCM_128, 3, &[7; 16], &IV).unwrap();
+    fn tls12_nonces_do_not_repeat_those_of_rustls() {
+        let info =
+            KtlsCryptoInfo::from_parts(ProtocolVersion::TLSv1_2, TLS_CIPHER_AES_GCM_128, 3, &[7; 16], &IV).unwrap();
         let found: Aes128 = read(&info);
         assert_eq!((found.info.version, found.salt), (0x0303, [1, 2, 3, 4]));
         let begin = u64::from_be_bytes(found.iv);
@@ -139,14 +148,14 @@ mod tests {
     fn chacha_is_laid_out_as_the_kernel_reads_it() {
         let secrets = ConnectionTrafficSecrets::Chacha20Poly1305 { key: AeadKey::from([7; 32]), iv: Iv::new(IV) };
         for version in [ProtocolVersion::TLSv1_2, ProtocolVersion::TLSv1_3] {
-            let found: ChaCha = read(&CryptoInfo::new(version, 1, &secrets).unwrap());
+            let found: ChaCha = read(&KtlsCryptoInfo::new(version, 1, &secrets).unwrap());
             assert_eq!(found.info.cipher_type, 54);
             assert_eq!((found.iv, found.key, found.rec_seq), (IV, [7; 32], [0, 0, 0, 0, 0, 0, 0, 1]));
         }
     }
 
     #[test]
-    fn what_the_kernel_does_not_know_is_not_laid_out() {
+    fn unsupported_parameters_are_rejected() {
         for (version, cipher, key, iv) in [
             (ProtocolVersion::TLSv1_1, TLS_CIPHER_AES_GCM_128, 16, 12),
             (ProtocolVersion::TLSv1_3, TLS_CIPHER_AES_GCM_128, 32, 12),
@@ -155,7 +164,10 @@ mod tests {
             (ProtocolVersion::TLSv1_3, TLS_CIPHER_CHACHA20_POLY1305, 32, 8),
             (ProtocolVersion::TLSv1_3, TLS_CIPHER_AES_GCM_256, 320, 12),
         ] {
-            assert!(CryptoInfo::of(version, cipher, 0, &vec![7; key], &IV[..iv]).is_none(), "{cipher} {key} {iv}");
+            assert!(
+                KtlsCryptoInfo::from_parts(version, cipher, 0, &vec![7; key], &IV[..iv]).is_none(),
+                "{cipher} {key} {iv}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! TLS: certificates that can change while the broker runs, and the record layer of connections on a shard.
+//! Server-side TLS: reloadable certificates and the record layer of connections on a shard.
 //!
-//! Handshakes are made on background cores, by the HTTP side, which also answers the upgrade. A WebSocket then goes back to
-//! a shard, with its keys as a [`streamcast_shards::Cipher`], or with the kernel as the one that has them
+//! The HTTP server performs the handshake and answers the upgrade on a background core. The WebSocket then returns to a
+//! shard, with either a userspace [`streamcast_shards::TlsRecordLayer`] or its keys installed in the kernel
 //! ([`KernelTls`]).
 
 mod edge;
@@ -10,7 +10,7 @@ mod kernel;
 mod layout;
 mod record;
 
-pub use edge::RecordEdge;
-pub use files::{Certificates, TlsFiles};
-pub use kernel::{Handshaken, KernelTls, KernelTlsError};
-pub use record::Record;
+pub use edge::TlsRecordTracker;
+pub use files::{ReloadableTlsConfig, TlsFiles};
+pub use kernel::{EstablishedTlsSession, KernelTls, KernelTlsError};
+pub use record::RustlsRecordLayer;

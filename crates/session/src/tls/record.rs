@@ -1,70 +1,76 @@
-//! The record layer of a connection whose handshake is over.
+//! Userspace TLS record layer, backed by rustls.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use rustls::{ServerConnection, SupportedCipherSuite};
-use streamcast_shards::{Cipher, Encryption};
+use streamcast_shards::{TlsMode, TlsRecordLayer};
 
-use super::{Handshaken, RecordEdge};
+use super::{EstablishedTlsSession, TlsRecordTracker};
 
-/// What a record says at most.
+/// Maximum plaintext bytes per TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
 
-/// Records that say nothing which a peer may send in a while; one more ends its connection. New keys are such records: 27 bytes
-/// that take the shard as long as 30 kB of rows do, and an honest peer needs them once in hours.
-const MAX_SILENT_RECORDS: u32 = 64;
-const SILENT_RECORDS_IN: Duration = Duration::from_secs(1);
+/// Maximum records without application data per window; one more ends the connection. A key update is 27 bytes but
+/// costs the shard as much as 30 kB of rows, and legitimate peers send one every few hours.
+const MAX_EMPTY_RECORDS: u32 = 64;
+const EMPTY_RECORD_WINDOW: Duration = Duration::from_secs(1);
 
-/// One part in so many of the records that keys are good for is kept for those before the upgrade, and for those up to the close.
-const KEPT_SHARE: u64 = 16;
+/// One part in this many of the key usage limit is reserved for records sent before the upgrade and while closing.
+const KEY_USAGE_MARGIN_DIVISOR: u64 = 16;
 
-/// A connection's keys, for the shard that has its socket.
-pub struct Record {
-    keys: Box<ServerConnection>,
-    edge: RecordEdge,
-    /// Since when records that say nothing are counted, and how many there were.
-    silent: Option<(Instant, u32)>,
-    /// Records until its keys count as used up.
+/// The rustls session of one connection, used by its shard to encrypt and decrypt.
+pub struct RustlsRecordLayer {
+    connection: Box<ServerConnection>,
+    records: TlsRecordTracker,
+    /// Start of the current rate limit window, and the number of empty records in it.
+    empty_records: Option<(Instant, u32)>,
+    /// Records that may still be sent before the keys count as exhausted.
     records_left: u64,
 }
 
-impl Record {
-    /// Takes over after the handshake.
+impl RustlsRecordLayer {
+    /// Wraps an established session.
     #[must_use]
-    pub fn new(Handshaken { mut keys, edge }: Handshaken) -> Self {
-        // What is sealed leaves at once into the shard's buffers, which have bounds of their own.
-        keys.set_buffer_limit(None);
-        // At their limit rustls gets new keys in TLS 1.3. In 1.2 it ends the connection, with AES-GCM after 2^24 records.
-        let limit = match keys.negotiated_cipher_suite() {
+    pub(crate) fn new(EstablishedTlsSession { mut connection, records }: EstablishedTlsSession) -> Self {
+        // Disable rustls's buffer limit: output is drained immediately into the shard's bounded buffers.
+        connection.set_buffer_limit(None);
+        // rustls rekeys automatically in TLS 1.3. In TLS 1.2 it closes the connection at the limit, 2^24 records for
+        // AES-GCM.
+        let limit = match connection.negotiated_cipher_suite() {
             Some(SupportedCipherSuite::Tls12(suite)) => suite.common.confidentiality_limit,
             _ => u64::MAX,
         };
-        Self { keys, edge, silent: None, records_left: limit - limit / KEPT_SHARE }
+        Self { connection, records, empty_records: None, records_left: limit - limit / KEY_USAGE_MARGIN_DIVISOR }
     }
 
-    /// The same for a shard.
+    /// Wraps an established session as a userspace TLS mode for a shard.
     #[must_use]
-    pub fn encryption(handshaken: Handshaken) -> Encryption {
-        Encryption::Shard(Box::new(Self::new(handshaken)))
+    pub fn tls_mode(session: EstablishedTlsSession) -> TlsMode {
+        TlsMode::Userspace(Box::new(Self::new(session)))
     }
 
-    /// Opens a record or a part of one, as [`Cipher::open`] does.
-    fn open_one(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool> {
+    /// Decrypts one record or part of one; see [`TlsRecordLayer::decrypt`].
+    fn decrypt_record(
+        &mut self,
+        mut bytes: &[u8],
+        plaintext: &mut Vec<u8>,
+        ciphertext: &mut Vec<u8>,
+    ) -> io::Result<bool> {
         let mut closed = false;
         loop {
             if !bytes.is_empty() {
-                self.keys.read_tls(&mut bytes)?;
+                self.connection.read_tls(&mut bytes)?;
             }
-            let state = self.keys.process_new_packets();
-            // An alert about what was wrong is on its way then.
-            self.take_sealed(sealed)?;
+            let state = self.connection.process_new_packets();
+            // Drain output before checking for an error, so that the resulting alert is sent.
+            self.drain_output(ciphertext)?;
             let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             let ready = state.plaintext_bytes_to_read();
             if ready > 0 {
-                let begin = plain.len();
-                plain.resize(begin + ready, 0);
-                self.keys.reader().read_exact(&mut plain[begin..])?;
+                let begin = plaintext.len();
+                plaintext.resize(begin + ready, 0);
+                self.connection.reader().read_exact(&mut plaintext[begin..])?;
             }
             closed |= state.peer_has_closed();
             if bytes.is_empty() || closed {
@@ -73,52 +79,54 @@ impl Record {
         }
     }
 
-    fn count_silent(&mut self, now: Instant) -> io::Result<()> {
-        let (since, count) = self.silent.filter(|(since, _)| now < *since + SILENT_RECORDS_IN).unwrap_or((now, 0));
-        self.silent = Some((since, count + 1));
-        if count < MAX_SILENT_RECORDS { Ok(()) } else { Err(io::Error::other("too many records that say nothing")) }
+    fn count_empty_record(&mut self, now: Instant) -> io::Result<()> {
+        let (since, count) =
+            self.empty_records.filter(|(since, _)| now < *since + EMPTY_RECORD_WINDOW).unwrap_or((now, 0));
+        self.empty_records = Some((since, count + 1));
+        if count < MAX_EMPTY_RECORDS { Ok(()) } else { Err(io::Error::other("too many records that say nothing")) }
     }
 
-    fn take_sealed(&mut self, sealed: &mut Vec<u8>) -> io::Result<()> {
-        while self.keys.wants_write() {
-            self.keys.write_tls(sealed)?;
+    fn drain_output(&mut self, ciphertext: &mut Vec<u8>) -> io::Result<()> {
+        while self.connection.wants_write() {
+            self.connection.write_tls(ciphertext)?;
         }
         Ok(())
     }
 }
 
-impl Cipher for Record {
-    fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
-        // A record at a time: rustls makes each in memory of its own, which is the same and in the cache that way.
-        for piece in plain.chunks(RECORD_BYTES) {
-            self.keys.writer().write_all(piece)?;
-            self.take_sealed(sealed)?;
+impl TlsRecordLayer for RustlsRecordLayer {
+    fn encrypt(&mut self, plaintext: &[u8], ciphertext: &mut Vec<u8>) -> io::Result<()> {
+        // Encrypt one record at a time. rustls allocates a buffer per record, which is then reused while still in the
+        // CPU cache.
+        for chunk in plaintext.chunks(RECORD_BYTES) {
+            self.connection.writer().write_all(chunk)?;
+            self.drain_output(ciphertext)?;
             self.records_left = self.records_left.saturating_sub(1);
         }
         Ok(())
     }
 
-    fn is_used_up(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.records_left == 0
     }
 
-    fn open(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool> {
+    fn decrypt(&mut self, mut bytes: &[u8], plaintext: &mut Vec<u8>, ciphertext: &mut Vec<u8>) -> io::Result<bool> {
         while !bytes.is_empty() {
-            let (record, before) = (self.edge.take_record(&mut bytes), plain.len());
-            if self.open_one(record, plain, sealed)? {
+            let (record, before) = (self.records.take_record(&mut bytes), plaintext.len());
+            if self.decrypt_record(record, plaintext, ciphertext)? {
                 return Ok(true);
             }
-            if self.edge.is_whole() && plain.len() == before {
-                self.count_silent(Instant::now())?;
+            if self.records.is_at_boundary() && plaintext.len() == before {
+                self.count_empty_record(Instant::now())?;
             }
         }
         Ok(false)
     }
 
-    fn finish(&mut self, sealed: &mut Vec<u8>) {
-        self.keys.send_close_notify();
-        // Into memory: it cannot fail.
-        let _ = self.take_sealed(sealed);
+    fn close_notify(&mut self, ciphertext: &mut Vec<u8>) {
+        self.connection.send_close_notify();
+        // Writing to a `Vec` cannot fail.
+        let _ = self.drain_output(ciphertext);
     }
 }
 
@@ -133,11 +141,11 @@ mod tests {
 
     use super::*;
 
-    fn connected() -> (ClientConnection, Record) {
+    fn connected() -> (ClientConnection, RustlsRecordLayer) {
         connected_with(ring::default_provider())
     }
 
-    fn connected_with(provider: CryptoProvider) -> (ClientConnection, Record) {
+    fn connected_with(provider: CryptoProvider) -> (ClientConnection, RustlsRecordLayer) {
         let provider = Arc::new(provider);
         let cert = CertificateDer::from_pem_slice(include_bytes!("../../../../tests/fixtures/tls/cert.pem")).unwrap();
         let key = PrivateKeyDer::from_pem_slice(include_bytes!("../../../../tests/fixtures/tls/key.pem")).unwrap();
@@ -171,7 +179,13 @@ mod tests {
             }
             feed(&mut client, &down);
         }
-        (client, Record::new(Handshaken { keys: Box::new(server), edge: RecordEdge::default() }))
+        (
+            client,
+            RustlsRecordLayer::new(EstablishedTlsSession {
+                connection: Box::new(server),
+                records: TlsRecordTracker::default(),
+            }),
+        )
     }
 
     fn feed(client: &mut ClientConnection, mut bytes: &[u8]) {
@@ -182,29 +196,29 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_is_opened_however_it_is_cut() {
+    fn data_round_trips_for_any_chunking() {
         let (mut client, mut record) = connected();
-        let said: Vec<u8> = (0..200_000u32).map(|number| number as u8).collect();
-        let mut sealed = Vec::new();
-        record.seal(&said, &mut sealed).unwrap();
-        let mut heard = Vec::new();
-        for bytes in sealed.chunks(10_000) {
+        let payload: Vec<u8> = (0..200_000u32).map(|number| number as u8).collect();
+        let mut ciphertext = Vec::new();
+        record.encrypt(&payload, &mut ciphertext).unwrap();
+        let mut received = Vec::new();
+        for bytes in ciphertext.chunks(10_000) {
             feed(&mut client, bytes);
-            let _ = client.reader().read_to_end(&mut heard);
+            let _ = client.reader().read_to_end(&mut received);
         }
-        assert_eq!(heard, said);
+        assert_eq!(received, payload);
         let mut up = Vec::new();
-        client.writer().write_all(&said[..50_000]).unwrap();
+        client.writer().write_all(&payload[..50_000]).unwrap();
         client.write_tls(&mut up).unwrap();
-        let (mut plain, mut answer) = (Vec::new(), Vec::new());
+        let (mut plaintext, mut answer) = (Vec::new(), Vec::new());
         for bytes in up.chunks(7_001) {
-            assert!(!record.open(bytes, &mut plain, &mut answer).unwrap());
+            assert!(!record.decrypt(bytes, &mut plaintext, &mut answer).unwrap());
         }
-        assert_eq!(plain, said[..50_000]);
+        assert_eq!(plaintext, payload[..50_000]);
     }
 
     #[test]
-    fn keys_that_cannot_be_renewed_are_used_up_while_a_close_can_still_be_said() {
+    fn tls12_keys_are_exhausted_with_margin_for_close() {
         let mut provider = ring::default_provider();
         let short_lived = provider.cipher_suites.iter().filter_map(|suite| {
             let SupportedCipherSuite::Tls12(suite) = *suite else { return None };
@@ -213,42 +227,42 @@ mod tests {
         });
         provider.cipher_suites = short_lived.collect();
         let (mut client, mut record) = connected_with(provider);
-        let mut is_heard = |record: &mut Record| {
-            let mut sealed = Vec::new();
-            let _ = record.seal(b"x", &mut sealed);
-            feed(&mut client, &sealed);
+        let mut is_received = |record: &mut RustlsRecordLayer| {
+            let mut ciphertext = Vec::new();
+            let _ = record.encrypt(b"x", &mut ciphertext);
+            feed(&mut client, &ciphertext);
             client.reader().read(&mut [0; 8]).is_ok_and(|count| count == 1)
         };
-        assert!((0..150).all(|_| !record.is_used_up() && is_heard(&mut record)));
-        assert!(record.is_used_up() && is_heard(&mut record));
-        assert!(!(0..10).all(|_| is_heard(&mut record)), "rustls goes on beyond the limit");
+        assert!((0..150).all(|_| !record.is_exhausted() && is_received(&mut record)));
+        assert!(record.is_exhausted() && is_received(&mut record));
+        assert!(!(0..10).all(|_| is_received(&mut record)), "rustls goes on beyond the limit");
     }
 
     #[test]
-    fn the_end_is_told_and_rubbish_is_an_error() {
+    fn close_notify_is_reported_and_garbage_is_rejected() {
         let (mut client, mut record) = connected();
         client.send_close_notify();
         let mut up = Vec::new();
         client.write_tls(&mut up).unwrap();
-        let (mut plain, mut sealed) = (Vec::new(), Vec::new());
-        assert!(record.open(&up, &mut plain, &mut sealed).unwrap());
-        record.finish(&mut sealed);
-        feed(&mut client, &sealed);
+        let (mut plaintext, mut ciphertext) = (Vec::new(), Vec::new());
+        assert!(record.decrypt(&up, &mut plaintext, &mut ciphertext).unwrap());
+        record.close_notify(&mut ciphertext);
+        feed(&mut client, &ciphertext);
         assert_eq!(client.reader().read(&mut [0; 8]).unwrap(), 0);
         let (_, mut record) = connected();
         assert!(
             record
-                .open(
+                .decrypt(
                     &[23, 3, 3, 0, 20, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20],
-                    &mut plain,
-                    &mut sealed
+                    &mut plaintext,
+                    &mut ciphertext
                 )
                 .is_err()
         );
     }
 
     #[test]
-    fn new_keys_are_taken_now_and_then_but_not_in_floods() {
+    fn key_updates_are_rate_limited() {
         let (mut client, mut record) = connected();
         let mut changes = |times: u32| {
             let mut up = Vec::new();
@@ -261,12 +275,14 @@ mod tests {
             }
             up
         };
-        let (few, more, flood) = (changes(MAX_SILENT_RECORDS), changes(1), changes(20 * MAX_SILENT_RECORDS));
-        let (mut plain, mut sealed) = (Vec::new(), Vec::new());
-        assert!(!record.open(&few, &mut plain, &mut sealed).unwrap());
-        record.silent = record.silent.map(|(since, count)| (since - SILENT_RECORDS_IN, count));
-        assert!(!record.open(&more, &mut plain, &mut sealed).unwrap());
-        assert_eq!(plain.len(), MAX_SILENT_RECORDS as usize + 1);
-        assert!(record.open(&flood, &mut plain, &mut sealed).unwrap_err().to_string().contains("say nothing"));
+        let (few, more, flood) = (changes(MAX_EMPTY_RECORDS), changes(1), changes(20 * MAX_EMPTY_RECORDS));
+        let (mut plaintext, mut ciphertext) = (Vec::new(), Vec::new());
+        assert!(!record.decrypt(&few, &mut plaintext, &mut ciphertext).unwrap());
+        record.empty_records = record.empty_records.map(|(since, count)| (since - EMPTY_RECORD_WINDOW, count));
+        assert!(!record.decrypt(&more, &mut plaintext, &mut ciphertext).unwrap());
+        assert_eq!(plaintext.len(), MAX_EMPTY_RECORDS as usize + 1);
+        assert!(
+            record.decrypt(&flood, &mut plaintext, &mut ciphertext).unwrap_err().to_string().contains("say nothing")
+        );
     }
 }

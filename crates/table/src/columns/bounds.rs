@@ -1,16 +1,16 @@
-//! Lower and upper bounds of columns in Iceberg's single-value form (docs/storage.md).
+//! Lower and upper column bounds for Iceberg manifests (docs/internals/storage-format.md, "Parquet files").
 
 use std::cmp::Ordering;
 
 use arrow::datatypes::DataType;
 use parquet::file::statistics::Statistics;
 
-/// Strings and bytes keep this many characters or bytes of a bound.
-const TRUNCATED: usize = 16;
+/// String bounds are truncated to this many characters, binary bounds to this many bytes.
+const MAX_BOUND_LENGTH: usize = 16;
 
-/// A value that bounds a column.
+/// The lower or upper bound of a column.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Bound {
+pub(super) enum BoundValue {
     Bool(bool),
     Int(i32),
     Long(i64),
@@ -19,9 +19,9 @@ pub(super) enum Bound {
     Bytes(Vec<u8>),
 }
 
-impl Bound {
-    /// The single-value form.
-    pub fn into_bytes(self) -> Vec<u8> {
+impl BoundValue {
+    /// Encodes the bound in Iceberg's binary single-value serialization.
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
             Self::Bool(value) => vec![u8::from(value)],
             Self::Int(value) => value.to_le_bytes().to_vec(),
@@ -32,7 +32,7 @@ impl Bound {
         }
     }
 
-    fn order(&self, other: &Self) -> Ordering {
+    fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
             (Self::Int(a), Self::Int(b)) => a.cmp(b),
@@ -45,9 +45,9 @@ impl Bound {
     }
 }
 
-/// What kind of bounds a column has.
+/// The value type of a column's bounds; `None` for columns that have no bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum BoundType {
     Bool,
     Int,
     Long,
@@ -59,102 +59,104 @@ enum Kind {
     None,
 }
 
-/// The bounds of a column over row groups.
+/// Accumulates the minimum and maximum of one column over the row groups of a file.
 #[derive(Debug)]
-pub(super) struct Bounds {
-    kind: Kind,
-    both: Option<(Bound, Bound)>,
-    /// Some row group did not say.
+pub(super) struct ColumnBounds {
+    kind: BoundType,
+    min_max: Option<(BoundValue, BoundValue)>,
+    /// Set when a row group had no usable statistics; the column then gets no bounds.
     unknown: bool,
 }
 
-impl Bounds {
-    pub fn of(data_type: &DataType) -> Self {
+impl ColumnBounds {
+    pub(crate) fn for_type(data_type: &DataType) -> Self {
         let kind = match data_type {
-            DataType::Boolean => Kind::Bool,
-            DataType::Int32 => Kind::Int,
-            DataType::Int64 => Kind::Long,
-            DataType::Float32 => Kind::Float,
-            DataType::Float64 => Kind::Double,
-            DataType::Utf8 => Kind::Text,
-            DataType::Binary => Kind::Bytes,
-            DataType::FixedSizeBinary(_) => Kind::Fixed,
-            _ => Kind::None,
+            DataType::Boolean => BoundType::Bool,
+            DataType::Int32 => BoundType::Int,
+            DataType::Int64 => BoundType::Long,
+            DataType::Float32 => BoundType::Float,
+            DataType::Float64 => BoundType::Double,
+            DataType::Utf8 => BoundType::Text,
+            DataType::Binary => BoundType::Bytes,
+            DataType::FixedSizeBinary(_) => BoundType::Fixed,
+            _ => BoundType::None,
         };
-        Self { kind, both: None, unknown: kind == Kind::None }
+        Self { kind, min_max: None, unknown: kind == BoundType::None }
     }
 
-    /// Takes in the statistics of a row group that has values.
-    pub fn widen(&mut self, statistics: Option<&Statistics>) {
-        match statistics.and_then(|statistics| pair(self.kind, statistics)) {
+    /// Extends the bounds by the statistics of a row group that has non-null values.
+    pub(crate) fn widen(&mut self, statistics: Option<&Statistics>) {
+        match statistics.and_then(|statistics| min_max_of(self.kind, statistics)) {
             None => self.unknown = true,
             Some((lower, upper)) => {
-                self.both = Some(match self.both.take() {
+                self.min_max = Some(match self.min_max.take() {
                     None => (lower, upper),
                     Some((before_lower, before_upper)) => (
-                        if lower.order(&before_lower).is_lt() { lower } else { before_lower },
-                        if upper.order(&before_upper).is_gt() { upper } else { before_upper },
+                        if lower.compare(&before_lower).is_lt() { lower } else { before_lower },
+                        if upper.compare(&before_upper).is_gt() { upper } else { before_upper },
                     ),
                 });
             }
         }
     }
 
-    pub fn lower(&self) -> Option<Bound> {
-        let (lower, _) = self.both.as_ref().filter(|_| !self.unknown)?;
+    pub(crate) fn lower(&self) -> Option<BoundValue> {
+        let (lower, _) = self.min_max.as_ref().filter(|_| !self.unknown)?;
         Some(match (self.kind, lower) {
-            (Kind::Text, Bound::Bytes(text)) => Bound::Bytes(text_prefix(text)?.to_vec()),
-            (Kind::Bytes, Bound::Bytes(bytes)) => Bound::Bytes(bytes[..bytes.len().min(TRUNCATED)].to_vec()),
-            // Statistics of zeros have this sign whatever the zeros had.
-            (_, Bound::Float(0.0)) => Bound::Float(-0.0),
-            (_, Bound::Double(0.0)) => Bound::Double(-0.0),
+            (BoundType::Text, BoundValue::Bytes(text)) => BoundValue::Bytes(text_prefix(text)?.to_vec()),
+            (BoundType::Bytes, BoundValue::Bytes(bytes)) => {
+                BoundValue::Bytes(bytes[..bytes.len().min(MAX_BOUND_LENGTH)].to_vec())
+            }
+            // Iceberg orders -0.0 below 0.0, so a zero lower bound must be negative to cover both.
+            (_, BoundValue::Float(0.0)) => BoundValue::Float(-0.0),
+            (_, BoundValue::Double(0.0)) => BoundValue::Double(-0.0),
             _ => lower.clone(),
         })
     }
 
-    pub fn upper(&self) -> Option<Bound> {
-        let (_, upper) = self.both.as_ref().filter(|_| !self.unknown)?;
+    pub(crate) fn upper(&self) -> Option<BoundValue> {
+        let (_, upper) = self.min_max.as_ref().filter(|_| !self.unknown)?;
         match (self.kind, upper) {
-            (Kind::Text, Bound::Bytes(text)) => {
+            (BoundType::Text, BoundValue::Bytes(text)) => {
                 let prefix = text_prefix(text)?;
-                let above = if prefix.len() == text.len() { prefix.to_vec() } else { text_above(prefix)? };
-                Some(Bound::Bytes(above))
+                let above = if prefix.len() == text.len() { prefix.to_vec() } else { increment_text(prefix)? };
+                Some(BoundValue::Bytes(above))
             }
-            (Kind::Bytes, Bound::Bytes(bytes)) if bytes.len() > TRUNCATED => {
-                bytes_above(&bytes[..TRUNCATED]).map(Bound::Bytes)
+            (BoundType::Bytes, BoundValue::Bytes(bytes)) if bytes.len() > MAX_BOUND_LENGTH => {
+                increment_bytes(&bytes[..MAX_BOUND_LENGTH]).map(BoundValue::Bytes)
             }
             _ => Some(upper.clone()),
         }
     }
 }
 
-fn pair(kind: Kind, statistics: &Statistics) -> Option<(Bound, Bound)> {
+fn min_max_of(kind: BoundType, statistics: &Statistics) -> Option<(BoundValue, BoundValue)> {
     match (kind, statistics) {
-        (Kind::Bool, Statistics::Boolean(values)) => {
-            Some((Bound::Bool(*values.min_opt()?), Bound::Bool(*values.max_opt()?)))
+        (BoundType::Bool, Statistics::Boolean(values)) => {
+            Some((BoundValue::Bool(*values.min_opt()?), BoundValue::Bool(*values.max_opt()?)))
         }
-        (Kind::Int, Statistics::Int32(values)) => {
-            Some((Bound::Int(*values.min_opt()?), Bound::Int(*values.max_opt()?)))
+        (BoundType::Int, Statistics::Int32(values)) => {
+            Some((BoundValue::Int(*values.min_opt()?), BoundValue::Int(*values.max_opt()?)))
         }
-        (Kind::Long, Statistics::Int64(values)) => {
-            Some((Bound::Long(*values.min_opt()?), Bound::Long(*values.max_opt()?)))
+        (BoundType::Long, Statistics::Int64(values)) => {
+            Some((BoundValue::Long(*values.min_opt()?), BoundValue::Long(*values.max_opt()?)))
         }
-        (Kind::Long, Statistics::Int32(values)) => {
-            Some((Bound::Long(i64::from(*values.min_opt()?)), Bound::Long(i64::from(*values.max_opt()?))))
+        (BoundType::Long, Statistics::Int32(values)) => {
+            Some((BoundValue::Long(i64::from(*values.min_opt()?)), BoundValue::Long(i64::from(*values.max_opt()?))))
         }
-        (Kind::Float, Statistics::Float(values)) => {
-            Some((Bound::Float(*values.min_opt()?), Bound::Float(*values.max_opt()?)))
+        (BoundType::Float, Statistics::Float(values)) => {
+            Some((BoundValue::Float(*values.min_opt()?), BoundValue::Float(*values.max_opt()?)))
         }
-        (Kind::Double, Statistics::Double(values)) => {
-            Some((Bound::Double(*values.min_opt()?), Bound::Double(*values.max_opt()?)))
+        (BoundType::Double, Statistics::Double(values)) => {
+            Some((BoundValue::Double(*values.min_opt()?), BoundValue::Double(*values.max_opt()?)))
         }
-        (Kind::Text | Kind::Bytes, Statistics::ByteArray(values)) => {
-            // Old writers compared bytes as signed numbers.
+        (BoundType::Text | BoundType::Bytes, Statistics::ByteArray(values)) => {
+            // The deprecated min/max fields were computed with signed byte comparison and are unusable.
             (!statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
         }
-        (Kind::Fixed, Statistics::FixedLenByteArray(values)) => {
-            // A bound of a fixed width cannot be a prefix.
+        (BoundType::Fixed, Statistics::FixedLenByteArray(values)) => {
+            // The bound of a fixed-width column must have the full width, so truncated statistics are unusable.
             (values.min_is_exact() && values.max_is_exact() && !statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
         }
@@ -162,23 +164,23 @@ fn pair(kind: Kind, statistics: &Statistics) -> Option<(Bound, Bound)> {
     }
 }
 
-fn bytes(value: &[u8]) -> Bound {
-    Bound::Bytes(value.to_vec())
+fn bytes(value: &[u8]) -> BoundValue {
+    BoundValue::Bytes(value.to_vec())
 }
 
-/// The first characters of a text; of one that was cut inside of a character, those before.
+/// Returns the first [`MAX_BOUND_LENGTH`] characters of `text`, ignoring a trailing partial UTF-8 sequence.
 fn text_prefix(text: &[u8]) -> Option<&[u8]> {
     let text = match std::str::from_utf8(text) {
         Ok(text) => text,
         Err(error) => std::str::from_utf8(&text[..error.valid_up_to()]).ok()?,
     };
-    let end = text.char_indices().nth(TRUNCATED).map_or(text.len(), |(at, _)| at);
+    let end = text.char_indices().nth(MAX_BOUND_LENGTH).map_or(text.len(), |(at, _)| at);
     Some(&text.as_bytes()[..end])
 }
 
-/// The least text above everything that starts with `prefix`, as short as the prefix: its last character that can be
-/// raised is. None if none can.
-fn text_above(prefix: &[u8]) -> Option<Vec<u8>> {
+/// Returns a string greater than every string that starts with `prefix`, by incrementing the last character that can be
+/// incremented. `None` if all characters are `char::MAX`.
+fn increment_text(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut chars: Vec<char> = std::str::from_utf8(prefix).ok()?.chars().collect();
     while let Some(last) = chars.pop() {
         let raised = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32);
@@ -190,8 +192,8 @@ fn text_above(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// The same for bytes.
-fn bytes_above(prefix: &[u8]) -> Option<Vec<u8>> {
+/// Returns a byte string greater than every one that starts with `prefix`. `None` if all bytes are 0xff.
+fn increment_bytes(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut above = prefix[..=last].to_vec();
     above[last] += 1;
@@ -203,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upper_bounds_of_long_texts_are_raised() {
+    fn truncated_upper_bounds_are_incremented() {
         let table = [
             ("abcdefghijklmnop", Some("abcdefghijklmnop")),
             ("abcdefghijklmnopq", Some("abcdefghijklmnoq")),
@@ -211,12 +213,12 @@ mod tests {
             ("aaaaaaaaaaaaaaa\u{d7ff}z", Some("aaaaaaaaaaaaaaa\u{e000}")),
         ];
         for (text, expected) in table {
-            let both = Some((Bound::Bytes(Vec::new()), Bound::Bytes(text.as_bytes().to_vec())));
-            let bounds = Bounds { kind: Kind::Text, both, unknown: false };
-            assert_eq!(bounds.upper(), expected.map(|text| Bound::Bytes(text.as_bytes().to_vec())), "{text}");
+            let min_max = Some((BoundValue::Bytes(Vec::new()), BoundValue::Bytes(text.as_bytes().to_vec())));
+            let bounds = ColumnBounds { kind: BoundType::Text, min_max, unknown: false };
+            assert_eq!(bounds.upper(), expected.map(|text| BoundValue::Bytes(text.as_bytes().to_vec())), "{text}");
         }
-        assert_eq!(text_above("\u{10ffff}".repeat(16).as_bytes()), None);
-        assert_eq!(bytes_above(&[1, 0xff, 0xff]), Some(vec![2]));
-        assert_eq!(bytes_above(&[0xff; 16]), None);
+        assert_eq!(increment_text("\u{10ffff}".repeat(16).as_bytes()), None);
+        assert_eq!(increment_bytes(&[1, 0xff, 0xff]), Some(vec![2]));
+        assert_eq!(increment_bytes(&[0xff; 16]), None);
     }
 }

@@ -1,6 +1,7 @@
-//! Checksums of row groups. Most bits of a page can change without any decoder noticing, and a merge would make that permanent.
+//! CRC-32 checksums of Parquet row groups.
 //!
-//! Parquet has room for one in the header of each page, which the library does not fill. So the footer has a key for them.
+//! Decoders miss most bit flips in a page, and compaction would make such corruption permanent. The parquet crate does
+//! not write Parquet's per-page CRC, so the checksums are stored in the footer's key-value metadata.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -10,66 +11,66 @@ use std::time::{Duration, Instant};
 use parquet::file::metadata::{KeyValue, ParquetMetaData};
 use parquet::file::reader::ChunkReader as _;
 
-use super::encodings::is_ours;
+use super::encodings::is_written_by_us;
 use super::plan;
-use super::source::Source;
+use super::source::ParquetSource;
 
-/// The key. Its value is the CRC-32 of each row group, from its first page to its last, as eight hexadecimal digits.
-const KEY: &str = "streamcast.crc32";
-pub(super) const DIGITS: usize = 8;
+/// Footer metadata key. The value concatenates the CRC-32 of each row group's pages, eight hex digits per group.
+const CHECKSUMS_KEY: &str = "streamcast.crc32";
+pub(super) const CRC_HEX_DIGITS: usize = 8;
 
-/// Bytes that are checked in one go: some tens of microseconds.
-const PIECE_BYTES: u64 = 128 << 10;
+/// Bytes read and hashed per step when verifying a row group (tens of microseconds of CPU).
+const READ_CHUNK_BYTES: u64 = 128 << 10;
 
-/// A row group of a local file that was found intact is believed for so long, unless so many were found after it: whoever reads
-/// a row at a time would read megabytes for each.
-const BELIEVED: Duration = Duration::from_secs(60);
-const MAX_BELIEVED: usize = 256;
+/// How long a verified row group of a local file is exempt from verification. Without this cache, a reader of single
+/// rows would hash megabytes per row.
+const VERIFIED_TTL: Duration = Duration::from_secs(60);
+const MAX_VERIFIED_GROUPS: usize = 256;
 
-/// When it was, the file's path and the group, oldest first.
-type Intact = VecDeque<(Instant, String, usize)>;
+/// Cache of verified row groups as (verification time, file path, row group index), oldest first.
+type VerifiedRowGroups = VecDeque<(Instant, String, usize)>;
 
-fn intact() -> MutexGuard<'static, Intact> {
-    static INTACT: Mutex<Intact> = Mutex::new(VecDeque::new());
-    let mut intact = INTACT.lock().unwrap_or_else(PoisonError::into_inner);
-    let old = intact.partition_point(|(at, ..)| at.elapsed() >= BELIEVED);
-    let gone = old.max(intact.len().saturating_sub(MAX_BELIEVED));
-    intact.drain(..gone);
-    intact
+fn verified_groups() -> MutexGuard<'static, VerifiedRowGroups> {
+    static VERIFIED: Mutex<VerifiedRowGroups> = Mutex::new(VecDeque::new());
+    let mut verified_groups = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
+    let old = verified_groups.partition_point(|(at, ..)| at.elapsed() >= VERIFIED_TTL);
+    let evicted = old.max(verified_groups.len().saturating_sub(MAX_VERIFIED_GROUPS));
+    verified_groups.drain(..evicted);
+    verified_groups
 }
 
-/// A file that sums up what is written to it.
-pub(super) struct Summing<W> {
+/// Writer adapter that computes a CRC-32 for each row group written through it.
+pub(super) struct ChecksumWriter<W> {
     file: W,
-    sum: crc32fast::Hasher,
-    sums: String,
+    hasher: crc32fast::Hasher,
+    checksums: String,
 }
 
-impl<W> Summing<W> {
+impl<W> ChecksumWriter<W> {
     pub(super) fn new(file: W) -> Self {
-        Self { file, sum: crc32fast::Hasher::new(), sums: String::new() }
+        Self { file, hasher: crc32fast::Hasher::new(), checksums: String::new() }
     }
 
-    /// What follows is a row group.
+    /// Starts the checksum of a new row group.
     pub(super) fn begin_group(&mut self) {
-        self.sum.reset();
+        self.hasher.reset();
     }
 
-    /// All of it is written.
+    /// Records the checksum of the bytes written since the row group began.
     pub(super) fn end_group(&mut self) {
-        self.sums += &format!("{:0DIGITS$x}", std::mem::take(&mut self.sum).finalize());
+        self.checksums += &format!("{:0CRC_HEX_DIGITS$x}", std::mem::take(&mut self.hasher).finalize());
     }
 
-    /// What the footer is to say of them.
-    pub(super) fn key(&self) -> KeyValue {
-        KeyValue::new(KEY.to_owned(), self.sums.clone())
+    /// Returns the footer metadata entry that holds all row group checksums.
+    pub(super) fn footer_entry(&self) -> KeyValue {
+        KeyValue::new(CHECKSUMS_KEY.to_owned(), self.checksums.clone())
     }
 }
 
-impl<W: Write> Write for Summing<W> {
+impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.file.write(bytes)?;
-        self.sum.update(&bytes[..count]);
+        self.hasher.update(&bytes[..count]);
         Ok(count)
     }
 
@@ -78,31 +79,33 @@ impl<W: Write> Write for Summing<W> {
     }
 }
 
-/// The checksums of a file that this program has written with some. Another program may have taken the key over from one of ours.
-pub(super) fn sums(metadata: &ParquetMetaData) -> Option<&str> {
-    let key = metadata.file_metadata().key_value_metadata()?.iter().find(|pair| pair.key == KEY)?;
-    key.value.as_deref().filter(|_| is_ours(metadata))
+/// Returns a file's row group checksums. Ignores files of other writers, which may have copied the key while rewriting
+/// the data.
+pub(super) fn stored_checksums(metadata: &ParquetMetaData) -> Option<&str> {
+    let key = metadata.file_metadata().key_value_metadata()?.iter().find(|pair| pair.key == CHECKSUMS_KEY)?;
+    key.value.as_deref().filter(|_| is_written_by_us(metadata))
 }
 
-/// Reads a row group and compares. Files without [`sums`] pass.
-pub(super) fn check(source: &Source, metadata: &ParquetMetaData, group: usize) -> Result<(), String> {
-    let kept = sums(metadata).and_then(|sums| sums.get(group * DIGITS..(group + 1) * DIGITS));
-    let Some((kept, (start, length))) = kept.zip(plan::byte_range(metadata, group)) else { return Ok(()) };
-    if source.is_local() && intact().iter().any(|(_, path, known)| *known == group && path == source.name()) {
+/// Reads a row group and verifies its CRC-32. Files without checksums always pass.
+pub(super) fn verify_row_group(source: &ParquetSource, metadata: &ParquetMetaData, group: usize) -> Result<(), String> {
+    let expected = stored_checksums(metadata)
+        .and_then(|stored_checksums| stored_checksums.get(group * CRC_HEX_DIGITS..(group + 1) * CRC_HEX_DIGITS));
+    let Some((expected, (start, length))) = expected.zip(plan::byte_range(metadata, group)) else { return Ok(()) };
+    if source.is_local() && verified_groups().iter().any(|(_, path, known)| *known == group && path == source.name()) {
         return Ok(());
     }
     let (mut sum, end) = (crc32fast::Hasher::new(), start.saturating_add(length));
-    for at in (start..end).step_by(PIECE_BYTES as usize) {
-        let piece = source.get_bytes(at, PIECE_BYTES.min(end - at) as usize);
-        sum.update(&piece.map_err(|error| error.to_string())?);
+    for at in (start..end).step_by(READ_CHUNK_BYTES as usize) {
+        let chunk = source.get_bytes(at, READ_CHUNK_BYTES.min(end - at) as usize);
+        sum.update(&chunk.map_err(|error| error.to_string())?);
     }
-    if u32::from_str_radix(kept, 16) != Ok(sum.finalize()) {
+    if u32::from_str_radix(expected, 16) != Ok(sum.finalize()) {
         return Err(format!(
             "it is damaged: bytes {start} to {end} do not have the checksum that they were written with"
         ));
     }
     if source.is_local() {
-        intact().push_back((Instant::now(), source.name().to_owned(), group));
+        verified_groups().push_back((Instant::now(), source.name().to_owned(), group));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Arrays as other writers have them become arrays of a layout: same values, our types and names.
+//! Casts Arrow arrays from other writers to the types and field names of a [`TableLayout`] without changing values.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,21 +13,21 @@ use arrow::datatypes::{DataType, Field, Fields, Float64Type, TimeUnit};
 use arrow::error::ArrowError;
 use arrow::util::display::FormatOptions;
 
-use super::layout::{Layout, place_among};
+use super::layout::{TableLayout, find_field};
 
-/// The columns of a batch as a layout has them, found by name. A nullable column that is not there is null.
-pub(super) fn batch(batch: &RecordBatch, layout: &Layout) -> Result<RecordBatch, String> {
+/// Casts a batch to `layout`, matching columns by name. Missing nullable columns are filled with nulls.
+pub(super) fn batch(batch: &RecordBatch, layout: &TableLayout) -> Result<RecordBatch, String> {
     let schema = layout.arrow();
     let columns = schema.fields().iter().enumerate().map(|(at, field)| {
-        match place_among(batch.schema_ref().fields(), field.name(), at) {
-            Some(place) => array(batch.column(place), field),
-            None => absent(field, batch.num_rows()),
+        match find_field(batch.schema_ref().fields(), field.name(), at) {
+            Some(index) => array(batch.column(index), field),
+            None => missing_column(field, batch.num_rows()),
         }
     });
     RecordBatch::try_new(schema.clone(), columns.collect::<Result<_, _>>()?).map_err(|error| error.to_string())
 }
 
-fn absent(field: &Field, rows: usize) -> Result<ArrayRef, String> {
+fn missing_column(field: &Field, rows: usize) -> Result<ArrayRef, String> {
     if field.is_nullable() {
         Ok(new_null_array(field.data_type(), rows))
     } else {
@@ -35,39 +35,39 @@ fn absent(field: &Field, rows: usize) -> Result<ArrayRef, String> {
     }
 }
 
-/// An array as `field` has it.
+/// Casts an array to the type of `field`, recursing into nested types.
 pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
     if array.data_type() == field.data_type() {
         return Ok(array.clone());
     }
-    let refused = |error: ArrowError| format!("the column {:?}: {error}", field.name());
+    let column_error = |error: ArrowError| format!("the column {:?}: {error}", field.name());
     let is_bytes = |kind: &DataType| {
         matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
     };
     match (array.data_type(), field.data_type()) {
-        (DataType::Dictionary(_, values), _) => self::array(&cast(array, values).map_err(refused)?, field),
+        (DataType::Dictionary(_, values), _) => self::array(&cast(array, values).map_err(column_error)?, field),
         (DataType::RunEndEncoded(_, values), _) => {
-            self::array(&cast(array, values.data_type()).map_err(refused)?, field)
+            self::array(&cast(array, values.data_type()).map_err(column_error)?, field)
         }
         (DataType::Null, to) => Ok(new_null_array(to, array.len())),
-        (DataType::Struct(_), DataType::Struct(fields)) => structure(array.as_struct(), fields, field),
+        (DataType::Struct(_), DataType::Struct(fields)) => conform_struct(array.as_struct(), fields, field),
         (DataType::List(_), DataType::List(item)) => {
             let list = array.as_list::<i32>();
-            let (offsets, items) = shown(list).map_err(refused)?;
+            let (offsets, items) = visible_items(list).map_err(column_error)?;
             let items = self::array(&items, item)?;
             let list = ListArray::try_new(item.clone(), offsets, items, list.nulls().cloned());
-            Ok(Arc::new(list.map_err(refused)?))
+            Ok(Arc::new(list.map_err(column_error)?))
         }
         (DataType::Map(_, _), DataType::Map(entries, _)) => {
             let map = array.as_map();
-            let DataType::Struct(parts) = entries.data_type() else { return Err(no_form(array, field)) };
-            let (offsets, keys) = trimmed(map.offsets(), map.keys());
-            let (_, values) = trimmed(map.offsets(), map.values());
+            let DataType::Struct(parts) = entries.data_type() else { return Err(cast_unsupported(array, field)) };
+            let (offsets, keys) = trim_items(map.offsets(), map.keys());
+            let (_, values) = trim_items(map.offsets(), map.values());
             let keys = self::array(&keys, &parts[0])?;
             let values = self::array(&values, &parts[1])?;
-            let both = StructArray::try_new(parts.clone(), vec![keys, values], None).map_err(refused)?;
+            let both = StructArray::try_new(parts.clone(), vec![keys, values], None).map_err(column_error)?;
             let map = MapArray::try_new(entries.clone(), offsets, both, map.nulls().cloned(), false);
-            Ok(Arc::new(map.map_err(refused)?))
+            Ok(Arc::new(map.map_err(column_error)?))
         }
         (
             DataType::LargeList(inner)
@@ -76,75 +76,79 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             | DataType::LargeListView(inner),
             DataType::List(_),
         ) => {
-            // Never the type that is wanted, which would pass with all that its nulls hide.
+            // Cast to an intermediate list type. The exact target type would return early and keep the items hidden
+            // under null lists.
             let any = Field::new("", inner.data_type().clone(), true);
-            self::array(&cast(array, &DataType::List(any.into())).map_err(refused)?, field)
+            self::array(&cast(array, &DataType::List(any.into())).map_err(column_error)?, field)
         }
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, DataType::FixedSizeBinary(width)) => {
-            fixed(&cast(array, &DataType::Binary).map_err(refused)?, *width, field)
+            to_fixed_size(&cast(array, &DataType::Binary).map_err(column_error)?, *width, field)
         }
-        // Arrow would take the characters of a text for its bytes, however they are encoded, and those of a number as they lie.
-        (from, to) if is_bytes(to) && !is_bytes(from) => Err(no_form(array, field)),
-        (from, to) if from.is_nested() || to.is_nested() => Err(no_form(array, field)),
-        (_, to) => cast(array, to).map_err(refused),
+        // Arrow would reinterpret strings and numbers as raw bytes, ignoring the column's base16 or base64 encoding.
+        (from, to) if is_bytes(to) && !is_bytes(from) => Err(cast_unsupported(array, field)),
+        (from, to) if from.is_nested() || to.is_nested() => Err(cast_unsupported(array, field)),
+        (_, to) => cast(array, to).map_err(column_error),
     }
 }
 
-fn no_form(array: &ArrayRef, field: &Field) -> String {
+fn cast_unsupported(array: &ArrayRef, field: &Field) -> String {
     format!("the column {:?} is {} and does not become {}", field.name(), array.data_type(), field.data_type())
 }
 
-/// Of the items of lists those that are in them: a slice of an array still has the items of all of it.
-fn trimmed(offsets: &OffsetBuffer<i32>, items: &ArrayRef) -> (OffsetBuffer<i32>, ArrayRef) {
+/// Drops the list items that `offsets` does not reference; a sliced list array still holds the items of the whole
+/// array.
+fn trim_items(offsets: &OffsetBuffer<i32>, items: &ArrayRef) -> (OffsetBuffer<i32>, ArrayRef) {
     let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
     if first == 0 && last as usize == items.len() {
         return (offsets.clone(), items.clone());
     }
-    let moved: Vec<i32> = offsets.iter().map(|end| end - first).collect();
-    (OffsetBuffer::new(moved.into()), items.slice(first as usize, (last - first) as usize))
+    let rebased: Vec<i32> = offsets.iter().map(|end| end - first).collect();
+    (OffsetBuffer::new(rebased.into()), items.slice(first as usize, (last - first) as usize))
 }
 
-/// As [`trimmed`], and without the items of lists that are null. One of a fixed size has as many as any other, and they may be anything.
-fn shown(list: &ListArray) -> Result<(OffsetBuffer<i32>, ArrayRef), ArrowError> {
-    let (offsets, items) = trimmed(list.offsets(), list.values());
+/// Returns the offsets and items of the non-null lists only. A null fixed-size list still has items, with arbitrary
+/// values.
+fn visible_items(list: &ListArray) -> Result<(OffsetBuffer<i32>, ArrayRef), ArrowError> {
+    let (offsets, items) = trim_items(list.offsets(), list.values());
     let lengths = || offsets.lengths().enumerate().map(|(at, length)| (length, list.is_valid(at)));
     if list.null_count() == 0 || lengths().all(|(length, is_valid)| is_valid || length == 0) {
         return Ok((offsets, items));
     }
-    let kept: BooleanBuffer = lengths().flat_map(|(length, is_valid)| std::iter::repeat_n(is_valid, length)).collect();
+    let visible: BooleanBuffer =
+        lengths().flat_map(|(length, is_valid)| std::iter::repeat_n(is_valid, length)).collect();
     let offsets = OffsetBuffer::from_lengths(lengths().map(|(length, is_valid)| if is_valid { length } else { 0 }));
-    Ok((offsets, filter(&items, &kept.into())?))
+    Ok((offsets, filter(&items, &visible.into())?))
 }
 
-/// A cast that never makes a null of a value, nor another number of a number; only doubles are rounded to floats.
+/// Lossless cast: fails instead of producing a null or a different number. Only `f64` to `f32` may round.
 fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = |array: &ArrayRef, to: &DataType| {
         cast_with_options(array, to, &CastOptions { safe: false, ..CastOptions::default() })
     };
     let from = array.data_type();
     if let (DataType::Timestamp(unit, zone), DataType::Utf8) = (from, to) {
-        return written(array, *unit, zone.as_deref());
+        return format_timestamps(array, *unit, zone.as_deref());
     }
     if matches!(from, DataType::Timestamp(..) | DataType::Duration(_)) && to.is_floating() {
         return cast(&strict(array, &DataType::Int64)?, to);
     }
     if from.is_decimal() && (to.is_floating() || *to == DataType::Utf8) {
-        // As if the number had been published as it is written.
-        return strict(&strict(&with_all_digits(array)?, &DataType::Utf8)?, to);
+        // Convert through text, so that a decimal gives the same value as if it had been published as JSON.
+        return strict(&strict(&widen_precision(array)?, &DataType::Utf8)?, to);
     }
-    let made = strict(array, to)?;
-    // So arrow writes a duration of more milliseconds than 63 bits count.
+    let converted = strict(array, to)?;
+    // Arrow formats a duration that overflows `i64` milliseconds as "<invalid>" instead of failing.
     if matches!(from, DataType::Duration(_))
-        && made.as_string_opt::<i32>().is_some_and(|texts| texts.iter().any(|text| text == Some("<invalid>")))
+        && converted.as_string_opt::<i32>().is_some_and(|texts| texts.iter().any(|text| text == Some("<invalid>")))
     {
         return Err(ArrowError::CastError("a duration is too long to become a text".to_owned()));
     }
     let is_rounded = from.is_decimal() && to.is_integer() || from.is_numeric() && *to == DataType::Boolean;
-    if is_rounded && strict(&made, from)?.to_data() != array.to_data() {
+    if is_rounded && strict(&converted, from)?.to_data() != array.to_data() {
         return Err(ArrowError::CastError(format!("a value has no equal among {to}")));
     }
     if (from.is_floating() && to.is_integer()) || (from.is_integer() && to.is_floating()) {
-        let back = strict(&made, from)?;
+        let back = strict(&converted, from)?;
         let (before, after) = (strict(array, &DataType::Float64)?, strict(&back, &DataType::Float64)?);
         let pairs = before.as_primitive::<Float64Type>().iter().zip(after.as_primitive::<Float64Type>());
         let integers = from
@@ -154,12 +158,12 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
             return Err(ArrowError::CastError(format!("a value has no equal among {to}")));
         }
     }
-    Ok(made)
+    Ok(converted)
 }
 
-/// The same decimals, to be written as text. Not every writer holds them to the precision of their type, and arrow would drop
-/// the digits beyond it before it sets the point.
-fn with_all_digits(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
+/// Raises a decimal array's declared precision before formatting. Some writers exceed the declared precision, and Arrow
+/// would drop the extra digits.
+fn widen_precision(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     let unbounded = match array.data_type() {
         DataType::Decimal32(_, scale) => DataType::Decimal32(u8::MAX, *scale),
         DataType::Decimal64(_, scale) => DataType::Decimal64(u8::MAX, *scale),
@@ -170,9 +174,9 @@ fn with_all_digits(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     Ok(make_array(array.to_data().into_builder().data_type(unbounded).build()?))
 }
 
-/// Moments as pyarrow writes them, and with it the Python package: `2026-01-01 00:00:00.000000`, with a `Z` or an offset if
-/// they have a time zone. Those of Parquet files are in UTC, and so are those whose zone has a name.
-fn written(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<ArrayRef, ArrowError> {
+/// Formats timestamps like pyarrow: `2026-01-01 00:00:00.000000`, plus `Z` or an offset if they have a time zone.
+/// Timestamps in a named zone are printed in UTC.
+fn format_timestamps(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<ArrayRef, ArrowError> {
     let is_utc = zone.is_some_and(|zone| zone.starts_with(char::is_alphabetic));
     let fraction = match unit {
         TimeUnit::Second => "",
@@ -185,7 +189,7 @@ fn written(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<Array
     let formats = FormatOptions::new().with_timestamp_format(Some(&plain)).with_timestamp_tz_format(Some(&zoned));
     let options = CastOptions { safe: false, format_options: formats };
     if is_utc {
-        // The same moments; arrow knows offsets and no names.
+        // Relabel as +00:00: this Arrow build has no time zone database, and the instants stay the same.
         let utc = DataType::Timestamp(unit, Some("+00:00".into()));
         let array = make_array(array.to_data().into_builder().data_type(utc).build()?);
         return cast_with_options(&array, &DataType::Utf8, &options);
@@ -193,27 +197,27 @@ fn written(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<Array
     cast_with_options(array, &DataType::Utf8, &options)
 }
 
-fn structure(array: &StructArray, fields: &Fields, field: &Field) -> Result<ArrayRef, String> {
+fn conform_struct(array: &StructArray, fields: &Fields, field: &Field) -> Result<ArrayRef, String> {
     let mut names = array.column_names().into_iter().enumerate();
-    if let Some((_, unknown)) = names.find(|(at, name)| place_among(fields, name, *at).is_none()) {
+    if let Some((_, unknown)) = names.find(|(at, name)| find_field(fields, name, *at).is_none()) {
         return Err(format!("the column {:?} has no field {unknown:?}", field.name()));
     }
     if array.column_names().into_iter().collect::<HashSet<_>>().len() < array.num_columns() {
         return Err(format!("the column {:?} has two fields of one name", field.name()));
     }
-    let columns = fields.iter().enumerate().map(|(at, field)| match place_among(array.fields(), field.name(), at) {
-        Some(place) => self::array(array.column(place), field),
-        None => absent(field, array.len()),
+    let columns = fields.iter().enumerate().map(|(at, field)| match find_field(array.fields(), field.name(), at) {
+        Some(index) => self::array(array.column(index), field),
+        None => missing_column(field, array.len()),
     });
     let columns = columns.collect::<Result<_, _>>()?;
     let array = StructArray::try_new_with_length(fields.clone(), columns, array.nulls().cloned(), array.len());
     Ok(Arc::new(array.map_err(|error| format!("the column {:?}: {error}", field.name()))?))
 }
 
-fn fixed(array: &ArrayRef, width: i32, field: &Field) -> Result<ArrayRef, String> {
+fn to_fixed_size(array: &ArrayRef, width: i32, field: &Field) -> Result<ArrayRef, String> {
     let values = array.as_binary::<i32>();
-    let refused = |error: ArrowError| format!("the column {:?}: {error}", field.name());
-    let array = FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), width).map_err(refused)?;
+    let column_error = |error: ArrowError| format!("the column {:?}: {error}", field.name());
+    let array = FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), width).map_err(column_error)?;
     Ok(Arc::new(array))
 }
 
@@ -224,11 +228,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_but_bytes_becomes_bytes_and_nulls_become_anything() {
+    fn only_binary_casts_to_binary_and_null_casts_to_any_type() {
         let bytes = Field::new("b", DataType::Binary, true);
-        let moment: ArrayRef = Arc::new(TimestampMicrosecondArray::from(vec![1_700_000_000_123_456]));
+        let timestamp: ArrayRef = Arc::new(TimestampMicrosecondArray::from(vec![1_700_000_000_123_456]));
         assert!(array(&(Arc::new(StringArray::from(vec!["dead"])) as ArrayRef), &bytes).is_err());
-        assert!(array(&moment, &bytes).is_err() && array(&moment, &Field::new("f", DataType::Float32, true)).is_err());
+        assert!(
+            array(&timestamp, &bytes).is_err() && array(&timestamp, &Field::new("f", DataType::Float32, true)).is_err()
+        );
         let list = Field::new_list("l", bytes.clone(), true);
         for field in [bytes, list] {
             assert_eq!(array(&new_null_array(&DataType::Null, 3), &field).expect("nulls").null_count(), 3);
@@ -236,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_become_text_as_pyarrow_writes_them() {
+    fn timestamps_are_formatted_like_pyarrow() {
         let text = Field::new("at", DataType::Utf8, true);
         let us = 1_767_225_600_123_456;
         let micros = |zone: Option<&str>| -> ArrayRef {
@@ -253,8 +259,8 @@ mod tests {
             (micros(Some("+01:00")), "2026-01-01 01:00:00.123456+0100"),
             (seconds, "2026-01-01 00:00:00"),
         ] {
-            let made = array(&given, &text).expect("text");
-            assert_eq!(made.as_ref(), &StringArray::from(vec![Some(expected), None]) as &dyn Array);
+            let converted = array(&given, &text).expect("text");
+            assert_eq!(converted.as_ref(), &StringArray::from(vec![Some(expected), None]) as &dyn Array);
         }
     }
 }

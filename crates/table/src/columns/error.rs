@@ -1,66 +1,66 @@
-//! Why rows do not become columns, or columns rows.
+//! Errors of the Parquet codec.
 
 use std::path::{Path, PathBuf};
 
 use parquet::errors::ParquetError;
 
-/// Why a Parquet file cannot be written or read.
+/// An error while writing or reading a Parquet file, or while mapping a schema to its columns.
 #[derive(Debug, thiserror::Error)]
-pub enum ColumnsError {
-    /// The schema has no form as a table.
+pub enum ParquetCodecError {
+    /// The stream's schema cannot be represented as an Iceberg table.
     #[error("the schema cannot be a table: {0}")]
-    Layout(String),
-    /// A table's or document's description of its columns makes no sense here.
+    InvalidLayout(String),
+    /// The schema stored in a table or in the stream metadata is corrupt or unsupported.
     #[error("the recorded columns cannot be used: {0}")]
-    Recorded(String),
-    /// The file system refused.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::disk::what_it_lacks(.source))]
+    InvalidStoredSchema(String),
+    /// A file system operation failed.
+    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::disk::enospc_hint(.source))]
     Io {
-        /// What was being done.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// To which file or directory.
+        /// Path of the file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// A stored line is not the canonical text of a row of this schema.
-    #[error("the row at offset {offset} is damaged: {why}; restore the journal from a backup")]
-    Line {
-        /// The offset of the row.
+    /// A journal row is not canonical JSON for the log's schema.
+    #[error("the row at offset {offset} is damaged: {reason}; restore the journal from a backup")]
+    CorruptRow {
+        /// Offset of the corrupt row.
         offset: i64,
-        /// Where and what is wrong.
-        why: String,
+        /// The parse error and its byte position.
+        reason: String,
     },
-    /// Rows do not come in the order of their offsets.
-    #[error("the row at offset {offset} comes after that at offset {after}; offsets of a file must rise")]
-    Order {
-        /// The offset of the row.
+    /// A row's offset is not greater than the previous row's.
+    #[error("the row at offset {offset} comes after that at offset {previous}; offsets of a file must rise")]
+    OffsetOutOfOrder {
+        /// Offset of the out-of-order row.
         offset: i64,
-        /// The offset of the one before it.
-        after: i64,
+        /// Offset of the previous row.
+        previous: i64,
     },
-    /// A file without rows is never written.
+    /// The writer was finished without any rows; empty files are never written.
     #[error("a file needs at least one row")]
-    Empty,
-    /// Parquet could not be written.
+    NoRows,
+    /// The Parquet encoder failed.
     #[error("cannot write {}: {source}", .path.display())]
     Write {
-        /// The file being written.
+        /// Path of the file being written.
         path: PathBuf,
-        /// What the library said.
+        /// The parquet crate's error.
         source: ParquetError,
     },
-    /// A file is damaged, or is none of ours.
-    #[error("cannot read {file}: {why}")]
-    File {
-        /// Its path or URI.
+    /// A Parquet file is corrupt, does not match the log's layout, or could not be fetched.
+    #[error("cannot read {file}: {reason}")]
+    Unreadable {
+        /// Path or URI of the file.
         file: String,
-        /// What is wrong with it.
-        why: String,
+        /// Description of the failure.
+        reason: String,
     },
 }
 
-impl ColumnsError {
+impl ParquetCodecError {
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
@@ -71,7 +71,7 @@ impl ColumnsError {
         move |source| Self::Write { path, source }
     }
 
-    pub(super) fn file(file: &str, why: impl std::fmt::Display) -> Self {
-        Self::File { file: file.to_owned(), why: why.to_string() }
+    pub(super) fn file(file: &str, reason: impl std::fmt::Display) -> Self {
+        Self::Unreadable { file: file.to_owned(), reason: reason.to_string() }
     }
 }

@@ -1,4 +1,4 @@
-//! What a Parquet footer says of a file, as the catalog and the table want it (docs/storage.md).
+//! Derives the [`DataFile`] entry for the catalog and the Iceberg table from a Parquet footer.
 
 use arrow::datatypes::{DataType, Field};
 use parquet::basic::Repetition;
@@ -6,14 +6,14 @@ use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 use parquet::schema::types::{Type, TypePtr};
 
-use super::bounds::{Bound, Bounds};
-use super::layout::{Layout, field_id, place_among};
+use super::bounds::{BoundValue, ColumnBounds};
+use super::layout::{TableLayout, field_id, find_field};
 use crate::{ColumnStats, DataFile};
 
-/// Describes a file of this layout, whose offsets and stamps are between these.
+/// Builds a [`DataFile`] from a footer. `offsets` and `ts_us` are the file's inclusive minimum and maximum.
 pub(super) fn data_file(
     metadata: &ParquetMetaData,
-    layout: &Layout,
+    layout: &TableLayout,
     uri: String,
     size_bytes: u64,
     offsets: (i64, i64),
@@ -30,29 +30,29 @@ pub(super) fn data_file(
         size_bytes,
         ts_us,
         split_offsets: groups.iter().filter_map(group_start).collect(),
-        columns: columns.filter_map(|(place, leaf)| Some(column(groups, place, leaf.as_ref()?))).collect(),
+        columns: columns.filter_map(|(index, leaf)| Some(column_stats(groups, index, leaf.as_ref()?))).collect(),
     })
 }
 
-/// The lowest and highest value of an integer column of one row group.
-pub(super) fn group_int_bounds(group: &RowGroupMetaData, place: usize) -> Option<(i64, i64)> {
-    match group.columns().get(place)?.statistics()? {
+/// Returns the minimum and maximum of an integer column from one row group's statistics.
+pub(super) fn group_int_bounds(group: &RowGroupMetaData, index: usize) -> Option<(i64, i64)> {
+    match group.columns().get(index)?.statistics()? {
         Statistics::Int64(values) => Some((*values.min_opt()?, *values.max_opt()?)),
         Statistics::Int32(values) => Some((i64::from(*values.min_opt()?), i64::from(*values.max_opt()?))),
         _ => None,
     }
 }
 
-/// Where the first page of a row group is.
+/// Returns the byte position of a row group's first page.
 fn group_start(group: &RowGroupMetaData) -> Option<i64> {
     let first = group.columns().first()?;
     Some(first.dictionary_page_offset().map_or(first.data_page_offset(), |offset| offset.min(first.data_page_offset())))
 }
 
-fn column(groups: &[RowGroupMetaData], place: usize, leaf: &Leaf) -> ColumnStats {
-    let chunks = groups.iter().filter_map(|group| group.columns().get(place));
+fn column_stats(groups: &[RowGroupMetaData], index: usize, leaf: &LeafColumn) -> ColumnStats {
+    let chunks = groups.iter().filter_map(|group| group.columns().get(index));
     let mut stats = ColumnStats { field_id: leaf.id, size_bytes: 0, values: 0, nulls: 0, lower: None, upper: None };
-    let mut bounds = leaf.top.as_ref().map(|field| Bounds::of(field.data_type()));
+    let mut bounds = leaf.top_level_field.as_ref().map(|field| ColumnBounds::for_type(field.data_type()));
     for chunk in chunks {
         stats.size_bytes += chunk.compressed_size() as u64;
         stats.values += chunk.num_values() as u64;
@@ -65,40 +65,42 @@ fn column(groups: &[RowGroupMetaData], place: usize, leaf: &Leaf) -> ColumnStats
         }
     }
     if let Some(bounds) = bounds {
-        (stats.lower, stats.upper) = (bounds.lower().map(Bound::into_bytes), bounds.upper().map(Bound::into_bytes));
+        (stats.lower, stats.upper) =
+            (bounds.lower().map(BoundValue::into_bytes), bounds.upper().map(BoundValue::into_bytes));
     }
     stats
 }
 
-/// A leaf of a file that the layout knows.
-pub(super) struct Leaf {
-    /// Its field id in the layout.
+/// A Parquet leaf column that maps to a field of the table layout.
+pub(super) struct LeafColumn {
+    /// Iceberg field id of the leaf.
     pub id: i32,
-    /// The column, if the leaf is one itself.
-    top: Option<Field>,
+    /// The Arrow field, if the leaf is a top-level column.
+    top_level_field: Option<Field>,
 }
 
-impl Leaf {
-    /// Whether it is the column called `name`.
-    pub fn is_column(&self, name: &str) -> bool {
-        self.top.as_ref().is_some_and(|field| field.name() == name)
+impl LeafColumn {
+    /// Whether this leaf is the top-level column `name`.
+    pub(crate) fn is_column(&self, name: &str) -> bool {
+        self.top_level_field.as_ref().is_some_and(|field| field.name() == name)
     }
 }
 
-/// For every leaf of a file, in order, what it is in the layout. Columns are found by name and what is inside of them
-/// by shape, since files of other writers have no field ids.
-pub(super) fn leaves(schema: &Type, layout: &Layout) -> Vec<Option<Leaf>> {
+/// Maps each Parquet leaf column, in file order, to its layout field. Matches by name and structure, because files of
+/// other writers have no field ids.
+pub(super) fn leaves(schema: &Type, layout: &TableLayout) -> Vec<Option<LeafColumn>> {
     let mut found = Vec::new();
     for part in schema.get_fields() {
-        let field = layout.place(part.name()).map(|place| layout.arrow().field(place));
-        walk(part, field, true, &mut found);
+        let field = layout.column_index(part.name()).map(|index| layout.arrow().field(index));
+        collect_leaves(part, field, true, &mut found);
     }
     found
 }
 
-fn walk(part: &TypePtr, field: Option<&Field>, top: bool, found: &mut Vec<Option<Leaf>>) {
+fn collect_leaves(part: &TypePtr, field: Option<&Field>, top: bool, found: &mut Vec<Option<LeafColumn>>) {
     if part.is_primitive() {
-        let leaf = field.and_then(|field| Some(Leaf { id: field_id(field)?, top: top.then(|| field.clone()) }));
+        let leaf = field
+            .and_then(|field| Some(LeafColumn { id: field_id(field)?, top_level_field: top.then(|| field.clone()) }));
         found.push(leaf.filter(|_| field.is_some_and(|field| !field.data_type().is_nested())));
         return;
     }
@@ -106,27 +108,27 @@ fn walk(part: &TypePtr, field: Option<&Field>, top: bool, found: &mut Vec<Option
     match field.map(Field::data_type) {
         Some(DataType::Struct(fields)) => {
             for (at, part) in parts.iter().enumerate() {
-                let field = place_among(fields, part.name(), at).map(|place| fields[place].as_ref());
-                walk(part, field, false, found);
+                let field = find_field(fields, part.name(), at).map(|index| fields[index].as_ref());
+                collect_leaves(part, field, false, found);
             }
         }
-        Some(DataType::List(item)) => match repeated(parts) {
-            Some([element]) => walk(element, Some(item), false, found),
-            _ => unknown(part, found),
+        Some(DataType::List(item)) => match repeated_children(parts) {
+            Some([element]) => collect_leaves(element, Some(item), false, found),
+            _ => skip_leaves(part, found),
         },
-        Some(DataType::Map(entries, _)) => match (repeated(parts), entries.data_type()) {
+        Some(DataType::Map(entries, _)) => match (repeated_children(parts), entries.data_type()) {
             (Some([key, value]), DataType::Struct(fields)) => {
-                walk(key, Some(&fields[0]), false, found);
-                walk(value, Some(&fields[1]), false, found);
+                collect_leaves(key, Some(&fields[0]), false, found);
+                collect_leaves(value, Some(&fields[1]), false, found);
             }
-            _ => unknown(part, found),
+            _ => skip_leaves(part, found),
         },
-        _ => unknown(part, found),
+        _ => skip_leaves(part, found),
     }
 }
 
-/// What is inside the repeated group that lists and maps have.
-fn repeated(parts: &[TypePtr]) -> Option<&[TypePtr]> {
+/// Returns the children of the repeated group inside a Parquet list or map.
+fn repeated_children(parts: &[TypePtr]) -> Option<&[TypePtr]> {
     match parts {
         [group] if group.is_group() && group.get_basic_info().repetition() == Repetition::REPEATED => {
             Some(group.get_fields())
@@ -135,11 +137,11 @@ fn repeated(parts: &[TypePtr]) -> Option<&[TypePtr]> {
     }
 }
 
-/// Leaves that the layout does not have.
-fn unknown(part: &TypePtr, found: &mut Vec<Option<Leaf>>) {
+/// Appends `None` for each leaf of a Parquet node that is not in the layout.
+fn skip_leaves(part: &TypePtr, found: &mut Vec<Option<LeafColumn>>) {
     if part.is_primitive() {
         found.push(None);
     } else {
-        part.get_fields().iter().for_each(|part| unknown(part, found));
+        part.get_fields().iter().for_each(|part| skip_leaves(part, found));
     }
 }

@@ -1,6 +1,6 @@
-//! The footer of a Parquet file, and its checksum.
+//! Reads Parquet footers and protects them with a CRC-32.
 //!
-//! It says which row groups hold which offsets. A replay that believed a damaged one would pass rows over and tell nobody.
+//! The footer maps offsets to row groups, so a replay that trusted a corrupt footer would silently skip rows.
 
 use std::fs::File;
 use std::io;
@@ -15,36 +15,36 @@ use parquet::file::FOOTER_SIZE;
 use parquet::file::metadata::{FooterTail, KeyValue, ParquetMetaDataReader};
 use parquet::file::reader::ChunkReader as _;
 
-use super::checksum::DIGITS;
-use super::encodings::WRITER;
-use super::source::Source;
+use super::checksum::CRC_HEX_DIGITS;
+use super::encodings::CREATED_BY;
+use super::source::ParquetSource;
 use super::thrift;
 
-/// The key. Its value is the CRC-32 of the footer without these eight hexadecimal digits.
-pub(super) const KEY: &str = "streamcast.footer.crc32";
+/// Footer metadata key. The value is the footer's CRC-32 as eight hex digits, computed without those digits.
+pub(super) const FOOTER_CHECKSUM_KEY: &str = "streamcast.footer.crc32";
 
-/// Bytes of Thrift's compact protocol. A string has its length before it.
+/// Thrift compact protocol header of a string field that directly follows the previous field; the length comes next.
 const NEXT_IS_STRING: u8 = 0x18;
 const END_OF_STRUCT: u8 = 0;
 
-/// Keeps the place for the checksum until [`sum_up`] knows it. It is to be the last key.
-pub(super) fn blank_key() -> KeyValue {
-    KeyValue::new(KEY.to_owned(), "0".repeat(DIGITS))
+/// Returns a zeroed checksum entry for [`write_checksum`] to fill in. It must be the footer's last metadata entry.
+pub(super) fn checksum_placeholder() -> KeyValue {
+    KeyValue::new(FOOTER_CHECKSUM_KEY.to_owned(), "0".repeat(CRC_HEX_DIGITS))
 }
 
-/// Writes the checksum into a complete file that has the [`blank_key`].
-pub(super) fn sum_up(file: &File) -> io::Result<()> {
-    let (start, footer) = bytes_of(&Source::open_file(file.try_clone()?)?)?;
-    let digits = digits_in(&footer).ok_or_else(|| io::Error::other("its footer has no place for a checksum"))?;
-    file.write_all_at(sum(&footer, &digits).as_bytes(), start + digits.start as u64)
+/// Overwrites the [`checksum_placeholder`] of a finished file with the footer's CRC-32.
+pub(super) fn write_checksum(file: &File) -> io::Result<()> {
+    let (start, footer) = read_footer_bytes(&ParquetSource::from_file(file.try_clone()?)?)?;
+    let digits = find_checksum(&footer).ok_or_else(|| io::Error::other("its footer has no place for a checksum"))?;
+    file.write_all_at(checksum_hex(&footer, &digits).as_bytes(), start + digits.start as u64)
 }
 
-/// Reads a footer. That of another writer passes as it is, and so does one without a checksum. May panic if it is damaged.
+/// Reads and decodes a footer, verifying its checksum if it has one. May panic on a corrupt footer.
 ///
-/// Columns have the types that Parquet gives them: dictionaries and views of the writer would only have to be undone.
-pub(super) fn read(source: &Source) -> Result<ArrowReaderMetadata, String> {
-    let (_, footer) = bytes_of(source).map_err(|error| error.to_string())?;
-    if digits_in(&footer).is_some_and(|digits| sum(&footer, &digits).as_bytes() != &footer[digits]) {
+/// The embedded Arrow schema is ignored, since its dictionary and view types would only have to be cast back.
+pub(super) fn read(source: &ParquetSource) -> Result<ArrowReaderMetadata, String> {
+    let (_, footer) = read_footer_bytes(source).map_err(|error| error.to_string())?;
+    if find_checksum(&footer).is_some_and(|digits| checksum_hex(&footer, &digits).as_bytes() != &footer[digits]) {
         return Err("it is damaged: its footer does not have the checksum that it was written with".to_owned());
     }
     thrift::check(&footer)?;
@@ -54,8 +54,8 @@ pub(super) fn read(source: &Source) -> Result<ArrowReaderMetadata, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Where the footer begins, and its bytes without the length and the mark that end the file.
-fn bytes_of(source: &Source) -> Result<(u64, Bytes)> {
+/// Returns the footer's byte position and its Thrift bytes, without the trailing length and magic.
+fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
     let too_short = || ParquetError::EOF(format!("its {} bytes are too few for its footer", source.length()));
     let end = source.length().checked_sub(FOOTER_SIZE as u64).ok_or_else(too_short)?;
     let tail = FooterTail::try_from(&source.get_bytes(end, FOOTER_SIZE)?[..])?;
@@ -67,22 +67,22 @@ fn bytes_of(source: &Source) -> Result<(u64, Bytes)> {
     Ok((start, source.get_bytes(start, length)?))
 }
 
-/// The place of the checksum, unless another program has taken the key over from a file of ours. It is found without decoding,
-/// which believes any length: names and bounds of columns come before it, and the writer's name right after.
-fn digits_in(footer: &[u8]) -> Option<Range<usize>> {
-    let lead = [KEY.as_bytes(), &[NEXT_IS_STRING, DIGITS as u8]].concat();
-    let start = memchr::memmem::rfind(footer, &lead)? + lead.len();
-    match footer.get(start + DIGITS..)? {
-        [END_OF_STRUCT, NEXT_IS_STRING, _length, writer @ ..] if writer.starts_with(WRITER.as_bytes()) => {
-            Some(start..start + DIGITS)
+/// Locates the checksum digits in an undecoded footer; the decoder must not see unverified lengths. Returns `None`
+/// unless our `created_by` follows, since another writer may have copied the key.
+fn find_checksum(footer: &[u8]) -> Option<Range<usize>> {
+    let prefix = [FOOTER_CHECKSUM_KEY.as_bytes(), &[NEXT_IS_STRING, CRC_HEX_DIGITS as u8]].concat();
+    let start = memchr::memmem::rfind(footer, &prefix)? + prefix.len();
+    match footer.get(start + CRC_HEX_DIGITS..)? {
+        [END_OF_STRUCT, NEXT_IS_STRING, _length, writer @ ..] if writer.starts_with(CREATED_BY.as_bytes()) => {
+            Some(start..start + CRC_HEX_DIGITS)
         }
         _ => None,
     }
 }
 
-fn sum(footer: &[u8], digits: &Range<usize>) -> String {
-    let mut sum = crc32fast::Hasher::new();
-    sum.update(&footer[..digits.start]);
-    sum.update(&footer[digits.end..]);
-    format!("{:0DIGITS$x}", sum.finalize())
+fn checksum_hex(footer: &[u8], digits: &Range<usize>) -> String {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&footer[..digits.start]);
+    hasher.update(&footer[digits.end..]);
+    format!("{:0CRC_HEX_DIGITS$x}", hasher.finalize())
 }

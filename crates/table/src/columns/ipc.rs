@@ -1,4 +1,4 @@
-//! Rows as an Arrow IPC stream, for readers that ask for one.
+//! Encodes rows as an Arrow IPC stream, for HTTP reads that request Arrow.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,34 +6,34 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arrow::error::ArrowError;
 use arrow::ipc::writer::StreamWriter;
 
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::rows::Rows;
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::rows::RecordBatchBuilder;
 
-/// Writes lines as an Arrow IPC stream that is taken piece by piece.
-pub struct IpcLines {
-    rows: Rows,
-    writer: StreamWriter<Shared>,
-    written: Shared,
+/// Incrementally encodes canonical JSON rows as an Arrow IPC stream.
+pub struct ArrowStreamEncoder {
+    rows: RecordBatchBuilder,
+    writer: StreamWriter<SharedOutputBuffer>,
+    output: SharedOutputBuffer,
 }
 
-impl std::fmt::Debug for IpcLines {
+impl std::fmt::Debug for ArrowStreamEncoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("IpcLines").field("rows", &self.rows.len()).finish_non_exhaustive()
     }
 }
 
-/// Bytes that the writer has written and nobody has taken.
+/// Output buffer shared with Arrow's `StreamWriter`, so that it can be drained between batches.
 #[derive(Clone, Default)]
-struct Shared(Arc<Mutex<Vec<u8>>>);
+struct SharedOutputBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Shared {
+impl SharedOutputBuffer {
     fn take(&self) -> Vec<u8> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Write for Shared {
+impl Write for SharedOutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
         Ok(bytes.len())
@@ -44,57 +44,57 @@ impl Write for Shared {
     }
 }
 
-impl IpcLines {
-    /// A stream of this layout.
+impl ArrowStreamEncoder {
+    /// Starts an IPC stream with the layout's Arrow schema.
     ///
     /// # Errors
-    /// [`ColumnsError::Layout`] if Arrow cannot describe it.
-    pub fn new(layout: &Layout) -> Result<Self, ColumnsError> {
-        let written = Shared::default();
-        let writer = StreamWriter::try_new(written.clone(), layout.arrow()).map_err(refused)?;
-        Ok(Self { rows: Rows::new(layout.clone()), writer, written })
+    /// [`ParquetCodecError::InvalidLayout`] if Arrow cannot serialize the schema.
+    pub fn new(layout: &TableLayout) -> Result<Self, ParquetCodecError> {
+        let written = SharedOutputBuffer::default();
+        let writer = StreamWriter::try_new(written.clone(), layout.arrow()).map_err(layout_error)?;
+        Ok(Self { rows: RecordBatchBuilder::new(layout.clone()), writer, output: written })
     }
 
-    /// Takes the row at `offset`, stamped `ts_us` (microseconds): its canonical text without a line feed.
+    /// Buffers one row. `line` is its canonical JSON without a line feed; `ts_us` is its timestamp in microseconds.
     ///
     /// # Errors
-    /// [`ColumnsError::Line`] if the line is damaged.
-    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnsError> {
+    /// [`ParquetCodecError::CorruptRow`] if `line` is not canonical JSON for the layout.
+    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
         self.rows.push(offset, ts_us, line)
     }
 
-    /// About what the rows since the last piece take.
+    /// Returns the estimated Arrow size in bytes of the rows buffered since the last flush.
     #[must_use]
     pub fn pending_bytes(&self) -> u64 {
         self.rows.bytes()
     }
 
-    /// Makes a record batch of the rows so far; the bytes that are written by now.
+    /// Encodes the buffered rows as one record batch and returns all stream bytes not yet returned.
     ///
     /// # Errors
-    /// When the rows make no batch.
-    pub fn piece(&mut self) -> Result<Vec<u8>, ColumnsError> {
+    /// If Arrow rejects the batch.
+    pub fn flush_batch(&mut self) -> Result<Vec<u8>, ParquetCodecError> {
         if self.rows.len() > 0 {
             let batch = self.rows.finish()?;
-            self.writer.write(&batch).map_err(refused)?;
+            self.writer.write(&batch).map_err(layout_error)?;
         }
-        Ok(self.written.take())
+        Ok(self.output.take())
     }
 
-    /// Ends the stream; the rest of its bytes.
+    /// Flushes the buffered rows, ends the stream and returns its remaining bytes.
     ///
     /// # Errors
-    /// As [`IpcLines::piece`].
-    pub fn finish(mut self) -> Result<Vec<u8>, ColumnsError> {
-        let mut bytes = self.piece()?;
-        self.writer.finish().map_err(refused)?;
-        bytes.append(&mut self.written.take());
+    /// As for [`ArrowStreamEncoder::flush_batch`].
+    pub fn finish(mut self) -> Result<Vec<u8>, ParquetCodecError> {
+        let mut bytes = self.flush_batch()?;
+        self.writer.finish().map_err(layout_error)?;
+        bytes.append(&mut self.output.take());
         Ok(bytes)
     }
 }
 
-fn refused(error: ArrowError) -> ColumnsError {
-    ColumnsError::Layout(error.to_string())
+fn layout_error(error: ArrowError) -> ParquetCodecError {
+    ParquetCodecError::InvalidLayout(error.to_string())
 }
 
 #[cfg(test)]
@@ -107,16 +107,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_a_stream_of_the_layout() {
+    fn output_is_an_ipc_stream_with_the_layout_schema() {
         let schema = Schema::compile_text(r#"{"properties":{"a":{"type":["string","null"]}}}"#, true).expect("valid");
         for (schema, lines, texts) in [
             (schema, [r#"{"a":"x"}"#, r#"{"a":null}"#], [Some("x"), None]),
             (Schema::any_object(), [r#"{"b":[1,"é"]}"#, "{}"], [Some(r#"{"b":[1,"é"]}"#), Some("{}")]),
         ] {
-            let mut ipc = IpcLines::new(&Layout::new(&schema).expect("a layout")).expect("a stream");
-            let mut bytes = ipc.piece().expect("the schema");
+            let mut ipc = ArrowStreamEncoder::new(&TableLayout::new(&schema).expect("a layout")).expect("a stream");
+            let mut bytes = ipc.flush_batch().expect("the schema");
             ipc.push(5, 70, lines[0].as_bytes()).expect("taken");
-            bytes.append(&mut ipc.piece().expect("a batch"));
+            bytes.append(&mut ipc.flush_batch().expect("a batch"));
             ipc.push(6, 71, lines[1].as_bytes()).expect("taken");
             bytes.append(&mut ipc.finish().expect("the end"));
             let batches: Vec<_> = StreamReader::try_new(bytes.as_slice(), None)
@@ -124,10 +124,10 @@ mod tests {
                 .map(|batch| batch.expect("valid"))
                 .collect();
             assert_eq!(batches.len(), 2);
-            for (place, batch) in batches.iter().enumerate() {
-                assert_eq!(batch.column(0).as_primitive::<Int64Type>().value(0), 5 + place as i64);
+            for (index, batch) in batches.iter().enumerate() {
+                assert_eq!(batch.column(0).as_primitive::<Int64Type>().value(0), 5 + index as i64);
                 let texts_read = batch.column(1).as_string::<i32>();
-                assert_eq!(texts_read.iter().next().flatten(), texts[place]);
+                assert_eq!(texts_read.iter().next().flatten(), texts[index]);
             }
         }
     }

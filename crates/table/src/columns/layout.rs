@@ -1,4 +1,5 @@
-//! The columns of a log's files and table (docs/storage.md): which there are, their types, their field ids.
+//! The columns, Arrow types and Iceberg field ids of a log's files and table (docs/internals/storage-format.md,
+//! "Parquet files").
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,59 +7,64 @@ use std::sync::Arc;
 use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef};
 use streamcast_proto::schema::{Column, ColumnKind, Schema};
 
-use super::error::ColumnsError;
+use super::error::ParquetCodecError;
 
-/// The first column of every file: the row's offset.
+/// Name of the first column of every file, which holds the row's offset.
 pub const OFFSET_COLUMN: &str = "litelink_offset";
 
-/// The last column of every file: when the row was taken, in microseconds.
-pub const STAMP_COLUMN: &str = "streamcast_ts";
+/// Name of the last column of every file, which holds the time the broker accepted the row, in microseconds.
+pub const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 
-/// The key under which a field's metadata keeps how its bytes are written in JSON.
+/// Arrow field metadata key for a binary column's JSON encoding (`base16` or `base64`).
 pub const ENCODING_KEY: &str = "streamcast.encoding";
 
-/// The deepest nesting of a column. A level takes three in the JSON of a table, and its readers stop at 128.
+/// Maximum nesting depth of a column. Each level takes three levels in Iceberg's metadata JSON, whose parsers stop at
+/// 128.
 pub const MAX_TABLE_NESTING: usize = 36;
 
-/// The widest values of a fixed width, in bytes: nulls take as much.
+/// Maximum width of a fixed-size binary column in bytes. Null values take the full width in memory.
 const MAX_WIDTH_BYTES: u32 = 1 << 20;
 
-/// What a row of nulls may take.
+/// Maximum total fixed-size memory of one row in bytes, which even an all-null row takes.
 const MAX_SLOT_BYTES: u64 = 64 << 20;
 
-/// Bytes of the full names of all columns and fields: tables and every row group of a file spell them out.
+/// Maximum total length in bytes of all field paths. The table metadata and every row group repeat them.
 const MAX_PATH_BYTES: usize = 4 << 20;
 
 const FIELD_ID_KEY: &str = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 
-/// The columns of a log: offset, declared columns, stamp, each node with its field id.
+/// The physical columns of a log: the offset, the declared columns and the timestamp, with Iceberg field ids.
 ///
-/// Field ids count all fields of one struct before they go into any of them: the top level has 1 to n.
+/// All fields of a struct are numbered before their children, so the top-level columns have ids 1 to n.
 #[derive(Debug, Clone)]
-pub struct Layout {
+pub struct TableLayout {
     schema: Arc<Schema>,
     arrow: SchemaRef,
 }
 
-impl Layout {
-    /// The layout of rows with `schema`.
+impl TableLayout {
+    /// Derives the layout for a stream schema.
     ///
     /// # Errors
-    /// [`ColumnsError::Layout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved name, has bytes of
-    /// a width that no file has, or has a name that is another's path, such as `a.b` beside a struct `a` with a field `b`.
-    pub fn new(schema: &Schema) -> Result<Self, ColumnsError> {
+    /// [`ParquetCodecError::InvalidLayout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved
+    /// name, has an oversized fixed width, or is named like another field's path (`a.b` beside a struct `a` with a
+    /// field `b`).
+    pub fn new(schema: &Schema) -> Result<Self, ParquetCodecError> {
         for column in schema.columns() {
-            if [OFFSET_COLUMN, STAMP_COLUMN].contains(&column.name.as_str()) {
-                return Err(ColumnsError::Layout(format!("the column name {:?} is taken by the log", column.name)));
+            if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&column.name.as_str()) {
+                return Err(ParquetCodecError::InvalidLayout(format!(
+                    "the column name {:?} is taken by the log",
+                    column.name
+                )));
             }
             if depth(&column.kind) > MAX_TABLE_NESTING {
-                return Err(ColumnsError::Layout(format!(
+                return Err(ParquetCodecError::InvalidLayout(format!(
                     "the column {:?} is nested more than {MAX_TABLE_NESTING} levels deep",
                     column.name
                 )));
             }
-            if let Some(width) = odd_width(&column.kind) {
-                return Err(ColumnsError::Layout(format!(
+            if let Some(width) = oversized_width(&column.kind) {
+                return Err(ParquetCodecError::InvalidLayout(format!(
                     "the column {:?} has values of {width} bytes; up to {MAX_WIDTH_BYTES} are possible",
                     column.name
                 )));
@@ -66,97 +72,104 @@ impl Layout {
         }
         let mut fields = vec![Field::new(OFFSET_COLUMN, DataType::Int64, false)];
         fields.extend(schema.columns().iter().map(plain_field));
-        fields.push(Field::new(STAMP_COLUMN, DataType::Int64, false));
-        let mut last = 0;
-        let fields = number(&fields.into_iter().map(Arc::new).collect(), &mut last);
+        fields.push(Field::new(TIMESTAMP_COLUMN, DataType::Int64, false));
+        let mut last_id = 0;
+        let fields = assign_field_ids(&fields.into_iter().map(Arc::new).collect(), &mut last_id);
         let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
         let layout = Self { schema: Arc::new(schema.clone()), arrow };
-        // What no table can have is told now, and not when there are rows.
+        // Reject schemas that Iceberg cannot represent now, rather than at the first seal.
         layout.iceberg_schema()?;
         Ok(layout)
     }
 
-    /// The same for a log that is yet to be made. One that is there is served, however much that takes.
+    /// Derives the layout for a new log, applying extra size limits from which existing logs are exempt.
     ///
     /// # Errors
-    /// As [`Layout::new`], and if the widths or the paths of all columns are too much together, or a field has NUL in its name.
-    pub fn of_new_log(schema: &Schema) -> Result<Self, ColumnsError> {
+    /// As for [`TableLayout::new`], or if the total column width or path length is too large, or a field name contains
+    /// NUL.
+    pub fn for_new_log(schema: &Schema) -> Result<Self, ParquetCodecError> {
         if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
-            return Err(ColumnsError::Layout(format!(
+            return Err(ParquetCodecError::InvalidLayout(format!(
                 "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
             )));
         }
-        if paths_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
-            return Err(ColumnsError::Layout(format!(
+        if total_path_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
+            return Err(ParquetCodecError::InvalidLayout(format!(
                 "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
             )));
         }
         if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
-            return Err(ColumnsError::Layout(format!("readers end the name {name:?} at its NUL; choose another")));
+            return Err(ParquetCodecError::InvalidLayout(format!(
+                "readers end the name {name:?} at its NUL; choose another"
+            )));
         }
         Self::new(schema)
     }
 
-    /// The declared columns.
+    /// Returns the stream schema, which has the declared columns only.
     #[must_use]
     pub fn schema(&self) -> &Schema {
         &self.schema
     }
 
-    /// All columns as Arrow has them, with a `PARQUET:field_id` on every node.
+    /// Returns the Arrow schema of all columns, with `PARQUET:field_id` metadata on every field.
     #[must_use]
     pub fn arrow(&self) -> &SchemaRef {
         &self.arrow
     }
 
-    /// The column called `name`: its place among all columns, 0 being the offset.
+    /// Returns the index of the column `name` among all columns; the offset column has index 0.
     #[must_use]
-    pub fn place(&self, name: &str) -> Option<usize> {
+    pub(crate) fn column_index(&self, name: &str) -> Option<usize> {
         match name {
             OFFSET_COLUMN => Some(0),
-            STAMP_COLUMN => Some(self.stamp_place()),
-            _ => self.schema.find(name).map(|place| place + 1),
+            TIMESTAMP_COLUMN => Some(self.timestamp_index()),
+            _ => self.schema.find(name).map(|index| index + 1),
         }
     }
 
-    /// The place of the stamp among all columns.
+    /// Returns the index of the timestamp column, which is the last.
     #[must_use]
-    pub fn stamp_place(&self) -> usize {
+    pub(crate) fn timestamp_index(&self) -> usize {
         self.arrow.fields().len() - 1
     }
 
-    /// The field id of the column at `place`; top-level ids count from 1.
+    /// Returns the Iceberg field id of the top-level column at `index`.
     #[must_use]
-    pub fn field_id(place: usize) -> i32 {
-        place as i32 + 1
+    pub(crate) fn field_id(index: usize) -> i32 {
+        index as i32 + 1
     }
 
-    /// The places of `sort_by` among all columns.
+    /// Resolves the column names in `sort_by` to column indices.
     ///
     /// # Errors
-    /// [`ColumnsError::Layout`] for a name that is no column, and for a nested column.
-    pub fn sort_places(&self, sort_by: &[String]) -> Result<Vec<usize>, ColumnsError> {
+    /// [`ParquetCodecError::InvalidLayout`] if a column is unknown or nested.
+    pub fn sort_indices(&self, sort_by: &[String]) -> Result<Vec<usize>, ParquetCodecError> {
         sort_by
             .iter()
-            .map(|name| match self.place(name) {
-                Some(place) if !self.arrow.field(place).data_type().is_nested() => Ok(place),
-                Some(_) => Err(ColumnsError::Layout(format!("it cannot be sorted by {name:?}, which is nested"))),
-                None => Err(ColumnsError::Layout(format!("it cannot be sorted by {name:?}, which is no column"))),
+            .map(|name| match self.column_index(name) {
+                Some(index) if !self.arrow.field(index).data_type().is_nested() => Ok(index),
+                Some(_) => {
+                    Err(ParquetCodecError::InvalidLayout(format!("it cannot be sorted by {name:?}, which is nested")))
+                }
+                None => Err(ParquetCodecError::InvalidLayout(format!(
+                    "it cannot be sorted by {name:?}, which is no column"
+                ))),
             })
             .collect()
     }
 
-    /// The columns that are described outside of the files: without offset, and without field ids.
+    /// Returns the declared columns and the timestamp column without field ids, as stored in `litelink.arrow_schema`.
     #[must_use]
-    pub fn application_fields(&self) -> Vec<Field> {
+    pub(crate) fn application_fields(&self) -> Vec<Field> {
         let mut fields: Vec<Field> = self.schema.columns().iter().map(plain_field).collect();
-        fields.push(Field::new(STAMP_COLUMN, DataType::Int64, false));
+        fields.push(Field::new(TIMESTAMP_COLUMN, DataType::Int64, false));
         fields
     }
 }
 
-/// Layouts are the same if their columns are: names, order, types, nullability and encodings.
-impl PartialEq for Layout {
+/// Two layouts are equal if their columns have the same names, order, types, nullability and encodings.
+impl PartialEq for TableLayout {
     fn eq(&self, other: &Self) -> bool {
         self.arrow == other.arrow
     }
@@ -170,19 +183,19 @@ fn depth(kind: &ColumnKind) -> usize {
     }
 }
 
-/// Bytes of the paths of columns and of everything in them, below a path of `above` bytes.
-fn paths_bytes(columns: &[Column], above: usize) -> usize {
-    fn of(kind: &ColumnKind, path: usize) -> usize {
+/// Sums the path lengths of `columns` and all their nested fields, under a parent path of `above` bytes.
+fn total_path_bytes(columns: &[Column], above: usize) -> usize {
+    fn nested_path_bytes(kind: &ColumnKind, path: usize) -> usize {
         path + match kind {
-            ColumnKind::Struct(fields) => paths_bytes(fields.as_slice(), path),
-            ColumnKind::Map(element) | ColumnKind::List(element) => of(&element.kind, path),
+            ColumnKind::Struct(fields) => total_path_bytes(fields.as_slice(), path),
+            ColumnKind::Map(element) | ColumnKind::List(element) => nested_path_bytes(&element.kind, path),
             _ => 0,
         }
     }
-    columns.iter().map(|column| of(&column.kind, above + column.name.len())).sum()
+    columns.iter().map(|column| nested_path_bytes(&column.kind, above + column.name.len())).sum()
 }
 
-/// The first name of a field inside of a column that has NUL in it.
+/// Returns the first nested field name that contains a NUL character.
 fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
     match kind {
         ColumnKind::Struct(fields) => fields
@@ -194,25 +207,26 @@ fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
     }
 }
 
-/// The place of the field `name`. In files of ours it is where it is `expected`, and thousands need not be searched for each.
-pub(super) fn place_among(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
+/// Returns the index of the field `name`. Tries `expected` first, which avoids a linear search in wide files that we
+/// wrote.
+pub(super) fn find_field(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
     if fields.get(expected).is_some_and(|field| field.name() == name) {
         return Some(expected);
     }
-    fields.find(name).map(|(place, _)| place)
+    fields.find(name).map(|(index, _)| index)
 }
 
-/// The width of bytes in a column that is none for a file.
-fn odd_width(kind: &ColumnKind) -> Option<u32> {
+/// Returns the first fixed binary width in a column that exceeds [`MAX_WIDTH_BYTES`].
+fn oversized_width(kind: &ColumnKind) -> Option<u32> {
     match kind {
         ColumnKind::Binary { width_bytes, .. } => width_bytes.filter(|width| *width > MAX_WIDTH_BYTES),
-        ColumnKind::Struct(fields) => fields.as_slice().iter().find_map(|column| odd_width(&column.kind)),
-        ColumnKind::Map(element) | ColumnKind::List(element) => odd_width(&element.kind),
+        ColumnKind::Struct(fields) => fields.as_slice().iter().find_map(|column| oversized_width(&column.kind)),
+        ColumnKind::Map(element) | ColumnKind::List(element) => oversized_width(&element.kind),
         _ => None,
     }
 }
 
-/// A column without field ids.
+/// Converts a declared column to an Arrow field without field ids.
 fn plain_field(column: &Column) -> Field {
     element_field(&column.name, &column.kind, column.nullable)
 }
@@ -235,9 +249,9 @@ fn data_type(kind: &ColumnKind) -> DataType {
         ColumnKind::Float32 => DataType::Float32,
         ColumnKind::Float64 => DataType::Float64,
         ColumnKind::String => DataType::Utf8,
-        // No file has values of a fixed width of 0 bytes; they are bytes of any width there that happen to be empty.
+        // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
         ColumnKind::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
-        // The schema's widths are those of an `i32`.
+        // Schema validation limits widths to the `i32` range.
         ColumnKind::Binary { width_bytes: Some(width), .. } => DataType::FixedSizeBinary(*width as i32),
         ColumnKind::Struct(fields) => DataType::Struct(fields.as_slice().iter().map(plain_field).collect()),
         ColumnKind::Map(values) => {
@@ -250,43 +264,44 @@ fn data_type(kind: &ColumnKind) -> DataType {
     }
 }
 
-/// Gives field ids to all `fields`, then to what is inside of them.
-fn number(fields: &Fields, last: &mut i32) -> Fields {
-    let first = *last + 1;
-    *last += fields.len() as i32;
+/// Assigns consecutive field ids to `fields`, then to their children.
+fn assign_field_ids(fields: &Fields, last_id: &mut i32) -> Fields {
+    let first = *last_id + 1;
+    *last_id += fields.len() as i32;
     fields
         .iter()
         .zip(first..)
-        .map(|(field, id)| identified(field, number_inside(field.data_type(), last), id))
+        .map(|(field, id)| with_field_id(field, assign_nested_field_ids(field.data_type(), last_id), id))
         .collect()
 }
 
-fn number_inside(inside: &DataType, last: &mut i32) -> DataType {
-    match inside {
-        DataType::Struct(fields) => DataType::Struct(number(fields, last)),
+fn assign_nested_field_ids(parent_type: &DataType, last_id: &mut i32) -> DataType {
+    match parent_type {
+        DataType::Struct(fields) => DataType::Struct(assign_field_ids(fields, last_id)),
         DataType::List(item) => {
-            *last += 1;
-            let id = *last;
-            DataType::List(identified(item, number_inside(item.data_type(), last), id))
+            *last_id += 1;
+            let id = *last_id;
+            DataType::List(with_field_id(item, assign_nested_field_ids(item.data_type(), last_id), id))
         }
         DataType::Map(entries, sorted) => match entries.data_type() {
             DataType::Struct(fields) => {
-                let entries = entries.as_ref().clone().with_data_type(DataType::Struct(number(fields, last)));
+                let entries =
+                    entries.as_ref().clone().with_data_type(DataType::Struct(assign_field_ids(fields, last_id)));
                 DataType::Map(Arc::new(entries), *sorted)
             }
-            _ => inside.clone(),
+            _ => parent_type.clone(),
         },
         other => other.clone(),
     }
 }
 
-fn identified(field: &FieldRef, data_type: DataType, id: i32) -> FieldRef {
+fn with_field_id(field: &FieldRef, data_type: DataType, id: i32) -> FieldRef {
     let mut metadata = field.metadata().clone();
     metadata.insert(FIELD_ID_KEY.to_owned(), id.to_string());
     Arc::new(field.as_ref().clone().with_data_type(data_type).with_metadata(metadata))
 }
 
-/// The field id of a node of a layout.
+/// Returns the Iceberg field id stored in an Arrow field's metadata.
 #[must_use]
 pub fn field_id(field: &Field) -> Option<i32> {
     field.metadata().get(FIELD_ID_KEY)?.parse().ok()

@@ -1,78 +1,90 @@
-//! Several files of a log become fewer, larger ones with the same rows.
+//! Compaction: merges Parquet files of a log into fewer, larger files with the same rows.
 
 use std::path::Path;
 
 use arrow::array::{Array, AsArray as _, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::ordered::Ordered;
-use super::read::describe;
-use super::source::Source;
-use super::unnamed::Unnamed;
-use super::write::{FileWriter, WriteOptions};
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::ordered::OrderedBatchReader;
+use super::read::read_data_file;
+use super::source::ParquetSource;
+use super::unnamed::StagedFile;
+use super::write::{ParquetFileWriter, ParquetWriteOptions};
 use crate::DataFile;
-use crate::guard::guarded;
+use crate::guard::catch_decode_panic;
 
-/// Rows that are handed to the writer at a time, at most, so that row groups end where they should.
+/// Maximum rows per write, so that row groups end close to their target size.
 const SLICE_ROWS: u64 = 8192;
 
-/// Writes the rows of `inputs`, which are whole files of one log in any order, to files in `directory` that are not
-/// larger than `target_bytes`, but for a single row group that is. Nothing of the inputs is in memory but a row group.
+/// Merges `inputs`, files of one log in any order, into staged files in `directory` of about `target_bytes` each. A
+/// file has at least one row group. Holds one input row group in memory at a time.
 ///
-/// The outputs have no names yet. They were read again: they have as many rows as the inputs, and the same extent.
-/// On an error no output is left behind.
+/// The outputs' footers are read back and checked against the inputs' row count and offset range. On error all outputs
+/// are deleted.
 ///
 /// # Errors
-/// [`ColumnsError::File`] for an input that is damaged or overlaps another; [`ColumnsError::Empty`] without inputs;
-/// otherwise when a file cannot be written.
-pub fn merge(
-    inputs: &[Source],
-    layout: &Layout,
+/// [`ParquetCodecError::Unreadable`] if an input is corrupt or overlaps another, [`ParquetCodecError::NoRows`] without
+/// inputs, or a write error.
+pub fn merge_files(
+    inputs: &[ParquetSource],
+    layout: &TableLayout,
     directory: &Path,
     target_bytes: u64,
-    options: &WriteOptions,
-) -> Result<Vec<Unnamed>, ColumnsError> {
-    let described = inputs.iter().map(|input| Ok((input, describe(input.clone(), layout, input.name())?)));
-    let mut described = described.collect::<Result<Vec<_>, ColumnsError>>()?;
+    options: &ParquetWriteOptions,
+) -> Result<Vec<StagedFile>, ParquetCodecError> {
+    let described = inputs.iter().map(|input| Ok((input, read_data_file(input.clone(), layout, input.name())?)));
+    let mut described = described.collect::<Result<Vec<_>, ParquetCodecError>>()?;
     described.sort_by_key(|(_, file)| file.start);
     for pair in described.windows(2) {
         if pair[1].1.start < pair[0].1.end {
-            let why = format!("it has the offset {}, and so has {}", pair[1].1.start, pair[0].0.name());
-            return Err(ColumnsError::file(pair[1].0.name(), why));
+            let reason = format!("it has the offset {}, and so has {}", pair[1].1.start, pair[0].0.name());
+            return Err(ParquetCodecError::file(pair[1].0.name(), reason));
         }
     }
-    let mut outputs =
-        Outputs { layout, directory, target_bytes, options, open: None, group_bytes: 0, done: Vec::new() };
+    let mut outputs = MergeOutputs {
+        layout,
+        directory,
+        target_bytes,
+        options,
+        writer: None,
+        max_group_bytes: 0,
+        finished: Vec::new(),
+    };
     for (input, _) in &described {
-        copy(input, layout, &mut outputs)?;
+        copy_rows(input, layout, &mut outputs)?;
     }
     let done = outputs.finish()?;
     let files: Vec<&DataFile> = described.iter().map(|(_, file)| file).collect();
-    verify(&files, &done, layout)?;
+    verify_outputs(&files, &done, layout)?;
     Ok(done)
 }
 
-fn copy(input: &Source, layout: &Layout, outputs: &mut Outputs<'_>) -> Result<(), ColumnsError> {
+fn copy_rows(
+    input: &ParquetSource,
+    layout: &TableLayout,
+    outputs: &mut MergeOutputs<'_>,
+) -> Result<(), ParquetCodecError> {
     for_each_batch(input, layout, |rows| {
-        for rows in slices(&rows, outputs.options) {
+        for rows in split_for_row_groups(&rows, outputs.options) {
             outputs.write(rows)?;
         }
         Ok(())
     })
 }
 
-/// Gives the rows of a file in the order of their offsets.
+/// Calls `visit` with the record batches of a Parquet file in offset order.
 pub(super) fn for_each_batch(
-    input: &Source,
-    layout: &Layout,
-    mut take: impl FnMut(RecordBatch) -> Result<(), ColumnsError>,
-) -> Result<(), ColumnsError> {
-    let damaged = |why: String| ColumnsError::file(input.name(), why);
-    let mut batches = guarded(|| Ordered::open(input.clone(), layout, i64::MIN, i64::MAX)).map_err(damaged)?;
+    input: &ParquetSource,
+    layout: &TableLayout,
+    mut visit: impl FnMut(RecordBatch) -> Result<(), ParquetCodecError>,
+) -> Result<(), ParquetCodecError> {
+    let unreadable = |reason: String| ParquetCodecError::file(input.name(), reason);
+    let mut batches = catch_decode_panic(|| OrderedBatchReader::open(input.clone(), layout, i64::MIN, i64::MAX))
+        .map_err(unreadable)?;
     loop {
-        let next = guarded(|| {
+        let next = catch_decode_panic(|| {
             let Some(batch) = batches.next()? else { return Ok(None) };
             match batch.order {
                 None => Ok(Some(batch.rows)),
@@ -82,72 +94,82 @@ pub(super) fn for_each_batch(
                 }
             }
         });
-        match next.map_err(damaged)? {
-            Some(rows) => take(rows)?,
+        match next.map_err(unreadable)? {
+            Some(rows) => visit(rows)?,
             None => return Ok(()),
         }
     }
 }
 
-/// Cuts a batch into pieces so small that row groups end where they should.
-pub(super) fn slices(rows: &RecordBatch, options: &WriteOptions) -> impl Iterator<Item = RecordBatch> + use<> {
+/// Splits a batch into slices small enough for row groups to end close to their target size.
+pub(super) fn split_for_row_groups(
+    rows: &RecordBatch,
+    options: &ParquetWriteOptions,
+) -> impl Iterator<Item = RecordBatch> + use<> {
     let row_bytes = (batch_bytes(rows) / rows.num_rows().max(1) as u64).max(1);
     let step = (options.row_group_bytes / 8 / row_bytes).clamp(1, SLICE_ROWS) as usize;
     let rows = rows.clone();
     (0..rows.num_rows()).step_by(step).map(move |start| rows.slice(start, step.min(rows.num_rows() - start)))
 }
 
-/// The files that are being made.
-struct Outputs<'a> {
-    layout: &'a Layout,
+/// Output files of a merge; starts a new file when the current one nears the target size.
+struct MergeOutputs<'a> {
+    layout: &'a TableLayout,
     directory: &'a Path,
     target_bytes: u64,
-    options: &'a WriteOptions,
-    open: Option<FileWriter>,
-    /// What the largest row group so far took in the file.
-    group_bytes: u64,
-    done: Vec<Unnamed>,
+    options: &'a ParquetWriteOptions,
+    writer: Option<ParquetFileWriter>,
+    /// Encoded size in bytes of the largest row group written so far.
+    max_group_bytes: u64,
+    finished: Vec<StagedFile>,
 }
 
-impl Outputs<'_> {
-    fn write(&mut self, rows: RecordBatch) -> Result<(), ColumnsError> {
-        let writer = match &mut self.open {
+impl MergeOutputs<'_> {
+    fn write(&mut self, rows: RecordBatch) -> Result<(), ParquetCodecError> {
+        let writer = match &mut self.writer {
             Some(writer) => writer,
-            None => self.open.insert(FileWriter::create(self.layout, self.directory, self.options)?),
+            None => self.writer.insert(ParquetFileWriter::create(self.layout, self.directory, self.options)?),
         };
         let before = writer.written_bytes();
         let bytes = batch_bytes(&rows);
         writer.write(rows, bytes)?;
         let written = writer.written_bytes();
         if written > before {
-            self.group_bytes = self.group_bytes.max(written - before);
-            if written + self.group_bytes > self.target_bytes {
+            self.max_group_bytes = self.max_group_bytes.max(written - before);
+            if written + self.max_group_bytes > self.target_bytes {
                 self.close()?;
             }
         }
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), ColumnsError> {
-        if let Some(writer) = self.open.take() {
-            self.done.push(writer.finish()?);
+    fn close(&mut self) -> Result<(), ParquetCodecError> {
+        if let Some(writer) = self.writer.take() {
+            self.finished.push(writer.finish()?);
         }
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Vec<Unnamed>, ColumnsError> {
+    fn finish(mut self) -> Result<Vec<StagedFile>, ParquetCodecError> {
         self.close()?;
-        if self.done.is_empty() { Err(ColumnsError::Empty) } else { Ok(self.done) }
+        if self.finished.is_empty() { Err(ParquetCodecError::NoRows) } else { Ok(self.finished) }
     }
 }
 
-/// Compares what was written, as a reader finds it, with what was to be written.
-pub(super) fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout) -> Result<(), ColumnsError> {
+/// Reads back the outputs' footers and checks their row count and offset range against the inputs.
+pub(super) fn verify_outputs(
+    inputs: &[&DataFile],
+    outputs: &[StagedFile],
+    layout: &TableLayout,
+) -> Result<(), ParquetCodecError> {
     let mut found = Vec::with_capacity(outputs.len());
     for output in outputs {
-        let file = describe(Source::file(output.temporary())?, layout, &output.file().uri)?;
+        let file = read_data_file(ParquetSource::from_path(output.temp_path())?, layout, &output.file().uri)?;
         if file != *output.file() {
-            return Err(ColumnsError::file(&output.temporary().display().to_string(), "it is not what was written"));
+            return Err(ParquetCodecError::file(
+                &output.temp_path().display().to_string(),
+                "it is not what was written",
+            ));
         }
         found.push(file);
     }
@@ -160,21 +182,22 @@ pub(super) fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout)
     if same {
         Ok(())
     } else {
-        let name = outputs.first().map(|output| output.temporary().display().to_string()).unwrap_or_default();
-        let why = match expected == written {
+        let name = outputs.first().map(|output| output.temp_path().display().to_string()).unwrap_or_default();
+        let reason = match expected == written {
             true => "the rows that were written have other offsets than the merged files tell of".to_owned(),
             false => format!("{written} rows were written instead of {expected}"),
         };
-        Err(ColumnsError::file(&name, why))
+        Err(ParquetCodecError::file(&name, reason))
     }
 }
 
-/// What a batch takes as Arrow, in bytes.
+/// Returns the in-memory Arrow size of a batch in bytes.
 pub(super) fn batch_bytes(batch: &RecordBatch) -> u64 {
     batch.columns().iter().map(|column| array_bytes(column)).sum::<usize>() as u64
 }
 
-/// Arrow's own count has, for a slice of lists or maps, the items of all rows.
+/// Returns an array's size in bytes. Arrow's own function overcounts sliced lists and maps by including the items of
+/// all rows.
 fn array_bytes(array: &dyn Array) -> usize {
     let with_items = |offsets: &[i32], items: &dyn Array| {
         let (first, end) = (offsets[0] as usize, offsets[offsets.len() - 1] as usize);

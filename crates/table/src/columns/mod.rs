@@ -1,7 +1,8 @@
-//! Rows as columns: from the canonical lines of the journal to Parquet files, and back to the same lines.
+//! Parquet codec: converts the journal's canonical JSON rows to Parquet files and back, byte for byte.
 //!
-//! Everything here is synchronous and bounded in memory. A [`Layout`] says which columns a log's files have; a
-//! [`Sealer`] writes lines to a file of that layout, and [`FileRows`] reads them, or those that another program wrote.
+//! The codec is synchronous and uses bounded memory. A [`TableLayout`] defines the columns of a log's files,
+//! [`SealWriter`] writes rows in that layout, and [`ParquetRowReader`] reads them back, also from files of other
+//! writers.
 
 mod bands;
 mod bounds;
@@ -36,15 +37,15 @@ mod thrift;
 mod unnamed;
 mod write;
 
-pub use error::ColumnsError;
-pub use ipc::IpcLines;
-pub use layout::{ENCODING_KEY, Layout, MAX_TABLE_NESTING, OFFSET_COLUMN, STAMP_COLUMN};
+pub use error::ParquetCodecError;
+pub use ipc::ArrowStreamEncoder;
+pub use layout::{ENCODING_KEY, MAX_TABLE_NESTING, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
 pub use manifest::{read_manifest_parquet, write_manifest_parquet};
-pub use merge::merge;
-pub use omit::{Remainder, omit};
-pub use read::{FileRows, StoredRow, describe, first_offset_after, offset_runs};
-pub use seal::Sealer;
-pub use source::{ReadRange, Source};
-pub use statistics::{ColumnRange, LogStatistics, Scalar, log_statistics};
-pub use unnamed::Unnamed;
-pub use write::{FileName, UNFINISHED_SUFFIX, WriteOptions};
+pub use merge::merge_files;
+pub use omit::{RewrittenFile, rewrite_without_rows};
+pub use read::{ParquetRow, ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
+pub use seal::SealWriter;
+pub use source::{ParquetSource, RangeReader};
+pub use statistics::{LogColumnStats, LogStatistics, StatisticValue, log_statistics};
+pub use unnamed::StagedFile;
+pub use write::{FileNameFormat, ParquetWriteOptions, TEMP_FILE_SUFFIX};

@@ -1,4 +1,4 @@
-//! A file becomes one without some of its rows.
+//! Rewrites a Parquet file without selected rows, to purge erased rows.
 
 use std::path::Path;
 
@@ -6,66 +6,66 @@ use arrow::array::{AsArray as _, BooleanArray};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::Int64Type;
 
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::merge::{batch_bytes, for_each_batch, slices};
-use super::read::describe;
-use super::source::Source;
-use super::unnamed::Unnamed;
-use super::write::{FileWriter, WriteOptions};
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::merge::{batch_bytes, for_each_batch, split_for_row_groups};
+use super::read::read_data_file;
+use super::source::ParquetSource;
+use super::unnamed::StagedFile;
+use super::write::{ParquetFileWriter, ParquetWriteOptions};
 
-/// What is left of a file.
+/// The result of [`rewrite_without_rows`].
 #[derive(Debug)]
-pub struct Remainder {
-    /// The file with the other rows; none if there are no others.
-    pub file: Option<Unnamed>,
-    /// How many rows were left out.
+pub struct RewrittenFile {
+    /// The new file with the remaining rows; `None` if every row was omitted.
+    pub file: Option<StagedFile>,
+    /// Number of rows omitted.
     pub omitted: u64,
 }
 
-/// Writes the rows of `input` to a file in `directory`, but for those for whose offsets, given in order, `is_omitted`
-/// holds. Nothing of the input is in memory but a row group.
+/// Copies `input` to a staged file in `directory`, omitting the rows for which `is_omitted` returns true. `is_omitted`
+/// receives the offsets in ascending order. Holds one row group in memory at a time.
 ///
-/// The output is read again: it is what was written, and it and what was left out are as many rows as the input has. On
-/// an error no output is left behind.
+/// The output's footer is read back, and kept plus omitted rows must equal the input's row count. On error the output
+/// is deleted.
 ///
 /// # Errors
-/// [`ColumnsError::File`] when the input is damaged, `is_omitted` cannot tell, or the file cannot be written.
-pub fn omit(
-    input: &Source,
-    layout: &Layout,
+/// [`ParquetCodecError::Unreadable`] if the input is corrupt or `is_omitted` fails, or a write error.
+pub fn rewrite_without_rows(
+    input: &ParquetSource,
+    layout: &TableLayout,
     directory: &Path,
-    options: &WriteOptions,
+    options: &ParquetWriteOptions,
     is_omitted: &mut dyn FnMut(i64) -> Result<bool, String>,
-) -> Result<Remainder, ColumnsError> {
-    let unusable = |why: String| ColumnsError::file(input.name(), why);
-    let before = describe(input.clone(), layout, input.name())?;
+) -> Result<RewrittenFile, ParquetCodecError> {
+    let unreadable = |reason: String| ParquetCodecError::file(input.name(), reason);
+    let before = read_data_file(input.clone(), layout, input.name())?;
     let mut writer = None;
     let mut omitted = 0;
     for_each_batch(input, layout, |rows| {
         let offsets = rows.column(0).as_primitive::<Int64Type>().values();
         let kept = offsets.iter().map(|offset| is_omitted(*offset).map(|is_omitted| !is_omitted));
-        let kept: BooleanArray = kept.collect::<Result<Vec<bool>, _>>().map_err(unusable)?.into();
+        let kept: BooleanArray = kept.collect::<Result<Vec<bool>, _>>().map_err(unreadable)?.into();
         omitted += (kept.len() - kept.true_count()) as u64;
-        let rows = filter_record_batch(&rows, &kept).map_err(|error| unusable(error.to_string()))?;
-        for rows in slices(&rows, options) {
+        let rows = filter_record_batch(&rows, &kept).map_err(|error| unreadable(error.to_string()))?;
+        for rows in split_for_row_groups(&rows, options) {
             let writer = match &mut writer {
                 Some(writer) => writer,
-                None => writer.insert(FileWriter::create(layout, directory, options)?),
+                None => writer.insert(ParquetFileWriter::create(layout, directory, options)?),
             };
             let bytes = batch_bytes(&rows);
             writer.write(rows, bytes)?;
         }
         Ok(())
     })?;
-    let file = writer.map(FileWriter::finish).transpose()?;
+    let file = writer.map(ParquetFileWriter::finish).transpose()?;
     let written = match &file {
         None => 0,
         Some(output) => {
-            let found = describe(Source::file(output.temporary())?, layout, &output.file().uri)?;
+            let found = read_data_file(ParquetSource::from_path(output.temp_path())?, layout, &output.file().uri)?;
             if found != *output.file() || found.start < before.start || found.end > before.end {
-                return Err(ColumnsError::file(
-                    &output.temporary().display().to_string(),
+                return Err(ParquetCodecError::file(
+                    &output.temp_path().display().to_string(),
                     "it is not what was written",
                 ));
             }
@@ -73,7 +73,7 @@ pub fn omit(
         }
     };
     if written + omitted != before.rows {
-        return Err(unusable(format!("{written} of its {} rows were written and {omitted} left out", before.rows)));
+        return Err(unreadable(format!("{written} of its {} rows were written and {omitted} left out", before.rows)));
     }
-    Ok(Remainder { file, omitted })
+    Ok(RewrittenFile { file, omitted })
 }

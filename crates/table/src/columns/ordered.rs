@@ -1,83 +1,84 @@
-//! The rows of a file as batches of the layout, in the order of their offsets.
+//! Reads a Parquet file as record batches in offset order.
 
 use std::collections::VecDeque;
 
 use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-use super::layout::{Layout, OFFSET_COLUMN};
-use super::open::{GroupRows, Opened};
-use super::plan::{self, Cluster};
+use super::layout::{OFFSET_COLUMN, TableLayout};
+use super::open::{ParquetFile, RowGroupBatches};
+use super::plan::{self, RowGroupCluster};
 use super::sort;
-use super::source::Source;
+use super::source::ParquetSource;
 
-/// Reads batches. Everything it does may panic if the file is damaged, and it is of no use after that or an error.
+/// Yields a file's record batches in offset order. Any method may panic on a corrupt file; discard the reader after a
+/// panic or an error.
 #[derive(Debug)]
-pub(super) struct Ordered {
-    opened: Opened,
-    clusters: VecDeque<Cluster>,
+pub(super) struct OrderedBatchReader {
+    file: ParquetFile,
+    clusters: VecDeque<RowGroupCluster>,
     from: i64,
-    /// The rest of the row group that is being read.
-    reader: Option<GroupRows>,
+    /// Remaining batches of the current row group.
+    reader: Option<RowGroupBatches>,
 }
 
-/// Rows of which some may lie outside of the offsets asked for.
+/// A record batch with the permutation that sorts it by offset. May include rows outside the requested range.
 #[derive(Debug)]
 pub(super) struct OrderedBatch {
-    /// The rows, all columns of the layout.
+    /// The rows, with all columns of the layout.
     pub rows: RecordBatch,
-    /// Their order by offset, if they are in another.
+    /// Row indices in offset order; `None` if the rows are already sorted.
     pub order: Option<Vec<u32>>,
 }
 
-/// The most that row groups out of order may take in memory.
+/// Maximum decoded size in bytes of the row groups that are sorted in memory together.
 const MAX_SORTED_BYTES: u64 = 1 << 30;
 
-impl Ordered {
-    /// Opens a file for its rows with offsets of `from..until`.
-    pub fn open(source: Source, layout: &Layout, from: i64, until: i64) -> Result<Self, String> {
-        let opened = Opened::open(source, layout)?;
-        let clusters = plan::clusters(&opened.extents(OFFSET_COLUMN)?, from, until).into();
-        Ok(Self { opened, clusters, from, reader: None })
+impl OrderedBatchReader {
+    /// Opens a file to read the row groups that overlap the offsets `from..until`.
+    pub(crate) fn open(source: ParquetSource, layout: &TableLayout, from: i64, until: i64) -> Result<Self, String> {
+        let file = ParquetFile::open(source, layout)?;
+        let clusters = plan::clusters(&file.extents(OFFSET_COLUMN)?, from, until).into();
+        Ok(Self { file, clusters, from, reader: None })
     }
 
-    pub fn opened(&self) -> &Opened {
-        &self.opened
+    pub(crate) fn file(&self) -> &ParquetFile {
+        &self.file
     }
 
-    /// How many decoders of columns it holds.
-    pub fn decoders(&self) -> usize {
-        let columns = self.opened.metadata().file_metadata().schema_descr().num_columns();
-        if matches!(self.reader, Some(GroupRows::Streamed(_))) { columns } else { 0 }
+    /// Returns the number of column decoders currently allocated.
+    pub(crate) fn decoder_count(&self) -> usize {
+        let columns = self.file.metadata().file_metadata().schema_descr().num_columns();
+        if matches!(self.reader, Some(RowGroupBatches::Streamed(_))) { columns } else { 0 }
     }
 
-    /// The next rows; none at the end.
-    pub fn next(&mut self) -> Result<Option<OrderedBatch>, String> {
+    /// Returns the next batch, or `None` at the end of the range.
+    pub(crate) fn next(&mut self) -> Result<Option<OrderedBatch>, String> {
         loop {
             if let Some(reader) = &mut self.reader {
                 if let Some(rows) = reader.next() {
-                    let rows = self.opened.conform(&rows.map_err(|error| error.to_string())?)?;
+                    let rows = self.file.conform(&rows.map_err(|error| error.to_string())?)?;
                     return Ok(Some(OrderedBatch { rows, order: None }));
                 }
                 self.reader = None;
             }
             let Some(cluster) = self.clusters.pop_front() else { return Ok(None) };
             if let [group] = cluster.groups[..] {
-                self.opened.fetch(group)?;
-                let probe = self.opened.probe(group, self.from)?;
-                if probe.rising {
-                    self.reader = Some(self.opened.group(group, Some(probe))?);
+                self.file.fetch(group)?;
+                let probe = self.file.probe_offsets(group, self.from)?;
+                if probe.is_ascending {
+                    self.reader = Some(self.file.read_row_group(group, Some(probe))?);
                     continue;
                 }
             }
-            return self.sorted(&cluster).map(Some);
+            return self.read_and_sort(&cluster).map(Some);
         }
     }
 
-    /// The rows of groups that are not in order.
-    fn sorted(&self, cluster: &Cluster) -> Result<OrderedBatch, String> {
-        let sizes = cluster.groups.iter().map(|group| plan::decoded_bytes(self.opened.metadata().row_group(*group)));
+    /// Loads a cluster of unsorted or overlapping row groups and computes its offset order.
+    fn read_and_sort(&self, cluster: &RowGroupCluster) -> Result<OrderedBatch, String> {
+        let sizes = cluster.groups.iter().map(|group| plan::decoded_bytes(self.file.metadata().row_group(*group)));
         if sizes.sum::<u64>() > MAX_SORTED_BYTES {
             return Err(format!(
                 "its rows from offset {} to {} are out of order and too many to sort",
@@ -86,16 +87,16 @@ impl Ordered {
         }
         let mut batches = Vec::new();
         for group in &cluster.groups {
-            // A single one was fetched to look at its offsets.
+            // A cluster's only row group was already fetched to probe its offsets.
             if cluster.groups.len() > 1 {
-                self.opened.fetch(*group)?;
+                self.file.fetch(*group)?;
             }
-            for rows in self.opened.group(*group, None)? {
-                batches.push(self.opened.conform(&rows.map_err(|error| error.to_string())?)?);
-                give_way();
+            for rows in self.file.read_row_group(*group, None)? {
+                batches.push(self.file.conform(&rows.map_err(|error| error.to_string())?)?);
+                throttle();
             }
         }
-        let rows = concat_batches(self.opened.layout().arrow(), &batches).map_err(|error| error.to_string())?;
+        let rows = concat_batches(self.file.layout().arrow(), &batches).map_err(|error| error.to_string())?;
         Ok(OrderedBatch { order: sort::offset_order(&rows), rows })
     }
 }

@@ -1,75 +1,75 @@
-//! Which row groups of a file are read for some offsets, in which order, and how much at a time.
+//! Read planning: selects and orders the row groups for an offset range, and sizes decode batches.
 
 use parquet::basic::{Encoding, Type};
 use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 
-use super::encodings::{differ_within_32_bits, is_ours};
+use super::encodings::{deltas_fit_i32, is_written_by_us};
 
-/// Row groups that are read together: one, or several whose offsets overlap.
+/// Row groups that must be read together because their offset ranges overlap; usually a single group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cluster {
-    /// The row groups by number.
+pub(super) struct RowGroupCluster {
+    /// Row group indices.
     pub groups: Vec<usize>,
-    /// The lowest offset, and the highest.
+    /// Lowest and highest offset in the cluster, inclusive.
     pub extent: (i64, i64),
 }
 
-/// The clusters of row groups with these extents that hold offsets of `from..until`, in the order of offsets.
-/// Groups without rows have no extent.
-pub(super) fn clusters(extents: &[Option<(i64, i64)>], from: i64, until: i64) -> Vec<Cluster> {
+/// Groups the row groups that overlap `from..until` into clusters, in offset order. `extents` has each row group's
+/// inclusive offset range, or `None` for an empty group.
+pub(super) fn clusters(extents: &[Option<(i64, i64)>], from: i64, until: i64) -> Vec<RowGroupCluster> {
     let mut groups: Vec<(usize, (i64, i64))> =
         extents.iter().enumerate().filter_map(|(group, extent)| Some((group, (*extent)?))).collect();
     groups.sort_by_key(|(_, extent)| *extent);
-    let mut clusters: Vec<Cluster> = Vec::new();
+    let mut clusters: Vec<RowGroupCluster> = Vec::new();
     for (group, extent) in groups.into_iter().filter(|(_, (first, last))| *last >= from && *first < until) {
         match clusters.last_mut() {
             Some(cluster) if cluster.extent.1 >= extent.0 => {
                 cluster.groups.push(group);
                 cluster.extent.1 = cluster.extent.1.max(extent.1);
             }
-            _ => clusters.push(Cluster { groups: vec![group], extent }),
+            _ => clusters.push(RowGroupCluster { groups: vec![group], extent }),
         }
     }
     clusters
 }
 
-/// Bytes of values that are decoded at a time.
+/// Target decoded size of one batch in bytes.
 const BATCH_BYTES: u64 = 512 << 10;
 
-/// Rows that are decoded at a time, at most.
+/// Maximum number of rows decoded per batch.
 const BATCH_ROWS: u64 = 4096;
 
-/// How many rows of a group are decoded at a time.
+/// Returns the number of rows to decode per batch for a row group.
 pub(super) fn batch_rows(group: &RowGroupMetaData) -> usize {
     let rows = u64::try_from(group.num_rows()).unwrap_or(0).max(1);
-    let wanted = BATCH_BYTES / (decoded_bytes(group) / rows).max(1);
-    wanted.clamp(1, BATCH_ROWS) as usize
+    let target_rows = BATCH_BYTES / (decoded_bytes(group) / rows).max(1);
+    target_rows.clamp(1, BATCH_ROWS) as usize
 }
 
-/// Whether the decoders can pass over rows of a group. That of differences (parquet 58) can read, but fails to skip, the large miniblocks
-/// of other writers, such as DuckDB, and equal differences that add up to more than 32 bits hold.
+/// Whether rows of this row group can be skipped safely. The delta decoder of parquet 58 fails to skip the large
+/// miniblocks of other writers such as DuckDB, and runs of equal deltas that overflow 32 bits.
 pub(super) fn can_skip(metadata: &ParquetMetaData, group: usize) -> bool {
     metadata.row_group(group).columns().iter().all(|chunk| match chunk.statistics() {
         _ if chunk.encodings().all(|encoding| encoding != Encoding::DELTA_BINARY_PACKED) => true,
-        _ if !is_ours(metadata) => false,
-        Some(Statistics::Int32(known)) => differ_within_32_bits(known.min_opt().copied(), known.max_opt().copied()),
+        _ if !is_written_by_us(metadata) => false,
+        Some(Statistics::Int32(known)) => deltas_fit_i32(known.min_opt().copied(), known.max_opt().copied()),
         _ => chunk.column_type() == Type::INT64,
     })
 }
 
-/// About what the decoder of one column takes before it has a page; measured with a thousand of them.
+/// Approximate fixed memory of one column decoder in bytes, measured with 1,000 columns.
 pub(super) const DECODER_BYTES: usize = 32 << 10;
 
-/// Up to so many decoders are not worth avoiding.
-const FEW_DECODERS: usize = 256;
+/// Row groups with at most this many leaf columns are always streamed.
+const MAX_CHEAP_DECODERS: usize = 256;
 
-/// Whether all rows of a group take less memory than the decoders that would give them some at a time.
-pub(super) fn is_read_whole(group: &RowGroupMetaData) -> bool {
-    if group.num_columns() <= FEW_DECODERS || may_repeat_texts(group) {
+/// Whether decoding a whole row group takes less memory than keeping a decoder per column.
+pub(super) fn should_materialize(group: &RowGroupMetaData) -> bool {
+    if group.num_columns() <= MAX_CHEAP_DECODERS || has_unsized_dictionary_strings(group) {
         return false;
     }
-    // Nulls and what a dictionary has take next to nothing in pages, and their full width in arrays.
+    // Nulls and dictionary indices are tiny in pages but take their full width in Arrow arrays.
     let slots = group.columns().iter().map(|chunk| {
         let values = chunk.num_values().max(group.num_rows()).unsigned_abs();
         values.saturating_mul(chunk.column_descr().type_length().max(8).unsigned_abs().into())
@@ -77,8 +77,9 @@ pub(super) fn is_read_whole(group: &RowGroupMetaData) -> bool {
     slots.fold(decoded_bytes(group), u64::saturating_add) < (group.num_columns() * DECODER_BYTES) as u64
 }
 
-/// Whether a group may have texts that are longer together than [`decoded_bytes`] says.
-pub(super) fn may_repeat_texts(group: &RowGroupMetaData) -> bool {
+/// Whether a row group has dictionary-encoded strings of unknown decoded size, so that [`decoded_bytes`] may
+/// underestimate.
+pub(super) fn has_unsized_dictionary_strings(group: &RowGroupMetaData) -> bool {
     group.columns().iter().any(|chunk| {
         chunk.column_type() == Type::BYTE_ARRAY
             && chunk.dictionary_page_offset().is_some()
@@ -86,7 +87,7 @@ pub(super) fn may_repeat_texts(group: &RowGroupMetaData) -> bool {
     })
 }
 
-/// What the values of a group take when they are decoded, in bytes.
+/// Estimates the decoded size of a row group in bytes from its metadata.
 pub(super) fn decoded_bytes(group: &RowGroupMetaData) -> u64 {
     let sizes = group
         .columns()
@@ -95,7 +96,7 @@ pub(super) fn decoded_bytes(group: &RowGroupMetaData) -> u64 {
     sizes.sum()
 }
 
-/// Where the pages of a group are: the first byte, and how many.
+/// Returns the start and length in bytes of a row group's pages.
 pub(super) fn byte_range(metadata: &ParquetMetaData, group: usize) -> Option<(u64, u64)> {
     let ranges = metadata.row_groups().get(group)?.columns().iter().map(|chunk| chunk.byte_range());
     let (start, end) = ranges
@@ -108,12 +109,12 @@ pub(super) fn byte_range(metadata: &ParquetMetaData, group: usize) -> Option<(u6
 mod tests {
     use super::*;
 
-    fn cluster(groups: &[usize], extent: (i64, i64)) -> Cluster {
-        Cluster { groups: groups.to_vec(), extent }
+    fn cluster(groups: &[usize], extent: (i64, i64)) -> RowGroupCluster {
+        RowGroupCluster { groups: groups.to_vec(), extent }
     }
 
     #[test]
-    fn groups_come_in_the_order_of_offsets() {
+    fn row_groups_are_ordered_by_offset() {
         let extents = [Some((21, 30)), Some((1, 10)), None, Some((11, 20))];
         let all = clusters(&extents, i64::MIN, i64::MAX);
         assert_eq!(all, [cluster(&[1], (1, 10)), cluster(&[3], (11, 20)), cluster(&[0], (21, 30))]);

@@ -1,175 +1,195 @@
-//! The rows of a Parquet file as they went out live, in the order of their offsets.
+//! Reads a Parquet file as canonical JSON rows in offset order.
 
 use arrow::array::{AsArray as _, RecordBatch, StringArray};
 use arrow::datatypes::Int64Type;
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::open::Opened;
-use super::ordered::{Ordered, OrderedBatch};
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::open::ParquetFile;
+use super::ordered::{OrderedBatch, OrderedBatchReader};
 use super::plan::DECODER_BYTES;
-use super::print::Printer;
-use super::source::Source;
+use super::print::ColumnPrinter;
+use super::source::ParquetSource;
 use crate::DataFile;
-use crate::guard::guarded;
+use crate::guard::catch_decode_panic;
 
-/// Reads rows from one file, which may be of another writer: without field ids, with other names inside of lists and
-/// maps, with narrower integers, without columns that may be null.
+/// Reads the rows of one Parquet file as canonical JSON, in offset order.
 ///
-/// Rows of a file that is sorted by something else come in the order of offsets too. Then a row group is in memory,
-/// as it is where it has many columns and few rows; otherwise no more than a few pages and some lines.
+/// Accepts files of other writers: without field ids, with other list and map field names, with narrower integers, or
+/// without nullable columns. Holds a few pages in memory, or a whole row group if the file is sorted by other columns
+/// or is very wide.
 #[derive(Debug)]
-pub struct FileRows {
+pub struct ParquetRowReader {
     name: String,
-    /// Absent once the file is let go.
-    batches: Option<Ordered>,
+    /// `None` after [`ParquetRowReader::release_file`].
+    batches: Option<OrderedBatchReader>,
     from: i64,
     until: i64,
-    batch: Option<Batch>,
-    lines: Lines,
+    batch: Option<DecodedBatch>,
+    lines: JsonRowBuffer,
     last_offset: Option<i64>,
     failed: bool,
 }
 
-/// A row of a file.
+/// One row read from a Parquet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredRow<'a> {
-    /// Its offset.
+pub struct ParquetRow<'a> {
+    /// Offset of the row in its stream.
     pub offset: i64,
-    /// When it was taken, in microseconds.
+    /// Time at which the broker accepted the row, in microseconds since the Unix epoch.
     pub ts_us: i64,
-    /// Its canonical text, without a line feed.
+    /// The row's canonical JSON, without a line feed.
     pub line: &'a [u8],
 }
 
-/// Decoded rows.
+/// A decoded record batch with its column printers and read position.
 #[derive(Debug)]
-struct Batch {
+struct DecodedBatch {
     rows: RecordBatch,
-    /// The rows' texts, where they are any objects.
-    any_objects: Option<StringArray>,
-    leads: Vec<Box<[u8]>>,
-    printers: Vec<Printer>,
-    /// Their order by offset, if they are in another.
+    /// The rows' JSON text, for a schemaless stream.
+    raw_json: Option<StringArray>,
+    key_prefixes: Vec<Box<[u8]>>,
+    printers: Vec<ColumnPrinter>,
+    /// Row indices in offset order; `None` if the rows are already sorted.
     order: Option<Vec<u32>>,
     next: usize,
 }
 
-/// Printed rows, read from the front.
+/// Queue of rows already printed as JSON. Each entry is (offset, timestamp, end position in `text`).
 #[derive(Debug, Default)]
-struct Lines {
+struct JsonRowBuffer {
     rows: Vec<(i64, i64, usize)>,
     text: Vec<u8>,
     next: usize,
 }
 
-/// Rows and bytes that are printed at a time: some tens of microseconds, in which whoever asks cannot give way.
-const LINES_ROWS: usize = 64;
-const LINES_BYTES: usize = 16 << 10;
+/// Limits on the rows and bytes printed per refill, which keep the time between throttle points to tens of
+/// microseconds.
+const PRINT_STEP_ROWS: usize = 64;
+const PRINT_STEP_BYTES: usize = 16 << 10;
 
-/// Describes a file for the catalog and the table, from its footer. Offsets and stamps are read if the footer does not
-/// say them.
+/// Builds a file's [`DataFile`] entry from its footer. Scans the offset and timestamp columns if they have no
+/// statistics.
 ///
 /// # Errors
-/// [`ColumnsError::File`] if it is damaged, has no rows, or lacks a required column.
-pub fn describe(source: Source, layout: &Layout, uri: &str) -> Result<DataFile, ColumnsError> {
+/// [`ParquetCodecError::Unreadable`] if the file is corrupt, is empty, or lacks either column.
+pub fn read_data_file(source: ParquetSource, layout: &TableLayout, uri: &str) -> Result<DataFile, ParquetCodecError> {
     let name = source.name().to_owned();
-    guarded(|| Opened::open(source, layout)?.describe(uri)).map_err(|why| ColumnsError::file(&name, why))
+    catch_decode_panic(|| ParquetFile::open(source, layout)?.describe(uri))
+        .map_err(|reason| ParquetCodecError::file(&name, reason))
 }
 
-/// The lowest offset of a row that came after `ts_us` (microseconds); none if there is no such row. Only row groups with rows from
-/// before and after are read. Of one that does not have its checksum all rows count as later.
+/// Returns the lowest offset of a row newer than `ts_us` (microseconds), if any. Reads only the row groups that
+/// straddle that time; all rows of a group that fails its checksum count as newer.
 ///
 /// # Errors
-/// [`ColumnsError::File`] if it cannot be read.
-pub fn first_offset_after(source: Source, layout: &Layout, ts_us: i64) -> Result<Option<i64>, ColumnsError> {
+/// [`ParquetCodecError::Unreadable`] if the file cannot be read.
+pub fn first_offset_after(
+    source: ParquetSource,
+    layout: &TableLayout,
+    ts_us: i64,
+) -> Result<Option<i64>, ParquetCodecError> {
     let name = source.name().to_owned();
-    let found = guarded(|| Opened::open(source, layout)?.first_offset_after(ts_us));
-    found.map_err(|why| ColumnsError::file(&name, why))
+    let found = catch_decode_panic(|| ParquetFile::open(source, layout)?.first_offset_after(ts_us));
+    found.map_err(|reason| ParquetCodecError::file(&name, reason))
 }
 
-/// The offsets of all rows of a file, as runs `[start, end)` without a gap, in order. Nothing else of it is read, unless it
-/// `is_checked`: then a row group that does not have its checksum counts as one run.
+/// Returns a file's offsets as sorted, contiguous `[start, end)` ranges, reading only the offset column. With
+/// `verify_checksums`, a row group that fails its checksum counts as one range, taken from the footer.
 ///
 /// # Errors
-/// [`ColumnsError::File`] if it cannot be read.
-pub fn offset_runs(source: Source, layout: &Layout, is_checked: bool) -> Result<Vec<(i64, i64)>, ColumnsError> {
+/// [`ParquetCodecError::Unreadable`] if the file cannot be read.
+pub fn read_offset_ranges(
+    source: ParquetSource,
+    layout: &TableLayout,
+    verify_checksums: bool,
+) -> Result<Vec<(i64, i64)>, ParquetCodecError> {
     let name = source.name().to_owned();
-    guarded(|| Opened::open(source, layout)?.offset_runs(is_checked)).map_err(|why| ColumnsError::file(&name, why))
+    catch_decode_panic(|| ParquetFile::open(source, layout)?.offset_runs(verify_checksums))
+        .map_err(|reason| ParquetCodecError::file(&name, reason))
 }
 
-impl FileRows {
-    /// What the file is called in errors.
+impl ParquetRowReader {
+    /// Returns the file's path or URI, as shown in errors.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Opens a file for its rows with offsets of `from..until`.
+    /// Opens a file to read the rows with offsets in `from..until`.
     ///
     /// # Errors
-    /// [`ColumnsError::File`] if it is damaged, or is no file of such rows.
-    pub fn open(source: Source, layout: &Layout, from: i64, until: i64) -> Result<Self, ColumnsError> {
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt or does not match `layout`.
+    pub fn open(source: ParquetSource, layout: &TableLayout, from: i64, until: i64) -> Result<Self, ParquetCodecError> {
         let name = source.name().to_owned();
-        let batches = guarded(|| Ordered::open(source, layout, from, until));
-        let batches = Some(batches.map_err(|why| ColumnsError::file(&name, why))?);
-        Ok(Self { name, batches, from, until, batch: None, lines: Lines::default(), last_offset: None, failed: false })
+        let batches = catch_decode_panic(|| OrderedBatchReader::open(source, layout, from, until));
+        let batches = Some(batches.map_err(|reason| ParquetCodecError::file(&name, reason))?);
+        Ok(Self {
+            name,
+            batches,
+            from,
+            until,
+            batch: None,
+            lines: JsonRowBuffer::default(),
+            last_offset: None,
+            failed: false,
+        })
     }
 
-    /// The same, unless its footer tells of another number of rows than it was `written` with.
+    /// Checks that the footer's row count equals `expected`, the count recorded when the file was written.
     ///
     /// # Errors
-    /// [`ColumnsError::File`]: another file has taken its place.
-    pub fn expecting(self, written: u64) -> Result<Self, ColumnsError> {
-        let Some(footer) = self.batches.as_ref().map(|batches| batches.opened().metadata()) else { return Ok(self) };
-        let said = footer.file_metadata().num_rows();
-        // Where only one of the two counts is wrong, the rows are there.
+    /// [`ParquetCodecError::Unreadable`] on a mismatch, which means that the file was replaced.
+    pub fn expect_row_count(self, expected: u64) -> Result<Self, ParquetCodecError> {
+        let Some(footer) = self.batches.as_ref().map(|batches| batches.file().metadata()) else { return Ok(self) };
+        let footer_rows = footer.file_metadata().num_rows();
+        // Accept either the file's count or the row groups' sum: if only one is corrupt, the rows are intact.
         let in_groups = footer.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
-        if [said, in_groups].map(u64::try_from).contains(&Ok(written)) {
+        if [footer_rows, in_groups].map(u64::try_from).contains(&Ok(expected)) {
             return Ok(self);
         }
-        Err(ColumnsError::file(&self.name, format!("it has {said} rows and was written with {written}")))
+        Err(ParquetCodecError::file(&self.name, format!("it has {footer_rows} rows and was written with {expected}")))
     }
 
-    /// The next row, which stays the next one until [`FileRows::advance`]. None at the end.
+    /// Returns the current row without consuming it, or `None` at the end. See [`ParquetRowReader::advance`].
     ///
     /// # Errors
-    /// [`ColumnsError::File`] if the file is damaged; from then on always.
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
     #[inline]
-    pub fn peek(&mut self) -> Result<Option<StoredRow<'_>>, ColumnsError> {
+    pub fn peek(&mut self) -> Result<Option<ParquetRow<'_>>, ParquetCodecError> {
         if self.lines.is_empty() {
             self.fill()?;
         }
         Ok(self.lines.first())
     }
 
-    /// Goes behind the row that [`FileRows::peek`] gave.
+    /// Consumes the row returned by [`ParquetRowReader::peek`].
     #[inline]
     pub fn advance(&mut self) {
         self.lines.next += 1;
     }
 
-    /// Bytes of decoded rows and of decoders that it holds; `None` once the file is let go.
+    /// Returns the bytes held in decoded batches and decoders; `None` after the file was released.
     #[must_use]
     pub fn decoded_bytes(&self) -> Option<usize> {
-        let decoders = self.batches.as_ref()?.decoders();
+        let decoders = self.batches.as_ref()?.decoder_count();
         Some(decoders * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
     }
 
-    /// Bytes of the rows that are printed.
+    /// Returns the bytes held in buffered JSON rows.
     #[must_use]
     pub fn printed_bytes(&self) -> usize {
         self.lines.bytes()
     }
 
-    /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the
-    /// first row that it will not give, if there is one.
+    /// Buffers about `bytes` of upcoming rows, then closes the file and frees the decoders. Returns the offset of the
+    /// first row that was not buffered, if any.
     ///
     /// # Errors
-    /// [`ColumnsError::File`] if the file is damaged; from then on always.
-    pub fn let_go(&mut self, bytes: usize) -> Result<Option<i64>, ColumnsError> {
-        let mut kept = Lines::default();
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
+    pub fn release_file(&mut self, bytes: usize) -> Result<Option<i64>, ParquetCodecError> {
+        let mut kept = JsonRowBuffer::default();
         let rest = loop {
             let Some(row) = self.peek()? else { break None };
             if kept.bytes() >= bytes {
@@ -179,7 +199,7 @@ impl FileRows {
             kept.rows.push((row.offset, row.ts_us, kept.text.len()));
             self.advance();
             if self.lines.is_empty() {
-                give_way();
+                throttle();
             }
         };
         kept.text.shrink_to_fit();
@@ -187,14 +207,14 @@ impl FileRows {
         Ok(rest)
     }
 
-    /// Prints the next rows. There are none at the end of the file.
-    fn fill(&mut self) -> Result<(), ColumnsError> {
+    /// Refills the JSON row buffer, which stays empty at the end of the file.
+    fn fill(&mut self) -> Result<(), ParquetCodecError> {
         if self.failed {
-            return Err(ColumnsError::file(&self.name, "it could not be read before"));
+            return Err(ParquetCodecError::file(&self.name, "it could not be read before"));
         }
-        // Whatever was going on when something failed or panicked is not gone on with.
+        // Poison the reader first, so that it is not reused after an error or a panic.
         self.failed = true;
-        guarded(|| self.fill_lines()).map_err(|why| ColumnsError::file(&self.name, why))?;
+        catch_decode_panic(|| self.fill_lines()).map_err(|reason| ParquetCodecError::file(&self.name, reason))?;
         self.failed = false;
         Ok(())
     }
@@ -210,7 +230,7 @@ impl FileRows {
                     }
                 }
                 None => match batches.next()? {
-                    Some(next) => self.batch = Some(Batch::new(next, batches.opened().layout())?),
+                    Some(next) => self.batch = Some(DecodedBatch::new(next, batches.file().layout())?),
                     None => return Ok(()),
                 },
             }
@@ -219,60 +239,60 @@ impl FileRows {
     }
 }
 
-impl Batch {
-    fn new(batch: OrderedBatch, layout: &Layout) -> Result<Self, String> {
+impl DecodedBatch {
+    fn new(batch: OrderedBatch, layout: &TableLayout) -> Result<Self, String> {
         let columns = layout.schema().columns();
         let arrays = &batch.rows.columns()[1..];
-        let printers = columns.iter().zip(arrays).map(|(column, array)| Printer::of(column, array));
-        let any_objects = layout.schema().is_any_object().then(|| arrays[0].as_string_opt::<i32>().cloned()).flatten();
+        let printers = columns.iter().zip(arrays).map(|(column, array)| ColumnPrinter::for_column(column, array));
+        let raw_json = layout.schema().is_any_object().then(|| arrays[0].as_string_opt::<i32>().cloned()).flatten();
         Ok(Self {
-            any_objects,
+            raw_json,
             printers: printers.collect::<Result<_, _>>()?,
-            leads: columns.iter().map(|column| column.lead().into()).collect(),
+            key_prefixes: columns.iter().map(|column| column.key_prefix().into()).collect(),
             order: batch.order,
             rows: batch.rows,
             next: 0,
         })
     }
 
-    /// Prints some rows whose offsets are in `wanted`; false if none is left.
+    /// Prints the next rows whose offsets are in `range`. Returns false once the batch is exhausted.
     fn print(
         &mut self,
-        lines: &mut Lines,
-        wanted: std::ops::Range<i64>,
+        lines: &mut JsonRowBuffer,
+        range: std::ops::Range<i64>,
         last_offset: &mut Option<i64>,
     ) -> Result<bool, String> {
         let count = self.rows.num_rows();
         let offsets = self.rows.column(0).as_primitive::<Int64Type>().values();
-        let stamps_us = self.rows.column(self.rows.num_columns() - 1).as_primitive::<Int64Type>().values();
-        let end = count.min(self.next + LINES_ROWS);
-        while self.next < end && lines.text.len() < LINES_BYTES {
+        let timestamps_us = self.rows.column(self.rows.num_columns() - 1).as_primitive::<Int64Type>().values();
+        let end = count.min(self.next + PRINT_STEP_ROWS);
+        while self.next < end && lines.text.len() < PRINT_STEP_BYTES {
             let row = self.order.as_ref().map_or(self.next, |order| order[self.next] as usize);
             self.next += 1;
             let offset = offsets[row];
-            if !wanted.contains(&offset) {
+            if !range.contains(&offset) {
                 continue;
             }
             if let Some(last) = last_offset.filter(|last| offset <= *last) {
                 return Err(format!("its offset {offset} comes after {last}"));
             }
             *last_offset = Some(offset);
-            if let Some(texts) = &self.any_objects {
+            if let Some(texts) = &self.raw_json {
                 lines.text.extend_from_slice(texts.value(row).as_bytes());
             } else {
-                for (lead, printer) in self.leads.iter().zip(&self.printers) {
-                    lines.text.extend_from_slice(lead);
+                for (key_prefix, printer) in self.key_prefixes.iter().zip(&self.printers) {
+                    lines.text.extend_from_slice(key_prefix);
                     printer.push(row, &mut lines.text);
                 }
                 lines.text.push(b'}');
             }
-            lines.rows.push((offset, stamps_us[row], lines.text.len()));
+            lines.rows.push((offset, timestamps_us[row], lines.text.len()));
         }
         Ok(self.next < count || !lines.rows.is_empty())
     }
 }
 
-impl Lines {
+impl JsonRowBuffer {
     fn bytes(&self) -> usize {
         self.text.len() + size_of_val(self.rows.as_slice())
     }
@@ -289,9 +309,9 @@ impl Lines {
     }
 
     #[inline]
-    fn first(&self) -> Option<StoredRow<'_>> {
+    fn first(&self) -> Option<ParquetRow<'_>> {
         let (offset, ts_us, end) = *self.rows.get(self.next)?;
         let start = self.next.checked_sub(1).map_or(0, |before| self.rows[before].2);
-        Some(StoredRow { offset, ts_us, line: &self.text[start..end] })
+        Some(ParquetRow { offset, ts_us, line: &self.text[start..end] })
     }
 }

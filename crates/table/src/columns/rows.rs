@@ -1,107 +1,113 @@
-//! From stamped lines to record batches of a layout.
+//! Builds Arrow record batches from canonical JSON rows.
 
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 
-use super::build::{Builder, renew};
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::scan::{Cursor, Damage};
+use super::build::{ColumnBuilder, take_keeping_capacity};
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::scan::{JsonCursor, JsonScanError};
 
-/// Lines of rows on their way to a [`RecordBatch`].
+/// Accumulates canonical JSON rows with their offsets and timestamps into a [`RecordBatch`].
 #[derive(Debug)]
-pub(super) struct Rows {
-    layout: Layout,
-    leads: Vec<Box<[u8]>>,
-    builders: Vec<Builder>,
+pub(super) struct RecordBatchBuilder {
+    layout: TableLayout,
+    key_prefixes: Vec<Box<[u8]>>,
+    builders: Vec<ColumnBuilder>,
     offsets: Vec<i64>,
-    stamps_us: Vec<i64>,
-    /// Bits of a row without anything that varies: offset, slots, stamp.
+    timestamps_us: Vec<i64>,
+    /// Fixed Arrow size of a row in bits: offset, column slots and timestamp.
     fixed_bits: u64,
     bytes: u64,
-    /// Whether rows are any objects, whose text is the string in the one column.
+    /// Whether the stream is schemaless, so that each row's JSON text is stored in a single string column.
     is_any_object: bool,
 }
 
-/// Bits of the offset of a row.
+/// Bits that the offset column adds to a row's size estimate.
 const OFFSET_BITS: u64 = 64;
-/// Bits of the stamp of a row.
-const STAMP_BITS: u64 = 65;
+/// Bits that the timestamp column adds to a row's size estimate, including a validity bit.
+const TIMESTAMP_BITS: u64 = 65;
 
-impl Rows {
-    pub fn new(layout: Layout) -> Self {
+impl RecordBatchBuilder {
+    pub(crate) fn new(layout: TableLayout) -> Self {
         let columns = layout.schema().columns();
         let slots = layout.schema().slot_bits();
         Self {
-            leads: columns.iter().map(|column| column.lead().into()).collect(),
-            builders: columns.iter().map(Builder::of).collect(),
+            key_prefixes: columns.iter().map(|column| column.key_prefix().into()).collect(),
+            builders: columns.iter().map(ColumnBuilder::for_column).collect(),
             offsets: Vec::new(),
-            stamps_us: Vec::new(),
-            fixed_bits: OFFSET_BITS + slots + STAMP_BITS,
+            timestamps_us: Vec::new(),
+            fixed_bits: OFFSET_BITS + slots + TIMESTAMP_BITS,
             bytes: 0,
             is_any_object: layout.schema().is_any_object(),
             layout,
         }
     }
 
-    /// Takes a row.
+    /// Parses and appends one row.
     ///
     /// # Errors
-    /// [`ColumnsError::Line`] if the line is not canonical; nothing taken so far is of use then.
+    /// [`ParquetCodecError::CorruptRow`] if `line` is not canonical JSON. The builder must then be discarded.
     #[inline]
-    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnsError> {
+    pub(crate) fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
         let mut bits = self.fixed_bits;
-        let damaged = |at: usize, what: &str| ColumnsError::Line { offset, why: format!("{what}, at byte {at}") };
+        let corrupt = |at: usize, reason: &str| ParquetCodecError::CorruptRow {
+            offset,
+            reason: format!("{reason}, at byte {at}"),
+        };
         if let Err(error) = simdutf8::compat::from_utf8(line) {
-            return Err(damaged(error.valid_up_to(), "it is not utf-8"));
+            return Err(corrupt(error.valid_up_to(), "it is not utf-8"));
         }
-        self.take(line, &mut bits).map_err(|damage| damaged(damage.at, damage.what))?;
+        self.parse_row(line, &mut bits).map_err(|scan_error| corrupt(scan_error.position, scan_error.reason))?;
         self.offsets.push(offset);
-        self.stamps_us.push(ts_us);
+        self.timestamps_us.push(ts_us);
         self.bytes += bits.div_ceil(8);
         Ok(())
     }
 
     #[inline]
-    fn take(&mut self, line: &[u8], bits: &mut u64) -> Result<(), Damage> {
+    fn parse_row(&mut self, line: &[u8], bits: &mut u64) -> Result<(), JsonScanError> {
         if self.is_any_object {
-            return self.builders[0].take_text(line, bits);
+            return self.builders[0].push_text(line, bits);
         }
-        let mut cursor = Cursor::new(line);
-        for (lead, builder) in self.leads.iter().zip(&mut self.builders) {
-            cursor.go_over(lead, "the next column must be here")?;
-            builder.take(&mut cursor, bits)?;
+        let mut cursor = JsonCursor::new(line);
+        for (key_prefix, builder) in self.key_prefixes.iter().zip(&mut self.builders) {
+            cursor.expect_bytes(key_prefix, "the next column must be here")?;
+            builder.parse_value(&mut cursor, bits)?;
         }
-        cursor.go_over(b"}", "the end of the row must be here")?;
-        cursor.end()
+        cursor.expect_bytes(b"}", "the end of the row must be here")?;
+        cursor.expect_end()
     }
 
-    /// How many rows are here.
-    pub fn len(&self) -> usize {
+    /// Returns the number of buffered rows.
+    pub(crate) fn len(&self) -> usize {
         self.offsets.len()
     }
 
-    /// What they take as Arrow, as docs/storage.md estimates it.
-    pub fn bytes(&self) -> u64 {
+    /// Returns the estimated Arrow size of the buffered rows in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The rows as a batch; the next one starts empty.
+    /// Returns the buffered rows as a batch and resets the builder.
     ///
     /// # Errors
-    /// [`ColumnsError::Line`] if they make no batch after all.
-    pub fn finish(&mut self) -> Result<RecordBatch, ColumnsError> {
+    /// [`ParquetCodecError::CorruptRow`] if Arrow rejects the arrays.
+    pub(crate) fn finish(&mut self) -> Result<RecordBatch, ParquetCodecError> {
         let first = self.offsets.first().copied().unwrap_or_default();
-        let refused = |error: arrow::error::ArrowError| ColumnsError::Line { offset: first, why: error.to_string() };
+        let corrupt = |error: arrow::error::ArrowError| ParquetCodecError::CorruptRow {
+            offset: first,
+            reason: error.to_string(),
+        };
         let schema = self.layout.arrow();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(schema.fields().len());
-        columns.push(Arc::new(Int64Array::from(renew(&mut self.offsets))));
+        columns.push(Arc::new(Int64Array::from(take_keeping_capacity(&mut self.offsets))));
         for (builder, field) in self.builders.iter_mut().zip(&schema.fields()[1..]) {
-            columns.push(builder.finish(field).map_err(refused)?);
+            columns.push(builder.finish(field).map_err(corrupt)?);
         }
-        columns.push(Arc::new(Int64Array::from(renew(&mut self.stamps_us))));
+        columns.push(Arc::new(Int64Array::from(take_keeping_capacity(&mut self.timestamps_us))));
         self.bytes = 0;
-        RecordBatch::try_new(schema.clone(), columns).map_err(refused)
+        RecordBatch::try_new(schema.clone(), columns).map_err(corrupt)
     }
 }

@@ -1,95 +1,99 @@
-//! From stamped lines, as the journal has them, to one sealed file.
+//! Seals journal rows into a Parquet file.
 
 use std::path::Path;
 
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::rows::Rows;
-use super::unnamed::Unnamed;
-use super::write::{FileName, FileWriter, WriteOptions};
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::rows::RecordBatchBuilder;
+use super::unnamed::StagedFile;
+use super::write::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
 use crate::DataFile;
 
-/// Writes rows to one Parquet file. Dropped unfinished, it leaves nothing behind.
+/// Writes canonical JSON rows to one Parquet file. Dropping the writer before it is finished deletes the file.
 #[derive(Debug)]
-pub struct Sealer {
-    rows: Rows,
-    writer: FileWriter,
+pub struct SealWriter {
+    rows: RecordBatchBuilder,
+    writer: ParquetFileWriter,
     batch_bytes: u64,
     row_count: u64,
     bytes: u64,
 }
 
-/// Lines become a batch when they are this many, or take this many bytes as Arrow.
+/// Buffered rows are encoded once they reach this row count or this Arrow size in bytes.
 const BATCH_ROWS: usize = 16 << 10;
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Rows after which others are let in, if it is time: some tens of microseconds.
-const GIVE_WAY_ROWS: u64 = 64;
+/// Rows between calls to the background throttle (tens of microseconds of work).
+const THROTTLE_INTERVAL_ROWS: u64 = 64;
 
-impl Sealer {
-    /// Starts a file in `directory`, which is made if it is not there.
+impl SealWriter {
+    /// Starts a temporary file in `directory`, creating the directory if needed.
     ///
     /// # Errors
-    /// When the file system refuses, or the layout has no such columns to sort by.
-    pub fn create(layout: &Layout, directory: &Path, options: &WriteOptions) -> Result<Self, ColumnsError> {
-        let writer = FileWriter::create(layout, directory, options)?;
+    /// If the file cannot be created or a sort column is invalid.
+    pub fn create(
+        layout: &TableLayout,
+        directory: &Path,
+        options: &ParquetWriteOptions,
+    ) -> Result<Self, ParquetCodecError> {
+        let writer = ParquetFileWriter::create(layout, directory, options)?;
         let batch_bytes = BATCH_BYTES.min(options.row_group_bytes);
-        Ok(Self { rows: Rows::new(layout.clone()), writer, batch_bytes, row_count: 0, bytes: 0 })
+        Ok(Self { rows: RecordBatchBuilder::new(layout.clone()), writer, batch_bytes, row_count: 0, bytes: 0 })
     }
 
-    /// Takes the row at `offset`, stamped `ts_us` (microseconds): its canonical text without a line feed.
+    /// Appends one row. `line` is its canonical JSON without a line feed; `ts_us` is its timestamp in microseconds.
     ///
     /// # Errors
-    /// If the line is damaged, the offset does not rise, or the file cannot be written. The sealer is of no use then.
+    /// If the row is corrupt, offsets do not increase, or the write fails. The writer must then be discarded.
     #[inline]
-    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnsError> {
+    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
         self.rows.push(offset, ts_us, line)?;
         self.row_count += 1;
-        if self.row_count.is_multiple_of(GIVE_WAY_ROWS) {
-            give_way();
+        if self.row_count.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
+            throttle();
         }
-        if self.rows.len() >= BATCH_ROWS || self.rows.bytes() >= self.batch_bytes { self.write() } else { Ok(()) }
+        if self.rows.len() >= BATCH_ROWS || self.rows.bytes() >= self.batch_bytes { self.flush_batch() } else { Ok(()) }
     }
 
-    fn write(&mut self) -> Result<(), ColumnsError> {
+    fn flush_batch(&mut self) -> Result<(), ParquetCodecError> {
         let bytes = self.rows.bytes();
         self.bytes += bytes;
         let batch = self.rows.finish()?;
         self.writer.write(batch, bytes)
     }
 
-    /// How many rows it has taken.
+    /// Returns the number of rows appended so far.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.row_count
     }
 
-    /// What the rows take as Arrow, in bytes, by the estimate of docs/storage.md.
+    /// Returns the estimated Arrow size in bytes of all rows appended so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes + self.rows.bytes()
     }
 
-    /// Ends the file. It is complete and on disk, and waits for its name.
+    /// Writes the footer and syncs the file, which keeps its temporary name.
     ///
     /// # Errors
-    /// [`ColumnsError::Empty`] if there are no rows; otherwise as [`Sealer::push`].
-    pub fn finish(mut self) -> Result<Unnamed, ColumnsError> {
+    /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`SealWriter::push`].
+    pub fn finish(mut self) -> Result<StagedFile, ParquetCodecError> {
         if self.rows.len() > 0 {
-            self.write()?;
+            self.flush_batch()?;
         }
         self.writer.finish()
     }
 
-    /// Ends the file and names it after its rows.
+    /// Finishes the file and renames it after its offsets.
     ///
     /// # Errors
-    /// As [`Sealer::finish`], and when the file system refuses the name.
-    pub fn finish_named(self, name: FileName) -> Result<DataFile, ColumnsError> {
-        let unnamed = self.finish()?;
-        let name = name.new_name(unnamed.file().start, unnamed.file().end);
-        unnamed.place(&name)
+    /// As for [`SealWriter::finish`], or if the rename fails.
+    pub fn finish_named(self, name: FileNameFormat) -> Result<DataFile, ParquetCodecError> {
+        let staged = self.finish()?;
+        let name = name.new_name(staged.file().start, staged.file().end);
+        staged.persist(&name)
     }
 }

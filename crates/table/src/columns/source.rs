@@ -1,4 +1,4 @@
-//! Where the bytes of a Parquet file come from: a local file, memory, or ranges of an object.
+//! Byte sources for Parquet files: a local file, a memory buffer, or ranged reads of a remote object.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,113 +11,115 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::{Buf as _, Bytes};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::reader::{ChunkReader, Length};
-use streamcast_sys::manner::give_way;
+use streamcast_sys::manner::throttle;
 
-use super::error::ColumnsError;
+use super::error::ParquetCodecError;
 
-/// Reads ranges of an object, such as one in S3. Called from the thread that reads the rows; it may block.
-pub trait ReadRange: Send + Sync {
-    /// Bytes `start..start + length`, all of them.
+/// Blocking ranged reads of an object, such as one in S3. Called on the thread that decodes the rows.
+pub trait RangeReader: Send + Sync {
+    /// Reads exactly the bytes `start..start + length`.
     ///
     /// # Errors
-    /// When the store refuses, or the object is shorter.
+    /// If the request fails or the object is too short.
     fn read_range(&self, start: u64, length: usize) -> io::Result<Bytes>;
 }
 
-/// The bytes of one Parquet file.
+/// Random-access source of one Parquet file's bytes. Clones share the file handle and the prefetch buffer.
 #[derive(Clone)]
-pub struct Source(Arc<Inner>);
+pub struct ParquetSource(Arc<ParquetSourceState>);
 
-struct Inner {
-    /// For messages.
+struct ParquetSourceState {
+    /// Path or URI shown in errors.
     name: String,
     length: u64,
-    bytes: Held,
-    /// A part that was fetched in one go, as its pages are about to be read.
-    fetched: Mutex<Option<(u64, Bytes)>>,
-    disk_has_failed: AtomicBool,
+    backend: SourceBackend,
+    /// Start position and bytes of the most recently prefetched range.
+    prefetched: Mutex<Option<(u64, Bytes)>>,
+    had_io_error: AtomicBool,
 }
 
-enum Held {
+enum SourceBackend {
     File(File),
     Memory(Bytes),
-    Ranges(Box<dyn ReadRange>),
+    Remote(Box<dyn RangeReader>),
 }
 
-/// How much of a local file is read at a time when it is not known how much is wanted.
+/// Minimum read size for sequential reads of unknown length, such as page headers.
 const READ_AHEAD_BYTES: usize = 8 << 10;
 
-impl Source {
-    /// A local file.
+impl ParquetSource {
+    /// Opens a local Parquet file.
     ///
     /// # Errors
-    /// [`ColumnsError::Io`] when it cannot be opened.
-    pub fn file(path: &Path) -> std::result::Result<Self, ColumnsError> {
-        let file = File::open(path).map_err(ColumnsError::io("open", path))?;
-        let length = file.metadata().map_err(ColumnsError::io("look at", path))?.len();
-        Ok(Self::new(path.display().to_string(), length, Held::File(file)))
+    /// [`ParquetCodecError::Io`] if the file cannot be opened.
+    pub fn from_path(path: &Path) -> std::result::Result<Self, ParquetCodecError> {
+        let file = File::open(path).map_err(ParquetCodecError::io("open", path))?;
+        let length = file.metadata().map_err(ParquetCodecError::io("look at", path))?.len();
+        Ok(Self::new(path.display().to_string(), length, SourceBackend::File(file)))
     }
 
-    /// An open file.
-    pub(super) fn open_file(file: File) -> io::Result<Self> {
+    /// Wraps an already open local file.
+    pub(super) fn from_file(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
-        Ok(Self::new("the file".to_owned(), length, Held::File(file)))
+        Ok(Self::new("the file".to_owned(), length, SourceBackend::File(file)))
     }
 
-    /// A whole file in memory; `name` is for messages.
+    /// Wraps a file held in memory. `name` identifies the file in errors.
     #[must_use]
-    pub fn memory(name: &str, bytes: Bytes) -> Self {
-        Self::new(name.to_owned(), bytes.len() as u64, Held::Memory(bytes))
+    pub(crate) fn from_bytes(name: &str, bytes: Bytes) -> Self {
+        Self::new(name.to_owned(), bytes.len() as u64, SourceBackend::Memory(bytes))
     }
 
-    /// An object of `length` bytes that is read in ranges; `name` is for messages.
+    /// Wraps a remote object of `length` bytes. `name` identifies the object in errors.
     #[must_use]
-    pub fn ranges(name: &str, length: u64, ranges: Box<dyn ReadRange>) -> Self {
-        Self::new(name.to_owned(), length, Held::Ranges(ranges))
+    pub fn from_range_reader(name: &str, length: u64, ranges: Box<dyn RangeReader>) -> Self {
+        Self::new(name.to_owned(), length, SourceBackend::Remote(ranges))
     }
 
-    fn new(name: String, length: u64, bytes: Held) -> Self {
-        Self(Arc::new(Inner {
+    fn new(name: String, length: u64, bytes: SourceBackend) -> Self {
+        Self(Arc::new(ParquetSourceState {
             name,
             length,
-            bytes,
-            fetched: Mutex::new(None),
-            disk_has_failed: AtomicBool::new(false),
+            backend: bytes,
+            prefetched: Mutex::new(None),
+            had_io_error: AtomicBool::new(false),
         }))
     }
 
-    /// Its name in messages.
+    /// Returns the path or URI shown in errors.
     #[must_use]
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Its length in bytes.
+    /// Returns the file size in bytes.
     #[must_use]
-    pub fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.0.length
     }
 
-    /// Whether a read of a local file has failed. The error of whoever asked for it says nothing of what is in the file then.
+    /// Whether a read of the local file failed with an I/O error. A decode error then does not imply that the file is
+    /// corrupt.
     #[must_use]
-    pub fn disk_has_failed(&self) -> bool {
-        self.0.disk_has_failed.load(Relaxed)
+    pub fn had_io_error(&self) -> bool {
+        self.0.had_io_error.load(Relaxed)
     }
 
-    /// Whether it is a file on this machine.
+    /// Whether the source is a local file.
     pub(super) fn is_local(&self) -> bool {
-        matches!(self.0.bytes, Held::File(_))
+        matches!(self.0.backend, SourceBackend::File(_))
     }
 
-    /// Fetches a range in one request if requests are dear, and keeps it until the next one is fetched.
-    pub(super) fn fetch(&self, start: u64, length: u64) -> Result<()> {
-        if !matches!(self.0.bytes, Held::Ranges(_)) || start.saturating_add(length) > self.0.length {
+    /// Fetches a range of a remote object in one request and caches it until the next prefetch. Does nothing for local
+    /// sources.
+    pub(super) fn prefetch(&self, start: u64, length: u64) -> Result<()> {
+        if !matches!(self.0.backend, SourceBackend::Remote(_)) || start.saturating_add(length) > self.0.length {
             return Ok(());
         }
-        if self.left_of_fetched(start) >= length {
+        if self.prefetched_len_from(start) >= length {
             return Ok(());
         }
-        // Dropped first, so that there is one at most.
+        // Free the previous range first, so that only one is in memory.
         *self.lock() = None;
         let bytes = self.read(start, usize::try_from(length)?)?;
         *self.lock() = Some((start, bytes));
@@ -125,10 +127,10 @@ impl Source {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Option<(u64, Bytes)>> {
-        self.0.fetched.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.prefetched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn fetched(&self, start: u64, length: usize) -> Option<Bytes> {
+    fn slice_prefetched(&self, start: u64, length: usize) -> Option<Bytes> {
         let fetched = self.lock();
         let (first, bytes) = fetched.as_ref()?;
         let from = usize::try_from(start.checked_sub(*first)?).ok()?;
@@ -136,8 +138,8 @@ impl Source {
         Some(bytes.slice(from..to))
     }
 
-    /// How much of the fetched part is from `start` on.
-    fn left_of_fetched(&self, start: u64) -> u64 {
+    /// Returns how many prefetched bytes are available from position `start`.
+    fn prefetched_len_from(&self, start: u64) -> u64 {
         let fetched = self.lock();
         let end = fetched
             .as_ref()
@@ -150,20 +152,20 @@ impl Source {
         if start.checked_add(length as u64).is_none_or(|end| end > self.0.length) {
             return Err(ParquetError::EOF(format!("it ends before byte {start} and {length} more")));
         }
-        match &self.0.bytes {
-            Held::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
-            Held::File(file) => {
+        match &self.0.backend {
+            SourceBackend::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
+            SourceBackend::File(file) => {
                 let mut buffer = vec![0; length];
-                file.read_exact_at(&mut buffer, start).inspect_err(|_| self.0.disk_has_failed.store(true, Relaxed))?;
+                file.read_exact_at(&mut buffer, start).inspect_err(|_| self.0.had_io_error.store(true, Relaxed))?;
                 Ok(buffer.into())
             }
-            Held::Ranges(ranges) => match self.fetched(start, length) {
+            SourceBackend::Remote(ranges) => match self.slice_prefetched(start, length) {
                 Some(bytes) => Ok(bytes),
                 None => {
                     let bytes = ranges.read_range(start, length)?;
                     if bytes.len() != length {
-                        let why = format!("{} instead of {length} bytes came from byte {start} on", bytes.len());
-                        return Err(ParquetError::EOF(why));
+                        let reason = format!("{} instead of {length} bytes came from byte {start} on", bytes.len());
+                        return Err(ParquetError::EOF(reason));
                     }
                     Ok(bytes)
                 }
@@ -172,44 +174,44 @@ impl Source {
     }
 }
 
-impl std::fmt::Debug for Source {
+impl std::fmt::Debug for ParquetSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Source").field(&self.0.name).finish()
     }
 }
 
-impl Length for Source {
+impl Length for ParquetSource {
     fn len(&self) -> u64 {
         self.0.length
     }
 }
 
-impl ChunkReader for Source {
-    type T = Reader;
+impl ChunkReader for ParquetSource {
+    type T = SequentialReader;
 
-    fn get_read(&self, start: u64) -> Result<Reader> {
-        Ok(Reader { source: self.clone(), next: start, buffer: Bytes::new() })
+    fn get_read(&self, start: u64) -> Result<SequentialReader> {
+        Ok(SequentialReader { source: self.clone(), next: start, buffer: Bytes::new() })
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        // A page is asked for. Those of all columns end with the same row, and would be decompressed in one go.
-        give_way();
+        // Throttle per page: all columns reach a page boundary at the same row and would be decompressed in one burst.
+        throttle();
         self.read(start, length)
     }
 }
 
-/// Reads a source from some byte on.
+/// Buffered sequential reader over a [`ParquetSource`].
 #[derive(Debug)]
-pub struct Reader {
-    source: Source,
+pub struct SequentialReader {
+    source: ParquetSource,
     next: u64,
     buffer: Bytes,
 }
 
-impl Read for Reader {
+impl Read for SequentialReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if !self.buffer.has_remaining() {
-            let left = match self.source.left_of_fetched(self.next) {
+            let left = match self.source.prefetched_len_from(self.next) {
                 0 => self.source.length().saturating_sub(self.next),
                 left => left,
             };

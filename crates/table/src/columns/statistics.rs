@@ -1,57 +1,57 @@
-//! What is known of the columns of a whole log, put together from its files (docs/storage.md).
+//! Aggregates per-file column statistics into statistics for a whole log.
 
 use arrow::datatypes::DataType;
 
-use super::layout::{Layout, OFFSET_COLUMN};
+use super::layout::{OFFSET_COLUMN, TableLayout};
 use crate::{ColumnStats, DataFile};
 
-/// A value of a column that readers can rule out whole logs by.
+/// The minimum or maximum of a column, used by readers to prune logs.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Scalar {
-    /// Of a boolean column.
+pub enum StatisticValue {
+    /// Bound of a boolean column.
     Bool(bool),
-    /// Of a 32-bit integer column.
+    /// Bound of a 32-bit integer column.
     Int32(i32),
-    /// Of a 64-bit integer column.
+    /// Bound of a 64-bit integer column.
     Int64(i64),
-    /// Of a 32-bit float column.
+    /// Bound of a 32-bit float column.
     Float32(f32),
-    /// Of a double column.
+    /// Bound of a 64-bit float column.
     Float64(f64),
 }
 
-/// One row of the manifest: what is known of a log.
+/// Statistics of one log; one row of `manifest.parquet`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogStatistics {
-    /// The log's name.
+    /// Name of the log.
     pub log: String,
-    /// Its first offset.
+    /// First offset of the log.
     pub start_offset: i64,
-    /// The offset after its last; none if it is still written.
+    /// Exclusive end offset; `None` while the log is still being written.
     pub end_offset: Option<i64>,
-    /// How many rows its table has; none if that is not known.
+    /// Number of rows in the log's table, if known.
     pub record_count: Option<i64>,
-    /// What is known of its columns. One that is missing is not known, and rules out nothing.
-    pub columns: Vec<ColumnRange>,
+    /// Per-column statistics. A column that is absent here cannot be used for pruning.
+    pub columns: Vec<LogColumnStats>,
 }
 
-/// What is known of one column of a log.
+/// Value range and null count of one column over a whole log.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ColumnRange {
-    /// Its name.
+pub struct LogColumnStats {
+    /// Name of the column.
     pub name: String,
-    /// Its type: one that has a [`Scalar`].
+    /// Arrow type of the column; always one that [`StatisticValue`] covers.
     pub data_type: DataType,
-    /// Its lowest and highest value; none if all are null.
-    pub range: Option<(Scalar, Scalar)>,
-    /// How many are null.
+    /// Minimum and maximum value; `None` if all values are null.
+    pub range: Option<(StatisticValue, StatisticValue)>,
+    /// Number of null values.
     pub nulls: i64,
-    /// How many there are, nulls included.
+    /// Number of values, including nulls.
     pub values: i64,
 }
 
-impl Scalar {
-    /// From Iceberg's single-value form.
+impl StatisticValue {
+    /// Decodes a bound from Iceberg's binary single-value serialization.
     fn from_bytes(data_type: &DataType, bytes: &[u8]) -> Option<Self> {
         Some(match data_type {
             DataType::Boolean => Self::Bool(*bytes.first()? != 0),
@@ -63,7 +63,7 @@ impl Scalar {
         })
     }
 
-    fn below(self, other: Self) -> bool {
+    fn is_less_than(self, other: Self) -> bool {
         match (self, other) {
             (Self::Bool(a), Self::Bool(b)) => !a & b,
             (Self::Int32(a), Self::Int32(b)) => a < b,
@@ -75,32 +75,32 @@ impl Scalar {
     }
 }
 
-/// Whether columns of this type are in the manifest.
+/// Whether `manifest.parquet` keeps statistics for columns of this type.
 pub(super) fn is_prunable(data_type: &DataType) -> bool {
     matches!(data_type, DataType::Boolean | DataType::Int32 | DataType::Int64 | DataType::Float32 | DataType::Float64)
 }
 
-/// What `files`, which are all of a log's, say of it.
+/// Aggregates the statistics of `files`, which must be all data files of the log.
 #[must_use]
 pub fn log_statistics(
-    layout: &Layout,
+    layout: &TableLayout,
     log: &str,
     start_offset: i64,
     end_offset: Option<i64>,
     files: &[DataFile],
 ) -> LogStatistics {
     let fields = layout.arrow().fields().iter().enumerate();
-    let known = fields.filter(|(_, field)| field.name() != OFFSET_COLUMN && is_prunable(field.data_type()));
-    let columns = known.filter_map(|(place, field)| {
-        let mut column = ColumnRange {
+    let prunable = fields.filter(|(_, field)| field.name() != OFFSET_COLUMN && is_prunable(field.data_type()));
+    let columns = prunable.filter_map(|(index, field)| {
+        let mut column = LogColumnStats {
             name: field.name().clone(),
             data_type: field.data_type().clone(),
             range: None,
             nulls: 0,
             values: 0,
         };
-        let id = Layout::field_id(place);
-        files.iter().try_for_each(|file| column.take(file.columns.iter().find(|stats| stats.field_id == id)?))?;
+        let id = TableLayout::field_id(index);
+        files.iter().try_for_each(|file| column.add_file(file.columns.iter().find(|stats| stats.field_id == id)?))?;
         Some(column)
     });
     LogStatistics {
@@ -112,21 +112,22 @@ pub fn log_statistics(
     }
 }
 
-impl ColumnRange {
-    /// Takes in a file; none if it does not say enough, and then nothing is known.
-    fn take(&mut self, stats: &ColumnStats) -> Option<()> {
+impl LogColumnStats {
+    /// Merges one file's statistics. Returns `None` if the file lacks bounds, which makes the log's range unknown.
+    fn add_file(&mut self, stats: &ColumnStats) -> Option<()> {
         self.nulls = self.nulls.checked_add(i64::try_from(stats.nulls).ok()?)?;
         self.values = self.values.checked_add(i64::try_from(stats.values).ok()?)?;
         if stats.nulls >= stats.values {
             return Some(());
         }
-        let lower = Scalar::from_bytes(&self.data_type, stats.lower.as_deref()?)?;
-        let upper = Scalar::from_bytes(&self.data_type, stats.upper.as_deref()?)?;
+        let lower = StatisticValue::from_bytes(&self.data_type, stats.lower.as_deref()?)?;
+        let upper = StatisticValue::from_bytes(&self.data_type, stats.upper.as_deref()?)?;
         self.range = Some(match self.range {
             None => (lower, upper),
-            Some((lowest, highest)) => {
-                (if lower.below(lowest) { lower } else { lowest }, if highest.below(upper) { upper } else { highest })
-            }
+            Some((lowest, highest)) => (
+                if lower.is_less_than(lowest) { lower } else { lowest },
+                if highest.is_less_than(upper) { upper } else { highest },
+            ),
         });
         Some(())
     }

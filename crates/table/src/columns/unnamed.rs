@@ -1,78 +1,78 @@
-//! Finished files get their names, and last.
+//! Finished Parquet files that still have a temporary name.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use streamcast_sys::disk::sync_directory;
 
-use super::error::ColumnsError;
+use super::error::ParquetCodecError;
 use crate::DataFile;
 
-/// A finished file that has no name yet.
+/// A complete, synced Parquet file under a temporary name. Deleted on drop unless [`StagedFile::persist`] renames it.
 #[must_use = "a file without a name is deleted"]
 #[derive(Debug)]
-pub struct Unnamed {
+pub struct StagedFile {
     directory: PathBuf,
-    temporary: PathBuf,
+    temp_path: PathBuf,
     file: DataFile,
-    placed: bool,
+    is_persisted: bool,
 }
 
-impl Unnamed {
-    pub(super) fn new(directory: PathBuf, temporary: PathBuf, file: DataFile) -> Self {
-        Self { directory, temporary, file, placed: false }
+impl StagedFile {
+    pub(super) fn new(directory: PathBuf, temp_path: PathBuf, file: DataFile) -> Self {
+        Self { directory, temp_path, file, is_persisted: false }
     }
 
-    /// What it holds. It has no URI yet.
+    /// Returns the file's metadata. Its `uri` is empty until the file is persisted.
     #[must_use]
     pub fn file(&self) -> &DataFile {
         &self.file
     }
 
-    /// Where it is until it has its name.
-    pub(super) fn temporary(&self) -> &Path {
-        &self.temporary
+    /// Returns the file's temporary path.
+    pub(super) fn temp_path(&self) -> &Path {
+        &self.temp_path
     }
 
-    /// Gives the file its name, `name` in its directory. Afterwards it survives a crash.
+    /// Renames the file to `name` within its directory and syncs the directory, making the file durable.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn place(mut self, name: &str) -> Result<DataFile, ColumnsError> {
+    /// If the rename or the sync fails.
+    pub fn persist(mut self, name: &str) -> Result<DataFile, ParquetCodecError> {
         let path = self.directory.join(name);
         self.file.uri = file_uri(&path)?;
-        fs::rename(&self.temporary, &path).map_err(ColumnsError::io("rename to", &path))?;
-        self.placed = true;
+        fs::rename(&self.temp_path, &path).map_err(ParquetCodecError::io("rename to", &path))?;
+        self.is_persisted = true;
         sync(&self.directory)?;
         Ok(self.file.clone())
     }
 }
 
-impl Drop for Unnamed {
+impl Drop for StagedFile {
     fn drop(&mut self) {
-        if !self.placed {
-            remove(&self.temporary);
+        if !self.is_persisted {
+            remove_temp_file(&self.temp_path);
         }
     }
 }
 
-/// The raw URI of a file, as tables name it.
-fn file_uri(path: &Path) -> Result<String, ColumnsError> {
-    let absolute = std::path::absolute(path).map_err(ColumnsError::io("name", path))?;
+/// Returns the `file://` URI of a path, without percent-encoding.
+fn file_uri(path: &Path) -> Result<String, ParquetCodecError> {
+    let absolute = std::path::absolute(path).map_err(ParquetCodecError::io("name", path))?;
     match absolute.to_str() {
         Some(text) => Ok(format!("file://{text}")),
-        None => Err(ColumnsError::file(&path.display().to_string(), "its path is not utf-8")),
+        None => Err(ParquetCodecError::file(&path.display().to_string(), "its path is not utf-8")),
     }
 }
 
-/// Best effort: the next start removes what is left.
-pub(super) fn remove(path: &Path) {
+/// Deletes a temporary file, logging any failure. Leftovers are removed at the next startup.
+pub(super) fn remove_temp_file(path: &Path) {
     if let Err(error) = fs::remove_file(path) {
         tracing::warn!("cannot remove the unfinished file {}: {error}", path.display());
     }
 }
 
-fn sync(directory: &Path) -> Result<(), ColumnsError> {
+fn sync(directory: &Path) -> Result<(), ParquetCodecError> {
     let synced = sync_directory(directory);
-    synced.map_err(ColumnsError::io("sync the directory", directory))
+    synced.map_err(ParquetCodecError::io("sync the directory", directory))
 }

@@ -1,4 +1,4 @@
-//! Writing one Parquet file: under a temporary name, row group by row group, and then under its own.
+//! Writes one Parquet file under a temporary name, one row group at a time.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,171 +14,172 @@ use parquet::arrow::arrow_writer::{
 use parquet::errors::ParquetError;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::Type;
-use streamcast_sys::disk::{hand_over, make_directory_below};
-use streamcast_sys::manner::give_way;
-use streamcast_sys::writeback::Pieces;
+use streamcast_sys::disk::{chown_to_parent_owner, create_dir_durable_below};
+use streamcast_sys::manner::throttle;
+use streamcast_sys::writeback::WritebackWriter;
 
-use super::checksum::Summing;
-use super::error::ColumnsError;
-use super::layout::Layout;
-use super::unnamed::{Unnamed, remove};
+use super::checksum::ChecksumWriter;
+use super::error::ParquetCodecError;
+use super::layout::TableLayout;
+use super::unnamed::{StagedFile, remove_temp_file};
 use super::{bands, encodings, facts, footer, sort};
 
-/// How files are written.
+/// Options for writing a log's Parquet files.
 #[derive(Debug, Clone)]
-pub struct WriteOptions {
-    /// The columns that rows are sorted by inside each row group, ascending, nulls last; empty for the order of offsets.
+pub struct ParquetWriteOptions {
+    /// Columns by which rows are sorted within each row group, ascending with nulls last. Empty keeps offset order.
     pub sort_by: Vec<String>,
-    /// A row group ends when its rows take this many bytes as Arrow.
+    /// Target size of a row group in uncompressed Arrow bytes.
     pub row_group_bytes: u64,
-    /// Threads that encode the columns of a large batch, 1 for none but the caller's.
+    /// Number of threads that encode the columns of a large batch, including the calling thread.
     pub threads: usize,
-    /// A directory above that of the files which is never made: it is missing while its disk is not mounted.
-    pub required: Option<PathBuf>,
+    /// An ancestor of the output directory that must already exist. It is never created, because its absence means an
+    /// unmounted volume.
+    pub required_directory: Option<PathBuf>,
 }
 
-/// The size of a row group in the order of offsets, which is written and read as a stream.
+/// Default size of an unsorted row group, which is written and read incrementally.
 const ROW_GROUP_BYTES: u64 = 64 << 20;
 
-/// The size of a sorted row group. Whoever reads it in the order of offsets holds all of it.
+/// Default size of a sorted row group. Smaller, because reading in offset order loads the whole group.
 const SORTED_ROW_GROUP_BYTES: u64 = 8 << 20;
 
-impl WriteOptions {
-    /// The usual options for rows sorted by `sort_by`.
+impl ParquetWriteOptions {
+    /// Returns the default options for rows sorted by `sort_by`.
     #[must_use]
     pub fn new(sort_by: &[String]) -> Self {
         let row_group_bytes = if sort_by.is_empty() { ROW_GROUP_BYTES } else { SORTED_ROW_GROUP_BYTES };
-        Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1, required: None }
+        Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1, required_directory: None }
     }
 
-    /// The same with row groups of so many bytes at most.
+    /// Caps the row group size at `max_row_group_bytes`.
     #[must_use]
-    pub fn within(self, max_row_group_bytes: u64) -> Self {
+    pub fn with_max_row_group_bytes(self, max_row_group_bytes: u64) -> Self {
         Self { row_group_bytes: self.row_group_bytes.min(max_row_group_bytes), ..self }
     }
 }
 
-/// What a file's name says.
+/// Naming scheme of a log's Parquet files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileName {
-    /// `<start>-<end>-<8 hex>.parquet`: from a seal; the end is exclusive.
-    Extent,
-    /// `<start>-<8 hex>.parquet`: from a merge or a bulk load, whose names are chosen before the end is known.
-    Start,
+pub enum FileNameFormat {
+    /// `<start>-<end>-<8 hex>.parquet`, with an exclusive end offset. Used by seals.
+    StartAndEnd,
+    /// `<start>-<8 hex>.parquet`. Used by compaction and bulk loads, which may choose names before the end is known.
+    StartOnly,
 }
 
-impl FileName {
-    /// A new name for a file of `[start, end)`.
+impl FileNameFormat {
+    /// Generates a unique name for a file with the offsets `[start, end)`.
     #[must_use]
     pub fn new_name(self, start: i64, end: i64) -> String {
-        let token = token();
+        let random_suffix = random_suffix();
         match self {
-            Self::Extent => format!("{start}-{end}-{token}.parquet"),
-            Self::Start => format!("{start}-{token}.parquet"),
+            Self::StartAndEnd => format!("{start}-{end}-{random_suffix}.parquet"),
+            Self::StartOnly => format!("{start}-{random_suffix}.parquet"),
         }
     }
 
-    /// The first offset of a file with either kind of name.
+    /// Parses the first offset from a file name in either format.
     #[must_use]
     pub fn first_offset(path: &Path) -> Option<i64> {
         path.file_name()?.to_str()?.split_once('-')?.0.parse().ok()
     }
 
-    /// The offsets of a file whose name is a [`FileName::Extent`].
+    /// Parses the offset range from a [`FileNameFormat::StartAndEnd`] file name.
     #[must_use]
     pub fn sealed_offsets(path: &Path) -> Option<std::ops::Range<i64>> {
         let (start, rest) = path.file_name()?.to_str()?.strip_suffix(".parquet")?.split_once('-')?;
-        let (end, token) = rest.split_once('-')?;
-        let is_token = token.len() == 8 && token.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_token.then_some(start.parse().ok()?..end.parse().ok()?)
+        let (end, suffix) = rest.split_once('-')?;
+        let is_suffix = suffix.len() == 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_suffix.then_some(start.parse().ok()?..end.parse().ok()?)
     }
 }
 
-/// Eight random hexadecimal digits.
-fn token() -> String {
-    let mut token = uuid::Uuid::new_v4().simple().to_string();
-    token.truncate(8);
-    token
+/// Returns eight random hex digits.
+fn random_suffix() -> String {
+    let mut suffix = uuid::Uuid::new_v4().simple().to_string();
+    suffix.truncate(8);
+    suffix
 }
 
-/// The end of the names of files that are being written. What is left of one after a crash is of no use.
-pub const UNFINISHED_SUFFIX: &str = ".parquet.tmp";
+/// File name suffix of Parquet files that are still being written. Such files can be deleted after a crash.
+pub const TEMP_FILE_SUFFIX: &str = ".parquet.tmp";
 
-/// Batches from this many rows on are encoded by several threads, if there may be several.
+/// Minimum rows in a batch for multi-threaded encoding.
 const PARALLEL_ROWS: usize = 8192;
 
-/// About what an array takes besides its values. Batches that are held are put together until their values are more.
-const ARRAY_BYTES: u64 = 512;
+/// Approximate fixed overhead of an Arrow array. Buffered batches are concatenated until their data exceeds it.
+const ARRAY_OVERHEAD_BYTES: u64 = 512;
 
-/// What every Parquet file begins with.
+/// Length of the `PAR1` magic at the start of a Parquet file.
 const MAGIC_BYTES: u64 = 4;
 
-/// A Parquet file in the making. Dropped unfinished, it is deleted.
-pub(super) struct FileWriter {
-    layout: Layout,
-    sort_places: Vec<usize>,
+/// Writes record batches to a temporary Parquet file, which is deleted if the writer is dropped unfinished.
+pub(super) struct ParquetFileWriter {
+    layout: TableLayout,
+    sort_indices: Vec<usize>,
     row_group_bytes: u64,
     threads: usize,
     directory: PathBuf,
-    temporary: PathBuf,
+    temp_path: PathBuf,
     file: File,
-    /// From the first rows on, which decide how columns are encoded.
-    started: Option<Started>,
-    group: Option<Group>,
+    /// Created with the first batch, which determines the column encodings.
+    encoder: Option<FileEncoder>,
+    group: Option<OpenRowGroup>,
     offsets: Option<(i64, i64)>,
     ts_us: Option<(i64, i64)>,
 }
 
-/// What writes the file.
-struct Started {
-    writer: SerializedFileWriter<Summing<Pieces<File>>>,
-    bands: Vec<Band>,
+/// The underlying Parquet writer and the column bands that feed it.
+struct FileEncoder {
+    writer: SerializedFileWriter<ChecksumWriter<WritebackWriter<File>>>,
+    bands: Vec<ColumnBand>,
 }
 
-/// Columns that are encoded together.
-struct Band {
-    places: Vec<usize>,
+/// A subset of a wide file's columns that is encoded together.
+struct ColumnBand {
+    indices: Vec<usize>,
     factory: ArrowRowGroupWriterFactory,
 }
 
-impl Band {
-    /// The columns at `places` of the file that `writer` writes. A factory makes writers for all columns of its file, so it is
-    /// that of a file with no others, which goes nowhere.
+impl ColumnBand {
+    /// Creates the band for the columns at `indices`. A writer factory covers all columns of its file, so this one
+    /// belongs to a dummy file with only these columns.
     fn new<W: std::io::Write + Send>(
         writer: &SerializedFileWriter<W>,
         schema: &Schema,
-        places: Vec<usize>,
+        indices: Vec<usize>,
     ) -> Result<Self, ParquetError> {
         let root = writer.schema_descr().root_schema();
-        let fields = places.iter().map(|place| root.get_fields()[*place].clone()).collect();
+        let fields = indices.iter().map(|index| root.get_fields()[*index].clone()).collect();
         let root = Type::group_type_builder(root.name()).with_fields(fields).build()?;
         let narrow = SerializedFileWriter::new(std::io::sink(), Arc::new(root), writer.properties().clone())?;
-        Ok(Self { factory: ArrowRowGroupWriterFactory::new(&narrow, Arc::new(schema.project(&places)?)), places })
+        Ok(Self { factory: ArrowRowGroupWriterFactory::new(&narrow, Arc::new(schema.project(&indices)?)), indices })
     }
 }
 
-/// A row group in the making.
+/// The row group currently being written.
 #[derive(Default)]
-struct Group {
+struct OpenRowGroup {
     bytes: u64,
-    /// What encodes rows as they come, if they need no sorting and their columns are one band.
+    /// Column encoders, used when rows need no sorting and all columns fit in one band.
     columns: Option<Vec<ArrowColumnWriter>>,
-    /// Otherwise the rows, until the group ends.
-    held: Vec<RecordBatch>,
-    /// What the last of these batches takes.
+    /// Rows buffered until the row group ends, used when they must be sorted or encoded band by band.
+    buffered: Vec<RecordBatch>,
+    /// Arrow size in bytes of the last buffered batch.
     last_bytes: u64,
 }
 
-impl Group {
-    /// Keeps rows that take `bytes` as Arrow.
-    fn hold(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetError> {
-        match self.held.last_mut() {
-            Some(last) if self.last_bytes < ARRAY_BYTES * batch.num_columns() as u64 => {
+impl OpenRowGroup {
+    /// Buffers a batch whose Arrow size is `bytes`, concatenating tiny batches.
+    fn buffer(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetError> {
+        match self.buffered.last_mut() {
+            Some(last) if self.last_bytes < ARRAY_OVERHEAD_BYTES * batch.num_columns() as u64 => {
                 *last = concat_batches(batch.schema_ref(), [&*last, &batch])?;
                 self.last_bytes += bytes;
             }
             _ => {
-                self.held.push(batch);
+                self.buffered.push(batch);
                 self.last_bytes = bytes;
             }
         }
@@ -186,114 +187,122 @@ impl Group {
     }
 }
 
-impl FileWriter {
-    /// Starts a file in `directory`, which is made if it is not there.
-    pub fn create(layout: &Layout, directory: &Path, options: &WriteOptions) -> Result<Self, ColumnsError> {
-        let sort_places = layout.sort_places(&options.sort_by)?;
-        make_directory_below(options.required.as_deref(), directory)
-            .map_err(ColumnsError::io("make the directory", directory))?;
-        let temporary = directory.join(format!(".{}{UNFINISHED_SUFFIX}", token()));
-        let file = File::create_new(&temporary).map_err(ColumnsError::io("create", &temporary))?;
-        hand_over(&temporary);
+impl ParquetFileWriter {
+    /// Creates a temporary file in `directory`, creating the directory if needed.
+    pub(crate) fn create(
+        layout: &TableLayout,
+        directory: &Path,
+        options: &ParquetWriteOptions,
+    ) -> Result<Self, ParquetCodecError> {
+        let sort_indices = layout.sort_indices(&options.sort_by)?;
+        create_dir_durable_below(options.required_directory.as_deref(), directory)
+            .map_err(ParquetCodecError::io("make the directory", directory))?;
+        let temp_path = directory.join(format!(".{}{TEMP_FILE_SUFFIX}", random_suffix()));
+        let file = File::create_new(&temp_path).map_err(ParquetCodecError::io("create", &temp_path))?;
+        chown_to_parent_owner(&temp_path);
         Ok(Self {
             layout: layout.clone(),
-            sort_places,
+            sort_indices,
             row_group_bytes: options.row_group_bytes.max(1),
             threads: options.threads.max(1),
             directory: directory.to_owned(),
-            temporary,
+            temp_path,
             file,
-            started: None,
+            encoder: None,
             group: None,
             offsets: None,
             ts_us: None,
         })
     }
 
-    /// Bytes of the file that are written; those of the open row group are not counted.
-    pub fn written_bytes(&self) -> u64 {
-        self.started.as_ref().map_or(MAGIC_BYTES, |started| started.writer.bytes_written() as u64)
+    /// Returns the bytes written so far, excluding the open row group.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.encoder.as_ref().map_or(MAGIC_BYTES, |encoder| encoder.writer.bytes_written() as u64)
     }
 
-    /// Begins the file, whose first rows these are.
-    fn start(&self, first: &RecordBatch) -> Result<Started, ColumnsError> {
-        let file = self.file.try_clone().map_err(ColumnsError::io("open", &self.temporary))?;
+    /// Creates the Parquet encoder, choosing column encodings from the first batch.
+    fn start(&self, first: &RecordBatch) -> Result<FileEncoder, ParquetCodecError> {
+        let file = self.file.try_clone().map_err(ParquetCodecError::io("open", &self.temp_path))?;
         let options = ArrowWriterOptions::new().with_properties(encodings::properties(first));
-        let started =
-            ArrowWriter::try_new_with_options(Summing::new(Pieces::new(file)), self.layout.arrow().clone(), options)
-                .and_then(ArrowWriter::into_serialized_writer);
-        let (writer, _) = started.map_err(ColumnsError::write(&self.temporary))?;
-        let bands = bands::of(writer.schema_descr()).into_iter();
+        let encoder = ArrowWriter::try_new_with_options(
+            ChecksumWriter::new(WritebackWriter::new(file)),
+            self.layout.arrow().clone(),
+            options,
+        )
+        .and_then(ArrowWriter::into_serialized_writer);
+        let (writer, _) = encoder.map_err(ParquetCodecError::write(&self.temp_path))?;
+        let bands = bands::column_bands(writer.schema_descr()).into_iter();
         let bands: Result<_, _> =
-            bands.map(|places| Band::new(&writer, self.layout.arrow(), places.collect())).collect();
-        Ok(Started { writer, bands: bands.map_err(ColumnsError::write(&self.temporary))? })
+            bands.map(|indices| ColumnBand::new(&writer, self.layout.arrow(), indices.collect())).collect();
+        Ok(FileEncoder { writer, bands: bands.map_err(ParquetCodecError::write(&self.temp_path))? })
     }
 
-    /// Takes rows in the order of their offsets, which take `bytes` as Arrow. A row group ends behind the batch that
-    /// fills it.
-    pub fn write(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ColumnsError> {
+    /// Appends a batch in offset order whose Arrow size is `bytes`. Ends the row group once it reaches its target size.
+    pub(crate) fn write(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetCodecError> {
         if batch.num_rows() == 0 {
             return Ok(());
         }
-        self.note(&batch)?;
-        let started = match self.started.take() {
-            Some(started) => started,
+        self.track_ranges(&batch)?;
+        let encoder = match self.encoder.take() {
+            Some(encoder) => encoder,
             None => self.start(&batch)?,
         };
-        let Started { writer, bands } = self.started.insert(started);
+        let FileEncoder { writer, bands } = self.encoder.insert(encoder);
         let group = self.group.get_or_insert_default();
-        if let ([band], [], None) = (&bands[..], &self.sort_places[..], &group.columns) {
+        if let ([band], [], None) = (&bands[..], &self.sort_indices[..], &group.columns) {
             let columns = band.factory.create_column_writers(writer.flushed_row_groups().len());
-            group.columns = Some(columns.map_err(ColumnsError::write(&self.temporary))?);
+            group.columns = Some(columns.map_err(ParquetCodecError::write(&self.temp_path))?);
         }
-        let taken = match &mut group.columns {
+        let result = match &mut group.columns {
             Some(columns) => encode(columns, &batch, self.threads),
-            None => group.hold(batch, bytes),
+            None => group.buffer(batch, bytes),
         };
-        taken.map_err(ColumnsError::write(&self.temporary))?;
+        result.map_err(ParquetCodecError::write(&self.temp_path))?;
         group.bytes += bytes;
         if group.bytes >= self.row_group_bytes { self.end_group() } else { Ok(()) }
     }
 
-    fn note(&mut self, batch: &RecordBatch) -> Result<(), ColumnsError> {
-        let ints = |place: usize| batch.column(place).as_primitive_opt::<Int64Type>().map(|values| values.values());
+    fn track_ranges(&mut self, batch: &RecordBatch) -> Result<(), ParquetCodecError> {
+        let ints = |index: usize| batch.column(index).as_primitive_opt::<Int64Type>().map(|values| values.values());
         for offset in ints(0).into_iter().flatten().copied() {
             self.offsets = Some(match self.offsets {
-                Some((_, after)) if offset <= after => return Err(ColumnsError::Order { offset, after }),
+                Some((_, previous)) if offset <= previous => {
+                    return Err(ParquetCodecError::OffsetOutOfOrder { offset, previous });
+                }
                 Some((first, _)) => (first, offset),
                 None => (offset, offset),
             });
         }
-        for ts_us in ints(self.layout.stamp_place()).into_iter().flatten().copied() {
+        for ts_us in ints(self.layout.timestamp_index()).into_iter().flatten().copied() {
             self.ts_us = Some(self.ts_us.map_or((ts_us, ts_us), |(a, b)| (a.min(ts_us), b.max(ts_us))));
         }
         Ok(())
     }
 
-    /// Ends the open row group, if there is one.
-    pub fn end_group(&mut self) -> Result<(), ColumnsError> {
+    /// Writes out the open row group, if any.
+    pub(crate) fn end_group(&mut self) -> Result<(), ParquetCodecError> {
         let Some(group) = self.group.take() else { return Ok(()) };
-        let failed = ColumnsError::write(&self.temporary);
+        let failed = ParquetCodecError::write(&self.temp_path);
         self.write_group(group).map_err(failed)
     }
 
-    fn write_group(&mut self, mut group: Group) -> Result<(), ParquetError> {
-        if !self.sort_places.is_empty() {
-            group.held = vec![sort::by_columns(self.layout.arrow(), group.held, &self.sort_places)?];
+    fn write_group(&mut self, mut group: OpenRowGroup) -> Result<(), ParquetError> {
+        if !self.sort_indices.is_empty() {
+            group.buffered = vec![sort::by_columns(self.layout.arrow(), group.buffered, &self.sort_indices)?];
         }
-        let Some(Started { writer, bands }) = &mut self.started else { return Ok(()) };
+        let Some(FileEncoder { writer, bands }) = &mut self.encoder else { return Ok(()) };
         writer.flush()?;
         writer.inner_mut().begin_group();
         let number = writer.flushed_row_groups().len();
         let mut row_group = writer.next_row_group()?;
         for band in bands {
             let mut columns = group.columns.take().map_or_else(|| band.factory.create_column_writers(number), Ok)?;
-            for batch in &group.held {
-                encode(&mut columns, &batch.project(&band.places)?, self.threads)?;
+            for batch in &group.buffered {
+                encode(&mut columns, &batch.project(&band.indices)?, self.threads)?;
             }
             for column in columns {
                 column.close()?.append_to_row_group(&mut row_group)?;
-                give_way();
+                throttle();
             }
         }
         row_group.close()?;
@@ -302,55 +311,55 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Ends the file. It is complete and on disk, but it has no name yet.
-    pub fn finish(mut self) -> Result<Unnamed, ColumnsError> {
+    /// Writes the footer and checksums and syncs the file, which keeps its temporary name.
+    pub(crate) fn finish(mut self) -> Result<StagedFile, ParquetCodecError> {
         self.end_group()?;
-        let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ColumnsError::Empty) };
-        let Some(started) = &mut self.started else { return Err(ColumnsError::Empty) };
-        started.writer.append_key_value_metadata(started.writer.inner().key());
-        started.writer.append_key_value_metadata(footer::blank_key());
-        let metadata = started.writer.finish().map_err(ColumnsError::write(&self.temporary))?;
-        footer::sum_up(&self.file).map_err(ColumnsError::io("write", &self.temporary))?;
-        self.file.sync_all().map_err(ColumnsError::io("sync", &self.temporary))?;
-        let size = self.file.metadata().map_err(ColumnsError::io("look at", &self.temporary))?.len();
-        let name = self.temporary.display().to_string();
+        let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ParquetCodecError::NoRows) };
+        let Some(encoder) = &mut self.encoder else { return Err(ParquetCodecError::NoRows) };
+        encoder.writer.append_key_value_metadata(encoder.writer.inner().footer_entry());
+        encoder.writer.append_key_value_metadata(footer::checksum_placeholder());
+        let metadata = encoder.writer.finish().map_err(ParquetCodecError::write(&self.temp_path))?;
+        footer::write_checksum(&self.file).map_err(ParquetCodecError::io("write", &self.temp_path))?;
+        self.file.sync_all().map_err(ParquetCodecError::io("sync", &self.temp_path))?;
+        let size = self.file.metadata().map_err(ParquetCodecError::io("look at", &self.temp_path))?.len();
+        let name = self.temp_path.display().to_string();
         let file = facts::data_file(&metadata, &self.layout, String::new(), size, offsets, ts_us)
-            .map_err(|why| ColumnsError::file(&name, why))?;
-        // From now on the file belongs to the value returned.
-        Ok(Unnamed::new(self.directory.clone(), std::mem::take(&mut self.temporary), file))
+            .map_err(|reason| ParquetCodecError::file(&name, reason))?;
+        // The `StagedFile` takes over deleting the temporary file.
+        Ok(StagedFile::new(self.directory.clone(), std::mem::take(&mut self.temp_path), file))
     }
 }
 
-impl Drop for FileWriter {
+impl Drop for ParquetFileWriter {
     fn drop(&mut self) {
-        if !self.temporary.as_os_str().is_empty() {
-            remove(&self.temporary);
+        if !self.temp_path.as_os_str().is_empty() {
+            remove_temp_file(&self.temp_path);
         }
     }
 }
 
-impl std::fmt::Debug for FileWriter {
+impl std::fmt::Debug for ParquetFileWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FileWriter").field("temporary", &self.temporary).finish_non_exhaustive()
+        f.debug_struct("FileWriter").field("temporary", &self.temp_path).finish_non_exhaustive()
     }
 }
 
-/// Rows of a column that are encoded in one piece: some tens of microseconds.
-const PIECE_ROWS: usize = 2048;
+/// Rows of one column encoded between throttle points (tens of microseconds of work).
+const ENCODE_SLICE_ROWS: usize = 2048;
 
-/// Encodes a batch, leaf by leaf.
+/// Encodes a batch with one writer per leaf column, on up to `threads` threads.
 fn encode(writers: &mut [ArrowColumnWriter], batch: &RecordBatch, threads: usize) -> Result<(), ParquetError> {
     if threads < 2 || batch.num_rows() < PARALLEL_ROWS || writers.len() < 2 {
-        return (0..batch.num_rows()).step_by(PIECE_ROWS).try_for_each(|start| {
-            let piece = batch.slice(start, PIECE_ROWS.min(batch.num_rows() - start));
-            writers.iter_mut().zip(&leaves(&piece)?).try_for_each(|(writer, leaf)| {
-                give_way();
+        return (0..batch.num_rows()).step_by(ENCODE_SLICE_ROWS).try_for_each(|start| {
+            let slice = batch.slice(start, ENCODE_SLICE_ROWS.min(batch.num_rows() - start));
+            writers.iter_mut().zip(&leaves(&slice)?).try_for_each(|(writer, leaf)| {
+                throttle();
                 writer.write(leaf)
             })
         });
     }
     let leaves = leaves(batch)?;
-    // Whoever is free takes the next column, for some take much longer than others.
+    // Threads pull columns from a shared queue, because encoding time varies widely between columns.
     let jobs = std::sync::Mutex::new(writers.iter_mut().zip(&leaves));
     let next = || jobs.lock().ok()?.next();
     let work = || {
@@ -360,7 +369,7 @@ fn encode(writers: &mut [ArrowColumnWriter], batch: &RecordBatch, threads: usize
         Ok::<_, ParquetError>(())
     };
     std::thread::scope(|scope| {
-        // The columns of one that cannot start are left to the others.
+        // If a thread cannot be spawned, the other threads encode its share.
         let start = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
         let others: Vec<_> = (1..threads).map_while(start).collect();
         let own = work();
@@ -368,7 +377,7 @@ fn encode(writers: &mut [ArrowColumnWriter], batch: &RecordBatch, threads: usize
     })
 }
 
-/// What the columns of a batch consist of.
+/// Flattens the columns of a batch into Parquet leaf columns.
 fn leaves(batch: &RecordBatch) -> Result<Vec<ArrowLeafColumn>, ParquetError> {
     let mut leaves = Vec::with_capacity(batch.num_columns());
     for (field, column) in batch.schema_ref().fields().iter().zip(batch.columns()) {

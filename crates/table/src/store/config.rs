@@ -1,14 +1,14 @@
-//! How object stores are reached.
+//! Configuration of object store clients.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A text that is never shown: `Debug` prints three asterisks, and there is no `Display`.
+/// An S3 credential that is redacted in `Debug` output and has no `Display`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(String);
+pub struct S3Secret(String);
 
-impl Secret {
-    /// Keeps `text` to itself.
+impl S3Secret {
+    /// Wraps a credential.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
@@ -19,58 +19,60 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for S3Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("***")
     }
 }
 
-/// How object stores are reached. The default opens local files and takes everything about S3 from the environment.
+/// Object store configuration. The default takes all S3 settings from the environment.
 #[derive(Debug, Clone, Default)]
 pub struct StoreConfig {
-    /// For URIs that begin with `s3://`.
+    /// Settings for `s3://` URIs.
     pub s3: S3Config,
 }
 
-/// How S3, or what speaks like it, is reached. What is `None` comes from the environment: `AWS_ENDPOINT_URL_S3`,
-/// `AWS_ENDPOINT_URL`, `AWS_REGION`, `AWS_DEFAULT_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
-/// `AWS_SESSION_TOKEN`, then the profile's files, then web identity, container and instance metadata.
+/// Connection settings for S3 or an S3-compatible store.
+///
+/// Unset values come from the environment (`AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL`, `AWS_REGION`,
+/// `AWS_DEFAULT_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`), then the profile files,
+/// then web identity, container or instance metadata.
 #[derive(Debug, Clone)]
 pub struct S3Config {
-    /// Such as `https://s3.eu-central-1.amazonaws.com`; without it AWS, by region.
+    /// Endpoint URL, such as `https://s3.eu-central-1.amazonaws.com`. Defaults to the region's AWS endpoint.
     pub endpoint: Option<String>,
-    /// Without any, `us-east-1`.
+    /// AWS region. Defaults to `us-east-1`.
     pub region: Option<String>,
-    /// Goes with `secret_access_key`.
-    pub access_key_id: Option<Secret>,
-    /// Goes with `access_key_id`.
-    pub secret_access_key: Option<Secret>,
-    /// For keys that are lent for a time.
-    pub session_token: Option<Secret>,
-    /// A section of the AWS credentials file; goes before keys of the environment when it is set here.
+    /// Access key id; requires `secret_access_key`.
+    pub access_key_id: Option<S3Secret>,
+    /// Secret access key; requires `access_key_id`.
+    pub secret_access_key: Option<S3Secret>,
+    /// Session token for temporary credentials.
+    pub session_token: Option<S3Secret>,
+    /// Name of an AWS profile. When set here, it takes precedence over credentials in the environment.
     pub profile: Option<String>,
-    /// The bucket as the first part of the path instead of the host's name; without it, when an endpoint is given or the
-    /// bucket has a dot in its name: the `*` of AWS's certificates stands for one label.
+    /// Whether to use path-style instead of virtual-hosted addressing. Defaults to true with a custom endpoint, or for
+    /// a bucket name with a dot, which AWS's wildcard certificates do not cover.
     pub path_style: Option<bool>,
-    /// Unencrypted connections to other machines. The own machine may always be reached so.
+    /// Whether to allow plain HTTP to remote hosts. Loopback endpoints are always allowed.
     pub allow_http: bool,
-    /// Whether the store knows `If-None-Match: *` on a PUT. Without it two writers of a table are not kept apart.
+    /// Whether the store supports `If-None-Match: *` on PUT. Without it, concurrent table writers are not detected.
     pub conditional_put: bool,
-    /// For one request with its answer; a part of an upload is one request.
+    /// Timeout of one request including its response. Each upload part is a separate request.
     pub request_timeout: Duration,
-    /// For making a connection.
+    /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// How often one request is sent again.
+    /// Maximum number of retries per request.
     pub max_retries: usize,
-    /// How long one request is sent again, from its beginning.
+    /// Time after the first attempt at which retries stop.
     pub retry_timeout: Duration,
-    /// The first wait before sending again; later ones are longer and random.
-    pub first_backoff: Duration,
-    /// The longest wait before sending again.
+    /// Delay before the first retry; later delays grow with jitter.
+    pub initial_backoff: Duration,
+    /// Maximum delay between retries.
     pub max_backoff: Duration,
-    /// Bytes of one part of an upload; files up to this size go in one request. At least 5 MiB.
+    /// Multipart upload part size in bytes, at least 5 MiB. Smaller files are uploaded in one request.
     pub part_bytes: usize,
-    /// Parts of an upload in memory and under way at a time.
+    /// Maximum number of concurrent parts per upload, each held in memory.
     pub max_parts_in_flight: usize,
 }
 
@@ -90,7 +92,7 @@ impl Default for S3Config {
             connect_timeout: Duration::from_secs(5),
             max_retries: 5,
             retry_timeout: Duration::from_secs(60),
-            first_backoff: Duration::from_millis(200),
+            initial_backoff: Duration::from_millis(200),
             max_backoff: Duration::from_secs(10),
             part_bytes: 8 << 20,
             max_parts_in_flight: 3,
@@ -103,12 +105,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_not_shown() {
+    fn debug_output_redacts_credentials() {
         let config = StoreConfig {
             s3: S3Config {
-                access_key_id: Some(Secret::new("AKIAVISIBLE")),
-                secret_access_key: Some(Secret::new("hidden-key")),
-                session_token: Some(Secret::new("hidden-token")),
+                access_key_id: Some(S3Secret::new("AKIAVISIBLE")),
+                secret_access_key: Some(S3Secret::new("hidden-key")),
+                session_token: Some(S3Secret::new("hidden-token")),
                 ..S3Config::default()
             },
         };

@@ -1,133 +1,135 @@
-//! Why an object cannot be read or written.
+//! Errors of object store operations.
 
-/// Why an object cannot be read or written. No text in it contains a key or a token.
+/// An error from a local or S3 object store. Messages never contain credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Not a URI that a store can open.
-    #[error("{uri} names no object: {why}")]
-    Uri {
-        /// As it was given.
+    /// The URI is malformed or has an unsupported scheme.
+    #[error("{uri} names no object: {reason}")]
+    InvalidUri {
+        /// The URI as given.
         uri: String,
-        /// What is wrong with it.
-        why: &'static str,
+        /// The violated rule.
+        reason: &'static str,
     },
-    /// The settings cannot work.
-    #[error("the object store cannot be used: {why}")]
-    Config {
-        /// What is wrong and the way out.
-        why: String,
+    /// The S3 configuration is invalid.
+    #[error("the object store cannot be used: {reason}")]
+    InvalidConfig {
+        /// Description of the invalid setting.
+        reason: String,
     },
-    /// There is no such object.
+    /// The object does not exist.
     #[error("{uri} does not exist")]
     NotFound {
-        /// The object.
+        /// URI of the missing object.
         uri: String,
     },
-    /// There is no such bucket. Never taken for an object that is missing.
+    /// The bucket does not exist. Distinct from [`StoreError::NotFound`], so that it is never mistaken for a deleted
+    /// object.
     #[error("the bucket of {uri} does not exist; create it or correct the URI")]
-    NoBucket {
-        /// The object that was asked for.
+    BucketNotFound {
+        /// URI of the requested object.
         uri: String,
     },
-    /// The directory that a stream was given for its tables is not there. Never taken for an object that is missing.
+    /// A required table directory is missing, typically because its volume is not mounted. Never reported as
+    /// [`StoreError::NotFound`].
     #[error(
         "the directory for tables {} is missing; mount it, or put the link back that it was, and the work goes on. Only if it is lost, make it anew, with any file in it",
         .directory.display()
     )]
-    Away {
-        /// The directory.
+    DirectoryMissing {
+        /// Path of the required directory.
         directory: std::path::PathBuf,
     },
-    /// Such a directory was reached by a link, and its path leads to another one by now.
+    /// A required table directory was a symlink and now resolves to a different directory.
     #[error(
         "the directory for tables {} led to {} and is another one now; put the link back, and the work goes on. If the tables were moved, start the broker again",
         .directory.display(),
         .target.display()
     )]
-    Replaced {
-        /// The directory.
+    DirectoryReplaced {
+        /// Path of the required directory.
         directory: std::path::PathBuf,
-        /// Where it led.
+        /// The symlink's original target.
         target: std::path::PathBuf,
     },
-    /// The object is larger than what is read whole.
+    /// The object exceeds the size limit for reading it into memory.
     #[error(
         "{uri} has {size_bytes} bytes, more than the {max_bytes} that are read at once; it is not what it should be"
     )]
     TooLarge {
-        /// The object.
+        /// URI of the object.
         uri: String,
-        /// Its size.
+        /// Size of the object in bytes.
         size_bytes: u64,
-        /// The limit.
+        /// The size limit in bytes.
         max_bytes: u64,
     },
-    /// The store knows us not, or does not let us.
-    #[error("no access to {uri}: {why}; check the keys and what they may do")]
-    Denied {
-        /// The object.
+    /// The store rejected the credentials or denied the operation.
+    #[error("no access to {uri}: {reason}; check the keys and what they may do")]
+    AccessDenied {
+        /// URI of the object.
         uri: String,
-        /// What the store said.
-        why: String,
+        /// The store's error code and message.
+        reason: String,
     },
-    /// There are no keys to ask it with. A metadata service that has given none may do so later.
+    /// No credentials are configured and the instance metadata service returned none. A retry may succeed.
     #[error(
-        "cannot find keys for {uri}: none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({why})"
+        "cannot find keys for {uri}: none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({reason})"
     )]
-    NoKeys {
-        /// The object.
+    NoCredentials {
+        /// URI of the object.
         uri: String,
-        /// What came of asking that service.
-        why: String,
+        /// The error from the metadata service.
+        reason: String,
     },
-    /// The store could not be reached or did not do it. Nothing is known to have changed; trying again later is right.
-    #[error("cannot {action} {uri}: {why}")]
+    /// The store was unreachable or failed the request. Safe to retry.
+    #[error("cannot {action} {uri}: {reason}")]
     Unavailable {
-        /// What was being done.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// The object.
+        /// URI of the object.
         uri: String,
-        /// What happened.
-        why: String,
+        /// Description of the failure.
+        reason: String,
     },
-    /// A write was sent and its answer did not arrive: the object may be there now, later, or never.
-    #[error("cannot tell whether {uri} was written: {why}")]
-    Ambiguous {
-        /// The object.
+    /// A write was sent but not acknowledged. The object may exist now, appear later, or never appear.
+    #[error("cannot tell whether {uri} was written: {reason}")]
+    AmbiguousWrite {
+        /// URI of the object.
         uri: String,
-        /// What happened.
-        why: String,
+        /// Description of the failure.
+        reason: String,
     },
-    /// The file system refused.
-    #[error("cannot {action} {uri}: {source}{}", streamcast_sys::disk::what_it_lacks(.source))]
+    /// A local file system operation failed.
+    #[error("cannot {action} {uri}: {source}{}", streamcast_sys::disk::enospc_hint(.source))]
     Io {
-        /// What was being done.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// The file or directory.
+        /// URI of the file or directory.
         uri: String,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
 }
 
 impl StoreError {
-    /// Whether the same call may succeed later without anybody changing a setting.
+    /// Whether a retry may succeed without a configuration change.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::Unavailable { .. }
-                | Self::NoKeys { .. }
-                | Self::Ambiguous { .. }
-                | Self::Away { .. }
-                | Self::Replaced { .. }
+                | Self::NoCredentials { .. }
+                | Self::AmbiguousWrite { .. }
+                | Self::DirectoryMissing { .. }
+                | Self::DirectoryReplaced { .. }
                 | Self::Io { .. }
         )
     }
 
-    /// Whether it failed because the object is not there.
+    /// Whether the error is [`StoreError::NotFound`].
     #[must_use]
-    pub fn is_not_found(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound { .. })
     }
 }

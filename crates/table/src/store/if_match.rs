@@ -1,22 +1,23 @@
-//! Whether a write over an object names the one that it is meant for (`If-Match`).
+//! Tracks whether an S3 store accepts `If-Match` on overwrites.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a store that would not have it is not asked again. The refusal may have been a gateway's, and of a moment.
-const LEFT_OUT_FOR: Duration = Duration::from_secs(600);
+/// How long `If-Match` is omitted after a store rejected it. The rejection may have come from a gateway and be
+/// temporary.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
 
-/// When a store has last taken without the condition what it would not take with it.
+/// The last time a store rejected a write with `If-Match` and then accepted it unconditionally.
 #[derive(Default)]
-pub(super) struct IfMatch(Mutex<Option<Instant>>);
+pub(super) struct IfMatchSupport(Mutex<Option<Instant>>);
 
-impl IfMatch {
-    pub(super) fn is_sent(&self, now: Instant) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|refused| now >= refused + LEFT_OUT_FOR)
+impl IfMatchSupport {
+    pub(super) fn is_enabled(&self, now: Instant) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|rejected_at| now >= rejected_at + RETRY_AFTER)
     }
 
-    /// Leaves it out for a while, and warns the first time.
-    pub(super) fn leave_out(&self, bucket: &str, now: Instant) {
+    /// Stops sending `If-Match` for [`RETRY_AFTER`]. Logs a warning the first time.
+    pub(super) fn suspend(&self, bucket: &str, now: Instant) {
         let is_first = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(now).is_none();
         if is_first {
             tracing::warn!(
@@ -32,11 +33,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_that_has_refused_it_is_asked_again_after_a_while() {
-        let (if_match, now) = (IfMatch::default(), Instant::now());
-        assert!(if_match.is_sent(now));
-        if_match.leave_out("b", now);
-        assert!(!if_match.is_sent(now + LEFT_OUT_FOR / 2));
-        assert!(if_match.is_sent(now + LEFT_OUT_FOR));
+    fn if_match_is_retried_after_the_suspension() {
+        let (if_match, now) = (IfMatchSupport::default(), Instant::now());
+        assert!(if_match.is_enabled(now));
+        if_match.suspend("b", now);
+        assert!(!if_match.is_enabled(now + RETRY_AFTER / 2));
+        assert!(if_match.is_enabled(now + RETRY_AFTER));
     }
 }

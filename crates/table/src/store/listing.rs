@@ -1,4 +1,4 @@
-//! Going through objects page by page.
+//! Paginated, recursive listing of objects.
 
 use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
@@ -12,60 +12,60 @@ use object_store::path::Path as Key;
 
 use super::error::StoreError;
 use super::local;
-use super::objects::{Object, blocking};
+use super::objects::{ObjectInfo, run_blocking};
 
-/// The most objects in one page.
+/// Maximum number of objects per page.
 const PAGE_OBJECTS: usize = 1000;
 
-/// All objects below a prefix, page by page. Holds one page, and of local files the names of one directory.
-pub struct Listing {
-    from: From,
+/// Paginated listing of all objects under a prefix. Holds one page, or one local directory's entries, in memory.
+pub struct ObjectListing {
+    backend: ListingBackend,
 }
 
-enum From {
-    Local { directories: Vec<PathBuf>, files: VecDeque<Object> },
-    S3(BoxStream<'static, Result<Object, StoreError>>),
+enum ListingBackend {
+    Local { directories: Vec<PathBuf>, files: VecDeque<ObjectInfo> },
+    S3(BoxStream<'static, Result<ObjectInfo, StoreError>>),
 }
 
-impl Listing {
+impl ObjectListing {
     pub(super) fn local(prefix: PathBuf) -> Self {
-        Self { from: From::Local { directories: vec![prefix], files: VecDeque::new() } }
+        Self { backend: ListingBackend::Local { directories: vec![prefix], files: VecDeque::new() } }
     }
 
-    pub(super) fn s3(objects: BoxStream<'static, Result<Object, StoreError>>) -> Self {
-        Self { from: From::S3(objects) }
+    pub(super) fn s3(objects: BoxStream<'static, Result<ObjectInfo, StoreError>>) -> Self {
+        Self { backend: ListingBackend::S3(objects) }
     }
 
-    /// Shows every object to `each`.
+    /// Calls `visit` for every object in the listing.
     ///
     /// # Errors
-    /// When the store cannot be read.
-    pub async fn for_each(mut self, mut each: impl FnMut(Object)) -> Result<(), StoreError> {
+    /// If a list request fails.
+    pub async fn for_each(mut self, mut visit: impl FnMut(ObjectInfo)) -> Result<(), StoreError> {
         while let page = self.next_page().await?
             && !page.is_empty()
         {
-            page.into_iter().for_each(&mut each);
+            page.into_iter().for_each(&mut visit);
         }
         Ok(())
     }
 
-    /// The next at most 1,000 objects; none after the last page.
+    /// Returns the next page of up to 1,000 objects; an empty page marks the end.
     ///
     /// # Errors
-    /// When the store cannot be read.
-    pub async fn next_page(&mut self) -> Result<Vec<Object>, StoreError> {
-        match &mut self.from {
-            From::Local { directories, files } => {
+    /// If a list request fails.
+    pub async fn next_page(&mut self) -> Result<Vec<ObjectInfo>, StoreError> {
+        match &mut self.backend {
+            ListingBackend::Local { directories, files } => {
                 while files.is_empty() {
                     let Some(directory) = directories.pop() else { return Ok(Vec::new()) };
-                    let (found, below) = blocking(move || local::read_directory(&directory)).await?;
-                    directories.extend(below);
+                    let (found, subdirectories) = run_blocking(move || local::read_directory(&directory)).await?;
+                    directories.extend(subdirectories);
                     files.extend(found);
                 }
                 let page = files.len().min(PAGE_OBJECTS);
                 Ok(files.drain(..page).collect())
             }
-            From::S3(objects) => {
+            ListingBackend::S3(objects) => {
                 let mut page = Vec::new();
                 while page.len() < PAGE_OBJECTS
                     && let Some(object) = objects.next().await
@@ -78,9 +78,12 @@ impl Listing {
     }
 }
 
-/// The objects of a bucket below a directory. The client's own listing follows for ever a store that goes round in circles, as one
-/// does behind a cache that leaves out the query.
-pub(super) fn below(client: AmazonS3, directory: Option<Key>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+/// Lists a bucket under `directory`. Unlike `object_store`'s own listing, fails on a repeated continuation token, as
+/// returned by a cache that ignores query strings.
+pub(super) fn list_prefix(
+    client: AmazonS3,
+    directory: Option<Key>,
+) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
     let prefix = directory.filter(|key| *key != Key::default()).map(|key| format!("{key}/"));
     let first = (Some(PaginatedListOptions::default()), HashSet::<String>::new());
     let pages = stream::try_unfold(first, move |(next, mut tokens)| {

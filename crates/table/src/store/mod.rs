@@ -1,4 +1,5 @@
-//! Where tables are kept: the local file system and S3, by absolute URI (docs/storage.md, "Object stores").
+//! Object store access by absolute URI, for the local file system and S3 (docs/internals/storage-format.md, "Object
+//! stores").
 
 mod ambient;
 mod config;
@@ -16,11 +17,11 @@ mod trust;
 mod turns;
 mod uri;
 
-pub use config::{S3Config, Secret, StoreConfig};
+pub use config::{S3Config, S3Secret, StoreConfig};
 pub use error::StoreError;
-pub use listing::Listing;
-pub use local::{absent, put_if_absent as put_file_if_absent, without_temporary_ending};
-pub use mounts::{check_mounted, is_same};
-pub use objects::{Lock, Object, Placed, Store};
-pub use s3::conditions::Conditions;
+pub use listing::ObjectListing;
+pub use local::{is_missing_path, put_file_if_absent, strip_temp_suffix};
+pub use mounts::{check_mounted, is_same_directory};
+pub use objects::{ObjectInfo, ObjectStoreClient, PutOutcome, StoreLock};
+pub use s3::conditions::PreconditionSupport;
 pub use uri::local_uri;

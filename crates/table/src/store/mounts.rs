@@ -1,5 +1,7 @@
-//! Directories for tables that have to be there. One on a disk that is not mounted looks like one that nothing was ever written
-//! to: its tables would count as missing, their files as deleted, and new files would lie where the mount hides them later.
+//! Detects unmounted table directories.
+//!
+//! An unmounted directory looks empty: its tables would count as missing and its files as deleted, and new files would
+//! be hidden by the next mount.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -11,99 +13,101 @@ use streamcast_sys::disk::is_empty_directory;
 
 use super::error::StoreError;
 use super::local;
-use super::objects::{Store, blocking};
-use super::uri::{self, Place};
+use super::objects::{ObjectStoreClient, run_blocking};
+use super::uri::{self, ObjectLocation};
 
-/// The directories that a store was told of.
+/// The local directories that must exist for the store to access anything under them.
 #[derive(Debug, Default)]
-pub(super) struct Required(RwLock<HashMap<PathBuf, Known>>);
+pub(super) struct RequiredDirectories(RwLock<HashMap<PathBuf, RequiredDirectory>>);
 
 #[derive(Debug, Default, Clone)]
-struct Known {
-    /// Where it led at that time, if it was reached by a link.
+struct RequiredDirectory {
+    /// The resolved path at registration, if the directory was reached through a symlink.
     target: Option<PathBuf>,
-    /// Whether it is empty only without its disk.
-    is_filled: bool,
+    /// Whether an empty directory means that its volume is not mounted.
+    must_be_nonempty: bool,
 }
 
-impl Store {
-    /// From now on nothing below `directory` is read, written or deleted while that is missing, and nobody makes it. Nor
-    /// while something else has taken the place of a link that leads to it.
-    pub fn require(&self, directory: PathBuf) {
+impl ObjectStoreClient {
+    /// Registers a directory that must exist. The store never creates it, and fails all operations under it while it is
+    /// missing or its symlink resolves elsewhere.
+    pub fn require_directory(&self, directory: PathBuf) {
         let target = directory.canonicalize().ok().filter(|target| *target != directory);
         let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
         let known = all.entry(directory).or_default();
         known.target = known.target.take().or(target);
     }
 
-    /// The same of a directory that may be a mount point: it counts as missing while it is empty.
-    pub fn require_filled(&self, directory: PathBuf) {
-        self.require(directory.clone());
+    /// Registers a required directory that may be a mount point, so it also counts as missing while empty.
+    pub fn require_nonempty_directory(&self, directory: PathBuf) {
+        self.require_directory(directory.clone());
         let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
-        all.entry(directory).or_default().is_filled = true;
+        all.entry(directory).or_default().must_be_nonempty = true;
     }
 
-    /// Whether a file may be written at `uri` by other means than the store.
+    /// Checks that `uri` is not under an unavailable required directory, for callers that write files directly.
     ///
     /// # Errors
-    /// [`StoreError::Away`] when it is below a required directory that is missing, [`StoreError::Replaced`], and when it is no
-    /// URI of a store.
-    pub fn check_there(&self, uri: &str) -> Result<(), StoreError> {
-        self.place(uri).map(drop)
+    /// [`StoreError::DirectoryMissing`], [`StoreError::DirectoryReplaced`] or [`StoreError::InvalidUri`].
+    pub fn check_available(&self, uri: &str) -> Result<(), StoreError> {
+        self.resolve(uri).map(drop)
     }
 
-    /// The required directory that `path` is in, if it is in one.
+    /// Returns the required directory that contains `path`, if any.
     #[must_use]
-    pub fn required_above(&self, path: &Path) -> Option<PathBuf> {
-        self.known_above(path).map(|(directory, _)| directory)
+    pub fn required_ancestor(&self, path: &Path) -> Option<PathBuf> {
+        self.find_required(path).map(|(directory, _)| directory)
     }
 
-    fn known_above(&self, path: &Path) -> Option<(PathBuf, Known)> {
+    fn find_required(&self, path: &Path) -> Option<(PathBuf, RequiredDirectory)> {
         let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
-        path.ancestors().find_map(|above| Some((above.to_owned(), all.get(above)?.clone())))
+        path.ancestors().find_map(|ancestor| Some((ancestor.to_owned(), all.get(ancestor)?.clone())))
     }
 
-    /// Where a URI points, if that is not away.
-    pub(super) fn place(&self, uri: &str) -> Result<Place, StoreError> {
-        let place = uri::parse(uri)?;
-        if let Place::Local(path) = &place
-            && let Some((directory, Known { target, is_filled })) = self.known_above(path)
+    /// Parses a URI and checks that its required directory, if any, is available.
+    pub(super) fn resolve(&self, uri: &str) -> Result<ObjectLocation, StoreError> {
+        let location = uri::parse(uri)?;
+        if let ObjectLocation::Local(path) = &location
+            && let Some((directory, RequiredDirectory { target, must_be_nonempty })) = self.find_required(path)
         {
             check_mounted(&directory)?;
-            if is_filled && is_empty_directory(&directory) {
-                return Err(StoreError::Away { directory });
+            if must_be_nonempty && is_empty_directory(&directory) {
+                return Err(StoreError::DirectoryMissing { directory });
             }
-            if let Some(target) = target.filter(|target| !is_same(&directory, target)) {
-                return Err(StoreError::Replaced { directory, target });
+            if let Some(target) = target.filter(|target| !is_same_directory(&directory, target)) {
+                return Err(StoreError::DirectoryReplaced { directory, target });
             }
         }
-        Ok(place)
+        Ok(location)
     }
 
-    /// Has a file written in a directory that is made for it. A disk may go at any moment, so a required one is not.
-    pub(super) async fn write<T: Send + 'static>(
+    /// Creates the parent directory and runs `write` on a blocking thread. Never creates a required directory, which
+    /// may have just been unmounted.
+    pub(super) async fn write_local<T: Send + 'static>(
         &self,
         path: PathBuf,
         write: impl FnOnce(&Path) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let required = self.required_above(&path);
-        blocking(move || local::make_parent(required.as_deref(), &path).and_then(|()| write(&path))).await
+        let required = self.required_ancestor(&path);
+        run_blocking(move || local::create_parent(required.as_deref(), &path).and_then(|()| write(&path))).await
     }
 }
 
-/// Looks whether a directory that has to be there is.
+/// Checks that a required directory exists.
 ///
 /// # Errors
-/// [`StoreError::Away`].
+/// [`StoreError::DirectoryMissing`] if it does not.
 pub fn check_mounted(directory: &Path) -> Result<(), StoreError> {
     match directory.metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::Away { directory: directory.to_owned() }),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(StoreError::DirectoryMissing { directory: directory.to_owned() })
+        }
         _ => Ok(()),
     }
 }
 
-/// Whether two paths lead to the same directory, over links or mounts.
-pub fn is_same(a: &Path, b: &Path) -> bool {
+/// Whether two paths are equal or resolve to the same device and inode.
+pub fn is_same_directory(a: &Path, b: &Path) -> bool {
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     a == b || identity(a).is_some_and(|a| identity(b) == Some(a))
 }
@@ -115,13 +119,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_is_done_below_a_required_directory_that_is_missing() {
+    async fn operations_fail_under_a_missing_required_directory() {
         let mount = tempfile::tempdir().expect("a directory");
-        let (store, directory) = (Store::default(), mount.path().join("r"));
+        let (store, directory) = (ObjectStoreClient::default(), mount.path().join("r"));
         let (inside, beside) =
             (uri::local_uri(&directory.join("r/data/f")), uri::local_uri(&mount.path().join("rr/f")));
-        store.require(directory.clone());
-        let outcomes = [
+        store.require_directory(directory.clone());
+        let results = [
             store.get(&inside).await.map(drop),
             store.head(&inside).await.map(drop),
             store.put(&inside, "x".into()).await,
@@ -129,10 +133,10 @@ mod tests {
             store.delete(&inside).await,
             store.list(&inside).map(drop),
         ];
-        assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(StoreError::Away { .. }))), "{outcomes:?}");
-        // For whoever has looked just before it went.
+        assert!(results.iter().all(|result| matches!(result, Err(StoreError::DirectoryMissing { .. }))), "{results:?}");
+        // Simulates an unmount between the availability check and the write.
         store
-            .write(directory.join("r/data/f"), |path| local::put_if_absent(path, b"x"))
+            .write_local(directory.join("r/data/f"), |path| local::put_file_if_absent(path, b"x"))
             .await
             .expect_err("no directory");
         assert!(!directory.exists());
@@ -142,21 +146,21 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_given_up_replaces_nothing_later() {
+    fn cancelled_write_never_takes_effect() {
         let directory = tempfile::tempdir().expect("a directory");
         let (path, old) = (directory.path().join("hint"), directory.path().join("old"));
         std::fs::write(&old, "old").expect("written");
-        let (store, uri) = (Store::new(Default::default()), uri::local_uri(&path));
+        let (store, uri) = (ObjectStoreClient::new(Default::default()), uri::local_uri(&path));
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
         runtime.block_on(async {
-            let (go_on, held) = std::sync::mpsc::channel::<()>();
-            tokio::task::spawn_blocking(move || held.recv());
+            let (release, blocked) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || blocked.recv());
             assert!(store.put(&uri, "old".into()).now_or_never().is_none());
             assert!(store.put_if_absent(&format!("{uri}-next"), "old".into()).now_or_never().is_none());
             assert!(store.upload(&old, &uri).now_or_never().is_none());
             assert!(store.download(&uri::local_uri(&old), &path).now_or_never().is_none());
             std::fs::write(&path, "new").expect("written");
-            drop(go_on);
+            drop(release);
             assert_eq!(store.get(&uri).await.expect("read"), Some("new".into()));
         });
         assert_eq!(std::fs::read_dir(directory.path()).expect("listed").count(), 2);

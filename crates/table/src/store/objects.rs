@@ -1,4 +1,4 @@
-//! One object at a time: reading, writing, deleting.
+//! The object store client: reads, writes and deletes objects by URI.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,215 +11,231 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use streamcast_sys::runtime::spawn_blocking;
 
-use super::ambient::Ambient;
+use super::ambient::AwsEnv;
 use super::config::StoreConfig;
 use super::error::StoreError;
-use super::listing::Listing;
-use super::mounts::Required;
-use super::s3::Bucket;
-use super::uri::Place;
+use super::listing::ObjectListing;
+use super::mounts::RequiredDirectories;
+use super::s3::S3Bucket;
+use super::uri::ObjectLocation;
 use super::{local, s3};
 
-/// The largest object that is read as a whole, in bytes.
-pub(super) const MAX_WHOLE_BYTES: u64 = 512 << 20;
+/// Maximum size in bytes of an object that is read into memory whole.
+pub(super) const MAX_GET_BYTES: u64 = 512 << 20;
 
-/// What is known of an object without reading it.
+/// Metadata of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Object {
-    /// Its absolute URI.
+pub struct ObjectInfo {
+    /// Absolute URI of the object.
     pub uri: String,
-    /// Its size in bytes.
+    /// Size of the object in bytes.
     pub size_bytes: u64,
-    /// When it was written, in milliseconds since 1970, by the store's clock.
+    /// Last modification time in Unix milliseconds, by the store's clock.
     pub modified_ms: i64,
 }
 
-/// What became of a [`Store::put_if_absent`] or a [`Store::swap`].
+/// The outcome of a conditional write ([`ObjectStoreClient::put_if_absent`] or
+/// [`ObjectStoreClient::compare_and_swap`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placed {
-    /// The object is there with the bytes given. An earlier attempt of the same write counts as this one.
-    Ours,
-    /// The object is there with other bytes.
-    Taken,
+pub enum PutOutcome {
+    /// The object now has the given bytes, possibly from an earlier attempt of the same write.
+    Written,
+    /// The precondition failed: another writer created, changed or deleted the object.
+    Conflict,
 }
 
-/// Held by [`Store::lock`] until it is dropped.
+/// Guard of an advisory file lock, released on drop. See [`ObjectStoreClient::lock`].
 #[derive(Debug)]
-pub struct Lock {
-    _held: Option<File>,
+pub struct StoreLock {
+    _file: Option<File>,
 }
 
-impl Lock {
-    /// As [`Store::lock`], of a file that has another purpose. Where it is not there nobody waits.
-    pub async fn of_file(path: PathBuf) -> Result<Self, StoreError> {
-        Ok(Self { _held: blocking(move || local::lock_if_there(&path)).await? })
+impl StoreLock {
+    /// Locks an existing local file. If the file does not exist, returns a guard that holds nothing.
+    ///
+    /// # Errors
+    /// If the file cannot be opened or the lock times out.
+    pub async fn on_existing_file(path: PathBuf) -> Result<Self, StoreError> {
+        Ok(Self { _file: run_blocking(move || local::lock_existing(&path)).await? })
     }
 }
 
-/// Objects by absolute URI: `file:///path` (or `/path`) and `s3://bucket/key`. Clones share their connections.
+/// Client for objects addressed by absolute URI: `file:///path`, `/path` or `s3://bucket/key`. Clones share
+/// connections.
 #[derive(Clone)]
-pub struct Store {
-    inner: Arc<Inner>,
+pub struct ObjectStoreClient {
+    inner: Arc<StoreClientState>,
 }
 
-struct Inner {
+struct StoreClientState {
     config: StoreConfig,
-    ambient: Ambient,
-    buckets: Mutex<HashMap<String, Bucket>>,
-    required: Required,
+    aws_env: AwsEnv,
+    buckets: Mutex<HashMap<String, S3Bucket>>,
+    required: RequiredDirectories,
 }
 
-impl fmt::Debug for Store {
+impl fmt::Debug for ObjectStoreClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store").field("config", &self.inner.config).finish_non_exhaustive()
     }
 }
 
-impl Default for Store {
+impl Default for ObjectStoreClient {
     fn default() -> Self {
         Self::new(StoreConfig::default())
     }
 }
 
-impl Store {
-    /// A store with `config`, completed by the process's environment. Nothing is opened yet.
+impl ObjectStoreClient {
+    /// Creates a client from `config` and the process environment. Buckets are connected on first use.
     #[must_use]
     pub fn new(config: StoreConfig) -> Self {
-        Self::with_ambient(config, Ambient::of_process())
+        Self::with_aws_env(config, AwsEnv::from_process())
     }
 
-    pub(super) fn with_ambient(config: StoreConfig, ambient: Ambient) -> Self {
-        Self { inner: Arc::new(Inner { config, ambient, buckets: Mutex::default(), required: Required::default() }) }
+    pub(super) fn with_aws_env(config: StoreConfig, aws_env: AwsEnv) -> Self {
+        Self {
+            inner: Arc::new(StoreClientState {
+                config,
+                aws_env,
+                buckets: Mutex::default(),
+                required: RequiredDirectories::default(),
+            }),
+        }
     }
 
-    /// The whole of an object, `None` if it is not there.
+    /// Reads a whole object; `None` if it does not exist.
     ///
     /// # Errors
-    /// When the store cannot say, the bucket is missing, or the object has more than 512 MiB.
+    /// If the request fails, the bucket is missing, or the object exceeds 512 MiB.
     pub async fn get(&self, uri: &str) -> Result<Option<Bytes>, StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => blocking(move || local::get(&path)).await,
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.get(&key).await,
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => run_blocking(move || local::get(&path)).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.get(&key).await,
         }
     }
 
-    /// The bytes `range` of an object.
+    /// Reads a byte range of an object.
     ///
     /// # Errors
-    /// When the object is not there or shorter than that, or the store cannot be read.
+    /// If the object is missing or too short, or the request fails.
     pub async fn get_range(&self, uri: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => blocking(move || local::get_range(&path, &range)).await,
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.get_range(&key, range).await,
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => run_blocking(move || local::get_range(&path, &range)).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.get_range(&key, range).await,
         }
     }
 
-    /// What is known of an object, `None` if it is not there.
+    /// Returns an object's metadata; `None` if it does not exist.
     ///
     /// # Errors
-    /// When the store cannot say or the bucket is missing.
-    pub async fn head(&self, uri: &str) -> Result<Option<Object>, StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => blocking(move || local::head(&path)).await,
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.head(&key).await,
+    /// If the request fails or the bucket is missing.
+    pub async fn head(&self, uri: &str) -> Result<Option<ObjectInfo>, StoreError> {
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => run_blocking(move || local::head(&path)).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.head(&key).await,
         }
     }
 
-    /// The size of an object in bytes, `None` if it is not there.
+    /// Returns an object's size in bytes; `None` if it does not exist.
     ///
     /// # Errors
-    /// As [`Store::head`].
+    /// As for [`ObjectStoreClient::head`].
     pub async fn size(&self, uri: &str) -> Result<Option<u64>, StoreError> {
         Ok(self.head(uri).await?.map(|object| object.size_bytes))
     }
 
-    /// Writes an object whole, over what was there.
+    /// Writes an object atomically, overwriting any existing one.
     ///
     /// # Errors
-    /// When it was not written, or, [`StoreError::Ambiguous`], may have been.
+    /// If the write fails. After [`StoreError::AmbiguousWrite`] it may still take effect.
     pub async fn put(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => {
-                let filled =
-                    self.write(path.clone(), move |path| local::fill(path, |file| file.write_all(&bytes))).await?;
-                put_in_place(filled, path).await
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => {
+                let temp_file = self
+                    .write_local(path.clone(), move |path| local::write_temp_file(path, |file| file.write_all(&bytes)))
+                    .await?;
+                rename_and_sync(temp_file, path).await
             }
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
         }
     }
 
-    /// [`Store::put`] for a name that is written more than once. A request to a bucket has no time by which it is carried out or
-    /// never; so it names what is there now (`If-Match`), and is refused if it comes after another write or a deletion.
+    /// Overwrites an object that is written repeatedly. On S3 the request carries `If-Match` with the current ETag, so
+    /// that a delayed request cannot undo a later write or deletion.
     ///
     /// # Errors
-    /// As [`Store::put`].
+    /// As for [`ObjectStoreClient::put`].
     pub async fn replace(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
-        match self.place(uri)? {
-            Place::Local(_) => self.put(uri, bytes).await,
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, None, bytes).await.map(drop),
+        match self.resolve(uri)? {
+            ObjectLocation::Local(_) => self.put(uri, bytes).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, None, bytes).await.map(drop),
         }
     }
 
-    /// Writes an object in the place of one with the bytes `was`, and of no other. In a bucket it counts if an earlier request has
-    /// written the same; on disk it is two steps.
+    /// Overwrites an object only if its content equals `expected`. On S3, an earlier attempt that wrote the same bytes
+    /// counts as success. On a local disk, the comparison and the write are not atomic.
     ///
     /// # Errors
-    /// As [`Store::put`].
-    pub async fn swap(&self, uri: &str, was: &[u8], bytes: Bytes) -> Result<Placed, StoreError> {
-        match self.place(uri)? {
-            Place::Local(_) if self.get(uri).await?.as_deref() != Some(was) => Ok(Placed::Taken),
-            Place::Local(_) => self.put(uri, bytes).await.map(|()| Placed::Ours),
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, Some(was), bytes).await,
+    /// As for [`ObjectStoreClient::put`].
+    pub async fn compare_and_swap(&self, uri: &str, expected: &[u8], bytes: Bytes) -> Result<PutOutcome, StoreError> {
+        match self.resolve(uri)? {
+            ObjectLocation::Local(_) if self.get(uri).await?.as_deref() != Some(expected) => Ok(PutOutcome::Conflict),
+            ObjectLocation::Local(_) => self.put(uri, bytes).await.map(|()| PutOutcome::Written),
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, Some(expected), bytes).await,
         }
     }
 
-    /// Writes an object that is not there yet. When the store's answer is lost, or says that something is there, the
-    /// object is read and compared, so that a write which took effect counts even if it was answered with an error.
+    /// Creates an object only if it does not exist. After a conflict or a lost response, reads the object back, so that
+    /// a write that took effect is reported as [`PutOutcome::Written`].
     ///
     /// # Errors
-    /// When it was not written, or, [`StoreError::Ambiguous`], may have been and cannot be read either.
-    pub async fn put_if_absent(&self, uri: &str, bytes: Bytes) -> Result<Placed, StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => {
+    /// If the write fails; [`StoreError::AmbiguousWrite`] if its outcome cannot be determined.
+    pub async fn put_if_absent(&self, uri: &str, bytes: Bytes) -> Result<PutOutcome, StoreError> {
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => {
                 let ours = bytes.clone();
-                let filled =
-                    self.write(path.clone(), move |path| local::fill(path, |file| file.write_all(&bytes))).await?;
-                // Here, as in `put_in_place`: the files of a commit that was given up are deleted, so it must not take effect later.
-                let is_linked = filled.link(&path)?;
-                blocking(move || match is_linked {
-                    true => local::sync_parent(&path).map(|()| Placed::Ours),
-                    false => Ok(if local::get(&path)? == Some(ours) { Placed::Ours } else { Placed::Taken }),
+                let temp_file = self
+                    .write_local(path.clone(), move |path| local::write_temp_file(path, |file| file.write_all(&bytes)))
+                    .await?;
+                // Link on this task, not on the blocking pool: a cancelled commit's files get deleted, so it must not
+                // take effect later.
+                let is_linked = temp_file.link(&path)?;
+                run_blocking(move || match is_linked {
+                    true => local::sync_parent(&path).map(|()| PutOutcome::Written),
+                    false => {
+                        Ok(if local::get(&path)? == Some(ours) { PutOutcome::Written } else { PutOutcome::Conflict })
+                    }
                 })
                 .await
             }
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.put_if_absent(&key, bytes).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.put_if_absent(&key, bytes).await,
         }
     }
 
-    /// Deletes an object. One that is not there is deleted already.
+    /// Deletes an object. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// When it may still be there.
+    /// If the object may still exist.
     pub async fn delete(&self, uri: &str) -> Result<(), StoreError> {
         self.delete_many(&[uri.to_owned()]).await
     }
 
-    /// Deletes objects, in no order. Those that are not there are deleted already. When this returns, a crash does not
-    /// bring them back.
+    /// Durably deletes objects in no particular order, ignoring missing ones.
     ///
     /// # Errors
-    /// Of the first that may still be there; others may be gone.
-    pub async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
+    /// The first failure. Other objects may have been deleted.
+    pub(crate) async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
         let mut paths: Vec<PathBuf> = Vec::new();
         let mut keys: HashMap<String, Vec<String>> = HashMap::new();
         for uri in uris {
-            match self.place(uri)? {
-                Place::Local(path) => paths.push(path),
-                Place::S3 { bucket, key } => keys.entry(bucket).or_default().push(key),
+            match self.resolve(uri)? {
+                ObjectLocation::Local(path) => paths.push(path),
+                ObjectLocation::S3 { bucket, key } => keys.entry(bucket).or_default().push(key),
             }
         }
         if !paths.is_empty() {
-            blocking(move || local::delete(&paths)).await?;
+            run_blocking(move || local::delete(&paths)).await?;
         }
         for (bucket, keys) in keys {
             self.bucket(&bucket)?.delete(keys).await?;
@@ -227,67 +243,68 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the directories below `prefix` that hold nothing, and `prefix`. Where there are only keys, nothing.
+    /// Removes the empty local directories under and including `prefix`. Does nothing on S3.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub async fn delete_empty_directories(&self, prefix: &str) -> Result<(), StoreError> {
-        match self.place(prefix)? {
-            Place::Local(path) => blocking(move || local::delete_empty_directories(&path)).await,
-            Place::S3 { .. } => Ok(()),
+    /// If a file system operation fails.
+    pub(crate) async fn delete_empty_directories(&self, prefix: &str) -> Result<(), StoreError> {
+        match self.resolve(prefix)? {
+            ObjectLocation::Local(path) => run_blocking(move || local::delete_empty_directories(&path)).await,
+            ObjectLocation::S3 { .. } => Ok(()),
         }
     }
 
-    /// Waits until no other process of this machine holds the lock `uri`, and holds it until the value is dropped. On S3
-    /// there are no locks, and nobody waits.
+    /// Takes an exclusive advisory lock on the local file `uri`, waiting up to 30 s. On S3 this does nothing.
     ///
     /// # Errors
-    /// When the file cannot be made or locked; [`StoreError::NotFound`] without its directory. That is never made for it: its disk may
-    /// be away, and the mount point would no longer look so.
-    pub async fn lock(&self, uri: &str) -> Result<Lock, StoreError> {
-        match self.place(uri)? {
-            Place::Local(path) => Ok(Lock { _held: Some(blocking(move || local::lock(&path)).await?) }),
-            Place::S3 { .. } => Ok(Lock { _held: None }),
+    /// If the file cannot be created or locked. [`StoreError::NotFound`] if its directory is missing; creating the
+    /// directory could mask an unmounted volume.
+    pub(crate) async fn lock(&self, uri: &str) -> Result<StoreLock, StoreError> {
+        match self.resolve(uri)? {
+            ObjectLocation::Local(path) => {
+                Ok(StoreLock { _file: Some(run_blocking(move || local::lock(&path)).await?) })
+            }
+            ObjectLocation::S3 { .. } => Ok(StoreLock { _file: None }),
         }
     }
 
-    /// Goes through all objects below the directory `prefix`, at any depth. Nothing is asked before the first page.
+    /// Lists all objects under the directory `prefix`, recursively. No request is sent until the first page is read.
     ///
     /// # Errors
-    /// When `prefix` is no URI of a store or the settings cannot work.
-    pub fn list(&self, prefix: &str) -> Result<Listing, StoreError> {
-        match self.place(prefix)? {
-            Place::Local(path) => Ok(Listing::local(path)),
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.list(&key),
+    /// If `prefix` is not a valid URI or the S3 configuration is invalid.
+    pub fn list(&self, prefix: &str) -> Result<ObjectListing, StoreError> {
+        match self.resolve(prefix)? {
+            ObjectLocation::Local(path) => Ok(ObjectListing::local(path)),
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.list(&key),
         }
     }
 
-    pub(super) fn required(&self) -> &Required {
+    pub(super) fn required(&self) -> &RequiredDirectories {
         &self.inner.required
     }
 
-    pub(super) fn bucket(&self, name: &str) -> Result<Bucket, StoreError> {
+    pub(super) fn bucket(&self, name: &str) -> Result<S3Bucket, StoreError> {
         let mut buckets = self.inner.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        let (config, ambient) = (&self.inner.config.s3, &self.inner.ambient);
-        if let Some(bucket) = buckets.get(name).filter(|bucket| !bucket.is_outdated(config, ambient)) {
+        let (config, aws_env) = (&self.inner.config.s3, &self.inner.aws_env);
+        if let Some(bucket) = buckets.get(name).filter(|bucket| !bucket.is_outdated(config, aws_env)) {
             return Ok(bucket.clone());
         }
-        let bucket = s3::connect(name, config, ambient)?;
+        let bucket = s3::connect(name, config, aws_env)?;
         buckets.insert(name.to_owned(), bucket.clone());
         Ok(bucket)
     }
 }
 
-/// Gives a complete file its name, to last.
-pub(super) async fn put_in_place(filled: local::Temporary, path: PathBuf) -> Result<(), StoreError> {
-    // Here, for a thread that waits for the disk goes on when this is given up, and would replace what was written since, or
-    // bring back what was deleted.
-    filled.rename(&path)?;
-    blocking(move || local::sync_parent(&path)).await
+/// Renames a finished temporary file to `path` and syncs the directory.
+pub(super) async fn rename_and_sync(temp_file: local::TempFile, path: PathBuf) -> Result<(), StoreError> {
+    // Rename on this task: work on the blocking pool continues after cancellation, and could overwrite a newer file or
+    // resurrect a deleted one.
+    temp_file.rename(&path)?;
+    run_blocking(move || local::sync_parent(&path)).await
 }
 
-/// Runs what blocks where it may.
-pub(super) async fn blocking<T: Send + 'static>(
+/// Runs file system work on the blocking thread pool.
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     match spawn_blocking(work).await {
@@ -295,7 +312,7 @@ pub(super) async fn blocking<T: Send + 'static>(
         Err(error) => Err(StoreError::Unavailable {
             action: "work on",
             uri: "local files".to_owned(),
-            why: format!("the work was broken off ({error})"),
+            reason: format!("the work was broken off ({error})"),
         }),
     }
 }

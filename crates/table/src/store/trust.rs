@@ -1,5 +1,5 @@
-//! The authorities that a bucket's client trusts. It reads them once, and then they may not be installed yet, or there may be no
-//! descriptor to read them with.
+//! Loads TLS root certificates for an S3 client, and detects when to reload them: a root may have been installed later,
+//! or loading may have run out of file descriptors.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,33 +8,36 @@ use std::time::{Duration, Instant};
 use object_store::{Certificate, ClientOptions};
 use streamcast_sys::roots;
 
-use super::reason::is_of_unknown_issuer;
+use super::reason::is_unknown_issuer;
 
-/// They are read no more often: there are hundreds, and all streams fail together.
-const READ_EVERY: Duration = Duration::from_secs(1);
+/// Minimum time between reloads of the root certificates. There are hundreds, and all streams fail at the same time.
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the authorities of a client have been enough.
-pub(super) struct Trust {
-    read: Instant,
-    has_refused: AtomicBool,
+/// Tracks whether an S3 client's root certificates need reloading.
+pub(super) struct TrustRootState {
+    loaded_at: Instant,
+    saw_unknown_issuer: AtomicBool,
 }
 
-impl Trust {
-    /// Hands the authorities over: left to itself, the client cannot be made on a host that has none, not even for `http://`.
-    pub fn give(options: ClientOptions) -> (ClientOptions, Self) {
-        roots::choose_cryptography();
-        let authorities = roots::authorities().into_iter().filter_map(|der| Certificate::from_der(&der).ok());
-        let options = authorities.fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate);
-        (options, Self { read: Instant::now(), has_refused: AtomicBool::new(false) })
+impl TrustRootState {
+    /// Adds the system's root certificates to `options`. `object_store`'s own loading fails on a host without any, even
+    /// for `http://`.
+    pub(crate) fn load_into(options: ClientOptions) -> (ClientOptions, Self) {
+        roots::install_crypto_provider();
+        let certificates =
+            roots::system_root_certificates().into_iter().filter_map(|der| Certificate::from_der(&der).ok());
+        let options =
+            certificates.fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate);
+        (options, Self { loaded_at: Instant::now(), saw_unknown_issuer: AtomicBool::new(false) })
     }
 
-    /// A request has failed.
-    pub fn note(&self, error: &object_store::Error) {
-        self.has_refused.fetch_or(is_of_unknown_issuer(error), Relaxed);
+    /// Records whether a request failed because of an unknown certificate issuer.
+    pub(crate) fn record_error(&self, error: &object_store::Error) {
+        self.saw_unknown_issuer.fetch_or(is_unknown_issuer(error), Relaxed);
     }
 
-    /// Whether they are to be read again, for another client.
-    pub fn is_outdated(&self) -> bool {
-        self.has_refused.load(Relaxed) && self.read.elapsed() >= READ_EVERY
+    /// Whether the client should be rebuilt with freshly loaded root certificates.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.saw_unknown_issuer.load(Relaxed) && self.loaded_at.elapsed() >= MIN_RELOAD_INTERVAL
     }
 }

@@ -1,65 +1,68 @@
-//! Absolute URIs of objects. Paths and keys are written raw: `%` means itself, because readers open them undecoded.
+//! Parses and formats object URIs. Paths and keys are not percent-encoded, because Iceberg readers open them verbatim.
 
 use std::path::{Path, PathBuf};
 
-use streamcast_proto::stream::place::{bucket_and_key, check_bucket, check_key};
+use streamcast_proto::stream::place::{check_bucket_name, check_object_key, split_s3_uri};
 
 use super::error::StoreError;
 
-/// Where a URI points.
+/// A parsed object URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Place {
-    /// An absolute path.
+pub(super) enum ObjectLocation {
+    /// An absolute path on the local file system.
     Local(PathBuf),
-    /// A key in a bucket.
+    /// A key in an S3 bucket.
     S3 { bucket: String, key: String },
 }
 
-/// Reads `file:///absolute/path`, an absolute path, or `s3://bucket/key`. A trailing slash is dropped.
-pub(super) fn parse(uri: &str) -> Result<Place, StoreError> {
-    let refuse = |why| Err(StoreError::Uri { uri: uri.to_owned(), why });
+/// Parses `file:///absolute/path`, an absolute path, or `s3://bucket/key`. Trailing slashes are dropped.
+pub(super) fn parse(uri: &str) -> Result<ObjectLocation, StoreError> {
+    let invalid = |reason| Err(StoreError::InvalidUri { uri: uri.to_owned(), reason });
     if uri.contains('\0') {
-        return refuse("it has a zero byte in it");
+        return invalid("it has a zero byte in it");
     }
-    if let Some((bucket, key)) = bucket_and_key(uri) {
+    if let Some((bucket, key)) = split_s3_uri(uri) {
         let key = key.trim_end_matches('/');
-        return match check_bucket(bucket).and_then(|()| check_key(key)) {
-            Ok(()) => Ok(Place::S3 { bucket: bucket.to_owned(), key: key.to_owned() }),
-            Err(why) => refuse(why),
+        return match check_bucket_name(bucket).and_then(|()| check_object_key(key)) {
+            Ok(()) => Ok(ObjectLocation::S3 { bucket: bucket.to_owned(), key: key.to_owned() }),
+            Err(reason) => invalid(reason),
         };
     }
     let path = match uri.strip_prefix("file://") {
         Some(path) => path,
         None if uri.starts_with('/') => uri,
-        None => return refuse("it starts with neither file:// nor s3://"),
+        None => return invalid("it starts with neither file:// nor s3://"),
     };
     if !path.starts_with('/') {
-        return refuse("after file:// comes an absolute path, and so a third slash");
+        return invalid("after file:// comes an absolute path, and so a third slash");
     }
     if path.split('/').any(|part| part == "..") {
-        return refuse("the path goes up (`..`)");
+        return invalid("the path goes up (`..`)");
     }
     let trimmed = path.trim_end_matches('/');
-    Ok(Place::Local(PathBuf::from(if trimmed.is_empty() { "/" } else { trimmed })))
+    Ok(ObjectLocation::Local(PathBuf::from(if trimmed.is_empty() { "/" } else { trimmed })))
 }
 
-/// The URI of a local path, raw; what is not UTF-8 in it is replaced.
+/// Returns the `file://` URI of a path, without percent-encoding. Invalid UTF-8 is replaced.
 #[must_use]
 pub fn local_uri(path: &Path) -> String {
     format!("file://{}", path.display())
 }
 
-/// The same for a path that a table is to name.
-pub(super) fn of_path(path: &Path) -> Result<String, StoreError> {
+/// Returns the `file://` URI of a path for use in table metadata. Fails if the path is not UTF-8.
+pub(super) fn from_path(path: &Path) -> Result<String, StoreError> {
     let uri = local_uri(path);
     match path.to_str() {
         Some(_) => Ok(uri),
-        None => Err(StoreError::Uri { uri, why: "the path is not UTF-8, and readers of a table could not open it" }),
+        None => Err(StoreError::InvalidUri {
+            uri,
+            reason: "the path is not UTF-8, and readers of a table could not open it",
+        }),
     }
 }
 
-/// The URI of a key.
-pub(super) fn of_key(bucket: &str, key: &str) -> String {
+/// Returns the `s3://` URI of a key.
+pub(super) fn from_key(bucket: &str, key: &str) -> String {
     format!("s3://{bucket}/{key}")
 }
 
@@ -68,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uris_are_raw() {
-        let local = |path: &str| Place::Local(PathBuf::from(path));
-        let s3 = |bucket: &str, key: &str| Place::S3 { bucket: bucket.to_owned(), key: key.to_owned() };
-        for (uri, place) in [
+    fn uris_are_not_percent_decoded() {
+        let local = |path: &str| ObjectLocation::Local(PathBuf::from(path));
+        let s3 = |bucket: &str, key: &str| ObjectLocation::S3 { bucket: bucket.to_owned(), key: key.to_owned() };
+        for (uri, location) in [
             ("file:///srv/a b/é%20", local("/srv/a b/é%20")),
             ("/srv/x", local("/srv/x")),
             ("file:///srv/x/", local("/srv/x")),
@@ -81,12 +84,12 @@ mod tests {
             ("s3://b", s3("b", "")),
             ("s3://b/a%20b é", s3("b", "a%20b é")),
         ] {
-            assert_eq!(parse(uri).expect(uri), place, "{uri}");
+            assert_eq!(parse(uri).expect(uri), location, "{uri}");
         }
     }
 
     #[test]
-    fn other_uris_are_refused() {
+    fn invalid_uris_are_rejected() {
         for uri in [
             "",
             "x",
@@ -104,7 +107,7 @@ mod tests {
             "https://b/x",
             "file:///a\0b",
         ] {
-            assert!(matches!(parse(uri), Err(StoreError::Uri { .. })), "{uri}");
+            assert!(matches!(parse(uri), Err(StoreError::InvalidUri { .. })), "{uri}");
         }
     }
 }

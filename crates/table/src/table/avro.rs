@@ -1,7 +1,8 @@
-//! A look at an Avro file before the library has it.
+//! Validates an Avro file before the apache-avro crate decodes it.
 //!
-//! That follows types which contain themselves, makes room for any count and unpacks any block. A stack that overflows and memory that
-//! is refused are no panics: they end the process. So the file is gone through once here, and nothing is kept of it.
+//! The decoder follows recursive types, preallocates for any declared count and decompresses blocks of any size. Stack
+//! overflow and allocation failure are not catchable panics: they abort the process. So this pass bounds depth and
+//! memory first.
 
 use std::fmt::Display;
 
@@ -9,42 +10,44 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use streamcast_proto::schema::json;
 
-use super::codecs::unpack;
+use super::codecs::decompress;
 
-/// The schema of a manifest has some 4 KiB and five levels.
+/// Size limit of the Avro schema. An Iceberg manifest's schema is about 4 KiB and five levels deep.
 const MAX_SCHEMA_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 16;
 
-/// What the values of a file may take in memory, and how much more for each of its bytes. No manifest that is not packed needs that.
-const ROOM_BYTES: usize = 512 << 20;
-const ROOM_PER_BYTE: usize = 256;
+/// Memory budget for a file's decoded values: this base plus an allowance per file byte. No uncompressed manifest
+/// exceeds it.
+const BASE_BUDGET_BYTES: usize = 512 << 20;
+const BUDGET_PER_FILE_BYTE: usize = 256;
 
-/// What the library takes for a value, besides its bytes and the name of its field.
-const VALUE_BYTES: usize = 64;
+/// Approximate decoder memory per value, excluding its payload and field name.
+const VALUE_OVERHEAD_BYTES: usize = 64;
 
 const MAGIC: &[u8] = b"Obj\x01";
 const MARKER_BYTES: usize = 16;
 
-const CUT: &str = "it has less than it announces";
-const STRANGE: &str = "its schema is not like that of a manifest";
+const TRUNCATED: &str = "it has less than it announces";
+const UNEXPECTED_SCHEMA: &str = "its schema is not like that of a manifest";
 
-type Checked<T = ()> = Result<T, &'static str>;
+type CheckResult<T = ()> = Result<T, &'static str>;
 
-/// Has the library `parse` a file, if it can be given it.
+/// Validates `file`, then decodes it with `parse`.
 pub(super) fn read<T, E: Display>(file: &[u8], parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, String> {
     check(file).map_err(str::to_owned)?;
     parse(file).map_err(|error| error.to_string())
 }
 
-fn check(file: &[u8]) -> Checked {
-    let mut room = file.len().saturating_mul(ROOM_PER_BYTE).saturating_add(ROOM_BYTES);
-    let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is no Avro file")?);
+fn check(file: &[u8]) -> CheckResult {
+    let mut budget = file.len().saturating_mul(BUDGET_PER_FILE_BYTE).saturating_add(BASE_BUDGET_BYTES);
+    let mut input = AvroCursor(file.strip_prefix(MAGIC).ok_or("it is no Avro file")?);
     let (mut schema, mut codec) = ("".as_bytes(), "null".as_bytes());
-    input.items(|input| {
+    input.for_each_item(|input| {
         match (input.bytes()?, input.bytes()?) {
             (b"avro.schema", value) => schema = value,
             (b"avro.codec", value) => codec = value,
-            // For the key that gets around the limit of depth.
+            // Pre-parse the embedded JSON with our parser, which rejects the serde_json raw-value key that bypasses the
+            // recursion limit.
             (b"schema" | b"partition-spec", value) if json::deserialize::<IgnoredAny>(value).is_err() => {
                 return Err("what it says of its table cannot be read");
             }
@@ -53,59 +56,61 @@ fn check(file: &[u8]) -> Checked {
         Ok(())
     })?;
     if schema.len() > MAX_SCHEMA_BYTES {
-        return Err(STRANGE);
+        return Err(UNEXPECTED_SCHEMA);
     }
-    let shape = Shape::of(&json::deserialize::<Value>(schema).map_err(|_| STRANGE)?, 0).ok_or(STRANGE)?;
+    let encoding = AvroEncoding::from_schema(&json::deserialize::<Value>(schema).map_err(|_| UNEXPECTED_SCHEMA)?, 0)
+        .ok_or(UNEXPECTED_SCHEMA)?;
     input.take(MARKER_BYTES)?;
     while !input.0.is_empty() {
         let count = input.length()?;
-        let block = unpack(codec, input.bytes()?)?;
+        let block = decompress(codec, input.bytes()?)?;
         input.take(MARKER_BYTES)?;
-        spend(&mut room, block.len())?;
-        let mut values = Input(&block);
-        (0..count).try_for_each(|_| shape.pass(&mut values, &mut room))?;
+        charge(&mut budget, block.len())?;
+        let mut values = AvroCursor(&block);
+        (0..count).try_for_each(|_| encoding.skip_value(&mut values, &mut budget))?;
     }
     Ok(())
 }
 
-fn spend(room: &mut usize, bytes: usize) -> Checked {
-    *room = room.checked_sub(bytes).ok_or("it would take too much memory")?;
+fn charge(budget: &mut usize, bytes: usize) -> CheckResult {
+    *budget = budget.checked_sub(bytes).ok_or("it would take too much memory")?;
     Ok(())
 }
 
-/// How the values of a type lie in a block.
-enum Shape {
-    Width(usize),
-    Number,
+/// The binary encoding of an Avro type, in enough detail to skip its values.
+enum AvroEncoding {
+    Fixed(usize),
+    Varint,
     Bytes,
-    Array(Box<Shape>),
-    Union(Vec<Shape>),
-    /// Each field with the length of its name.
-    Record(Vec<(usize, Shape)>),
+    Array(Box<AvroEncoding>),
+    Union(Vec<AvroEncoding>),
+    /// A record's fields as (name length, encoding).
+    Record(Vec<(usize, AvroEncoding)>),
 }
 
-impl Shape {
-    /// `None` for what no table of a stream needs: above all a type that is given by its name.
-    fn of(schema: &Value, depth: usize) -> Option<Self> {
-        let inner = |schema: &Value| if depth < MAX_DEPTH { Self::of(schema, depth + 1) } else { None };
+impl AvroEncoding {
+    /// Parses an Avro schema. Returns `None` for features that manifests do not use, notably references to named types.
+    fn from_schema(schema: &Value, depth: usize) -> Option<Self> {
+        let inner = |schema: &Value| if depth < MAX_DEPTH { Self::from_schema(schema, depth + 1) } else { None };
         let kind = match schema {
             Value::String(name) => return Self::primitive(name),
             Value::Array(variants) => return variants.iter().map(inner).collect::<Option<_>>().map(Self::Union),
             _ if changes_width(schema) => return None,
             _ => schema.get("type")?,
         };
-        // Beside other logical types the library takes even `array` for a name. For each alias it copies the type.
+        // With other logical types the decoder resolves even `array` as a type name, and it clones a type for each
+        // alias.
         let is_plain = schema.get("logicalType").is_none_or(|it| it == "map") && schema.get("aliases").is_none();
         match kind.as_str().filter(|_| is_plain) {
             Some("array") => Some(Self::Array(Box::new(inner(schema.get("items")?)?))),
-            Some("fixed") => usize::try_from(schema.get("size")?.as_u64()?).ok().map(Self::Width),
+            Some("fixed") => usize::try_from(schema.get("size")?.as_u64()?).ok().map(Self::Fixed),
             Some("map") => {
                 let entry = vec![(0, Self::Bytes), (0, inner(schema.get("values")?)?)];
                 Some(Self::Array(Box::new(Self::Record(entry))))
             }
             Some("record") => {
                 let field = |field: &Value| match field.get("default") {
-                    // The library fills each part of a default with the defaults of its own fields: they multiply.
+                    // Reject compound defaults: the decoder expands nested defaults, which grows exponentially.
                     Some(Value::Array(parts)) if !parts.is_empty() => None,
                     Some(Value::Object(parts)) if !parts.is_empty() => None,
                     _ if changes_width(field) => None,
@@ -119,75 +124,75 @@ impl Shape {
 
     fn primitive(name: &str) -> Option<Self> {
         match name {
-            "null" => Some(Self::Width(0)),
-            "boolean" => Some(Self::Width(1)),
-            "float" => Some(Self::Width(4)),
-            "double" => Some(Self::Width(8)),
-            "int" | "long" => Some(Self::Number),
+            "null" => Some(Self::Fixed(0)),
+            "boolean" => Some(Self::Fixed(1)),
+            "float" => Some(Self::Fixed(4)),
+            "double" => Some(Self::Fixed(8)),
+            "int" | "long" => Some(Self::Varint),
             "bytes" | "string" => Some(Self::Bytes),
             _ => None,
         }
     }
 
-    /// Goes over one value, and takes from `room` what the library will need for it.
-    fn pass(&self, input: &mut Input<'_>, room: &mut usize) -> Checked {
-        spend(room, VALUE_BYTES)?;
+    /// Skips one value and charges the decoder's memory for it to `budget`.
+    fn skip_value(&self, input: &mut AvroCursor<'_>, budget: &mut usize) -> CheckResult {
+        charge(budget, VALUE_OVERHEAD_BYTES)?;
         match self {
-            Self::Width(bytes) => input.take(*bytes).map(drop),
-            Self::Number => input.number().map(drop),
+            Self::Fixed(bytes) => input.take(*bytes).map(drop),
+            Self::Varint => input.varint().map(drop),
             Self::Bytes => input.bytes().map(drop),
-            Self::Array(item) => input.items(|input| item.pass(input, room)),
+            Self::Array(item) => input.for_each_item(|input| item.skip_value(input, budget)),
             Self::Union(variants) => {
-                variants.get(input.length()?).ok_or("a value is of none of its types")?.pass(input, room)
+                variants.get(input.length()?).ok_or("a value is of none of its types")?.skip_value(input, budget)
             }
             Self::Record(fields) => fields.iter().try_for_each(|(name_bytes, field)| {
-                spend(room, *name_bytes)?;
-                field.pass(input, room)
+                charge(budget, *name_bytes)?;
+                field.skip_value(input, budget)
             }),
         }
     }
 }
 
-/// Under these logical types, be they of a field or around a type, the library takes other bytes than a `fixed` has.
+/// Whether the logical type makes the decoder read a different number of bytes than the underlying `fixed` declares.
 fn changes_width(schema: &Value) -> bool {
     schema.get("logicalType").is_some_and(|it| it == "uuid" || it == "duration")
 }
 
-/// What is left to read.
-struct Input<'a>(&'a [u8]);
+/// The unread bytes of an Avro file or block.
+struct AvroCursor<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
-    fn take(&mut self, count: usize) -> Checked<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(CUT)?;
+impl<'a> AvroCursor<'a> {
+    fn take(&mut self, count: usize) -> CheckResult<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn number(&mut self) -> Checked<i64> {
-        let last = self.0.iter().take(10).position(|byte| *byte < 0x80).ok_or(CUT)?;
+    fn varint(&mut self) -> CheckResult<i64> {
+        let last = self.0.iter().take(10).position(|byte| *byte < 0x80).ok_or(TRUNCATED)?;
         let zigzag = self.take(last + 1)?.iter().rfold(0_u64, |high, byte| (high << 7) | u64::from(byte & 0x7f));
         Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
 
-    fn length(&mut self) -> Checked<usize> {
-        usize::try_from(self.number()?).map_err(|_| "it has a length below zero")
+    fn length(&mut self) -> CheckResult<usize> {
+        usize::try_from(self.varint()?).map_err(|_| "it has a length below zero")
     }
 
-    fn bytes(&mut self) -> Checked<&'a [u8]> {
+    fn bytes(&mut self) -> CheckResult<&'a [u8]> {
         let length = self.length()?;
         self.take(length)
     }
 
-    /// Has `item` read each item of an array or a map.
-    fn items(&mut self, mut item: impl FnMut(&mut Self) -> Checked) -> Checked {
+    /// Calls `item` to consume each item of an Avro array or map.
+    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> CheckResult) -> CheckResult {
         loop {
-            let count = self.number()?;
+            let count = self.varint()?;
             if count == 0 {
                 return Ok(());
             }
-            // The size of these items follows.
+            // A negative count is followed by the block's size in bytes.
             if count < 0 {
-                self.number()?;
+                self.varint()?;
             }
             (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
         }

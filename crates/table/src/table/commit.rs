@@ -1,137 +1,136 @@
-//! What all changes of a table have in common.
+//! The commit path shared by all table changes: locking, fencing, snapshots and metadata versions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use iceberg::spec::{MAIN_BRANCH, ManifestFile, Operation, Snapshot, Summary, TableMetadata, TableMetadataBuilder};
 use serde_json::json;
-use streamcast_sys::steps::step;
+use streamcast_sys::steps::failpoint;
 use uuid::Uuid;
 
-use super::document::Document;
+use super::document::TableMetadataJson;
 use super::error::TableError;
-use super::index::{Index, Live};
-use super::live::Table;
-use super::properties::{Changes, ISSUED_THROUGH, OWNER, WRITER_EPOCH};
-use super::spec::{KEEP_VERSIONS, RECENT};
+use super::index::{LiveFile, SnapshotFileIndex};
+use super::live::IcebergTable;
+use super::properties::{ISSUED_THROUGH, OWNER, PropertyChanges, WRITER_EPOCH};
+use super::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
 use super::{manifests, names, version};
-use crate::owner::Owner;
-use crate::store::{Lock, StoreError};
+use crate::owner::StreamOwner;
+use crate::store::{StoreError, StoreLock};
 
-/// How often a change starts over because another writer was first.
+/// Maximum commit attempts when concurrent writers keep winning.
 pub(super) const MAX_ATTEMPTS: usize = 5;
 
-/// The offsets that a snapshot added or replaced, as `start-end`.
-pub(super) const OFFSETS: &str = "streamcast.offsets";
-/// The epoch of the server that made a snapshot.
-const EPOCH: &str = "streamcast.writer-epoch";
+/// Snapshot summary key for the offset range that the snapshot added or replaced, as `start-end`.
+pub(super) const OFFSETS_SUMMARY_KEY: &str = "streamcast.offsets";
+/// Snapshot summary key for the writer epoch of the broker that made the snapshot.
+const EPOCH_SUMMARY_KEY: &str = "streamcast.writer-epoch";
 
-/// What goes with a change of a table.
+/// Fencing tokens and table properties that accompany a commit.
 #[derive(Debug, Clone, Default)]
-pub struct Commit {
-    /// The last offset that the log has given out (`litelink.issued_through`). What the table records never falls.
+pub struct CommitOptions {
+    /// Highest offset that the log has issued (`litelink.issued_through`). The recorded value never decreases.
     pub issued_through: Option<i64>,
-    /// Grows with every server that takes the log over. A table that records a higher one refuses the change.
+    /// Epoch of the committing broker. The commit is rejected if the table records a higher epoch.
     pub writer_epoch: Option<u64>,
-    /// Who makes the change, if the stream was restored. A table of another owner refuses it.
-    pub owner: Option<Owner>,
-    /// Further properties to set in the same step.
+    /// Fencing token of a restored stream. The commit is rejected if the table has a different owner.
+    pub owner: Option<StreamOwner>,
+    /// Additional table properties to set in the same commit.
     pub properties: BTreeMap<String, String>,
-    /// The time of the change in milliseconds since 1970; without it, now. Snapshots never go back in time.
+    /// Commit time in Unix milliseconds; defaults to now. Adjusted so that snapshot times never decrease.
     pub now_ms: Option<i64>,
 }
 
-/// What a change came to.
+/// The result of a table commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
-    /// The number of the version that has it.
+pub struct TableCommitResult {
+    /// Number of the metadata version that contains the change.
     pub version: u64,
-    /// The snapshot that was made; `None` if nothing was to be done.
+    /// Id of the new snapshot; `None` if no files changed.
     pub snapshot_id: Option<i64>,
-    /// Files added.
+    /// Number of data files added.
     pub added: usize,
-    /// Files removed.
+    /// Number of data files removed.
     pub removed: usize,
-    /// The table's first offset and the offset after its last.
+    /// The table's offset range `[start, end)` after the commit; `None` if it has no files.
     pub extent: Option<(i64, i64)>,
 }
 
-/// A snapshot in the making. Its names are new with every attempt.
-pub(super) struct Draft {
+/// Ids and file names for the snapshot of one commit attempt. Each retry uses a new draft.
+pub(super) struct SnapshotDraft {
     pub snapshot_id: i64,
     parent_id: Option<i64>,
     sequence_number: i64,
     attempt: Uuid,
     timestamp_ms: i64,
-    manifests: usize,
+    manifest_count: usize,
 }
 
-/// What a draft becomes.
-pub(super) struct Change {
+/// The manifests and file changes that make up a new snapshot.
+pub(super) struct SnapshotChange {
     pub operation: Operation,
     pub manifests: Vec<ManifestFile>,
-    pub added: Vec<Live>,
-    pub removed: Vec<Live>,
-    /// The live files afterwards.
-    pub files: Vec<Live>,
-    /// The offsets it is about.
+    pub added: Vec<LiveFile>,
+    pub removed: Vec<LiveFile>,
+    /// All live data files after the change.
+    pub files: Vec<LiveFile>,
+    /// The affected offset range `[start, end)`.
     pub range: (i64, i64),
 }
 
-impl Draft {
-    pub(super) fn new(metadata: &TableMetadata, commit: &Commit) -> Self {
+impl SnapshotDraft {
+    pub(super) fn new(metadata: &TableMetadata, commit: &CommitOptions) -> Self {
         let attempt = Uuid::new_v4();
         let (high, low) = Uuid::new_v4().as_u64_pair();
         Self {
-            // Positive, and random enough never to come twice in a table.
+            // A positive 63-bit random id; collisions within a table are negligible.
             snapshot_id: i64::try_from((high ^ low) >> 1).unwrap_or(1).max(1),
             parent_id: metadata.current_snapshot_id(),
             sequence_number: metadata.next_sequence_number(),
             attempt,
-            timestamp_ms: time_after(metadata.last_updated_ms(), commit.now_ms.unwrap_or_else(now_ms)),
-            manifests: 0,
+            timestamp_ms: monotonic_time_ms(metadata.last_updated_ms(), commit.now_ms.unwrap_or_else(now_ms)),
+            manifest_count: 0,
         }
     }
 
     pub(super) fn manifest_uri(&mut self, location: &str) -> String {
-        let uri = names::manifest(location, self.attempt, self.manifests);
-        self.manifests += 1;
+        let uri = names::manifest(location, self.attempt, self.manifest_count);
+        self.manifest_count += 1;
         uri
     }
 }
 
-/// Whether this program has made a snapshot.
-pub(super) fn is_ours(snapshot: &Snapshot) -> bool {
-    snapshot.summary().additional_properties.contains_key(OFFSETS)
+/// Whether streamcast-uring created the snapshot, judged by its summary keys.
+pub(super) fn is_our_snapshot(snapshot: &Snapshot) -> bool {
+    snapshot.summary().additional_properties.contains_key(OFFSETS_SUMMARY_KEY)
 }
 
-/// Milliseconds since 1970, by the clock of this machine.
+/// Returns the system time in Unix milliseconds.
 pub(super) fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
     i64::try_from(since).unwrap_or(i64::MAX)
 }
 
-/// The time of a change after one at `before_ms`. Where the clock was set back times are no longer its own, but still tell
-/// what was first.
-pub(super) fn time_after(before_ms: i64, now_ms: i64) -> i64 {
+/// Returns `now_ms`, or `before_ms + 1` if the clock went backwards, so that commit times stay ordered.
+pub(super) fn monotonic_time_ms(before_ms: i64, now_ms: i64) -> i64 {
     if now_ms < before_ms { before_ms.saturating_add(1) } else { now_ms }
 }
 
-impl Table {
-    /// Keeps other processes of this machine from changing the table meanwhile.
-    pub(super) async fn lock(&self) -> Result<Lock, TableError> {
+impl IcebergTable {
+    /// Locks the table against other processes on this machine. Does nothing for a table in a bucket.
+    pub(super) async fn lock(&self) -> Result<StoreLock, TableError> {
         match self.store.lock(&format!("{}/.lock", names::metadata_directory(&self.location))).await {
-            Err(StoreError::NotFound { .. }) => Err(TableError::Missing { location: self.location.clone() }),
+            Err(StoreError::NotFound { .. }) => Err(TableError::NotFound { location: self.location.clone() }),
             lock => Ok(lock?),
         }
     }
 
     pub(super) fn contended(&self) -> TableError {
-        TableError::Contended { location: self.location.clone(), times: MAX_ATTEMPTS }
+        TableError::Contended { location: self.location.clone(), attempts: MAX_ATTEMPTS }
     }
 
-    /// Whether the one who makes `commit` may change the table.
-    pub(super) fn check_writer(&self, commit: &Commit) -> Result<(), TableError> {
+    /// Fencing check: fails if the table has a different owner or a higher writer epoch than `commit`.
+    pub(super) fn check_writer(&self, commit: &CommitOptions) -> Result<(), TableError> {
         self.check_owner(commit.owner.as_ref())?;
         match (self.writer_epoch(), commit.writer_epoch) {
             (Some(found), Some(ours)) if found > ours => {
@@ -141,85 +140,86 @@ impl Table {
         }
     }
 
-    /// The properties that `commit` asks for and the table does not have.
-    pub(super) fn wanted_properties(&self, commit: &Commit) -> Changes {
-        let mut wanted = commit.properties.clone();
+    /// Returns the properties in `commit` that differ from the table's current values.
+    pub(super) fn changed_properties(&self, commit: &CommitOptions) -> PropertyChanges {
+        let mut changes = commit.properties.clone();
         if let Some(through) = commit.issued_through {
             let through = self.issued_through().map_or(through, |recorded| recorded.max(through));
-            wanted.insert(ISSUED_THROUGH.to_owned(), through.to_string());
+            changes.insert(ISSUED_THROUGH.to_owned(), through.to_string());
         }
         if let Some(epoch) = commit.writer_epoch {
-            wanted.insert(WRITER_EPOCH.to_owned(), epoch.to_string());
+            changes.insert(WRITER_EPOCH.to_owned(), epoch.to_string());
         }
         if let Some(owner) = &commit.owner {
-            wanted.insert(OWNER.to_owned(), json!(owner).to_string());
+            changes.insert(OWNER.to_owned(), json!(owner).to_string());
         }
-        wanted.retain(|key, value| self.properties().get(key) != Some(value));
-        wanted.into_iter().map(|(key, value)| (key, Some(value))).collect()
+        changes.retain(|key, value| self.properties().get(key) != Some(value));
+        changes.into_iter().map(|(key, value)| (key, Some(value))).collect()
     }
 
-    /// Writes a version with other properties; `false` if another writer was first.
-    pub(super) async fn install_properties(
+    /// Commits a metadata version that only changes properties. Returns `false` if a concurrent writer committed first.
+    pub(super) async fn commit_properties(
         &mut self,
-        changes: &Changes,
+        changes: &PropertyChanges,
         at_ms: Option<i64>,
     ) -> Result<bool, TableError> {
-        let mut document = Document::of(self.metadata_uri(), self.metadata())?;
-        document.follow(at_ms.unwrap_or_else(now_ms));
-        document.set_properties(changes);
-        let metadata = document.into_metadata()?;
+        let mut json = TableMetadataJson::from_metadata(self.metadata_uri(), self.metadata())?;
+        json.advance_version(at_ms.unwrap_or_else(now_ms));
+        json.set_properties(changes);
+        let metadata = json.into_metadata()?;
         let index = self.index.clone();
-        self.install(metadata, index).await
+        self.commit_version(metadata, index).await
     }
 
-    /// Writes the list and the version of a snapshot; `None` if another writer was first.
-    pub(super) async fn install_snapshot(
+    /// Writes a snapshot's manifest list and commits it. Returns `None` if a concurrent writer committed first.
+    pub(super) async fn commit_snapshot(
         &mut self,
-        draft: Draft,
-        change: Change,
-        commit: &Commit,
-    ) -> Result<Option<Committed>, TableError> {
-        // What was removed by an earlier snapshot needs no manifest any more.
+        draft: SnapshotDraft,
+        change: SnapshotChange,
+        commit: &CommitOptions,
+    ) -> Result<Option<TableCommitResult>, TableError> {
+        // Drop manifests that only record the deletions of earlier snapshots.
         let listed: Vec<_> = change
             .manifests
             .into_iter()
-            .filter(|it| manifests::live_files(it) > 0 || it.added_snapshot_id == draft.snapshot_id)
+            .filter(|it| manifests::live_file_count(it) > 0 || it.added_snapshot_id == draft.snapshot_id)
             .collect();
         let list = names::manifest_list(&self.location, draft.snapshot_id, draft.attempt);
         let numbers = (draft.snapshot_id, draft.parent_id, draft.sequence_number);
         manifests::write_list(&self.store, self.metadata(), numbers, &list, &listed).await?;
-        step("the table's manifests are written");
-        // Read back what a reader will find, with the numbers that the list gave to the new manifests.
+        failpoint("the table's manifests are written");
+        // Read the list back to get the sequence numbers assigned to the new manifests.
         let listed = manifests::read_new_list(&self.store, &self.location, &list).await?;
-        let index = Index { files: change.files, manifests: listed };
-        let mut summary = summary(&change.added, &change.removed, &index);
-        summary.insert(OFFSETS.to_owned(), format!("{}-{}", change.range.0, change.range.1));
-        summary.extend(commit.writer_epoch.map(|epoch| (EPOCH.to_owned(), epoch.to_string())));
+        let index = SnapshotFileIndex { files: change.files, manifests: listed };
+        let mut snapshot_summary = snapshot_summary(&change.added, &change.removed, &index);
+        snapshot_summary.insert(OFFSETS_SUMMARY_KEY.to_owned(), format!("{}-{}", change.range.0, change.range.1));
+        snapshot_summary.extend(commit.writer_epoch.map(|epoch| (EPOCH_SUMMARY_KEY.to_owned(), epoch.to_string())));
         let snapshot = Snapshot::builder()
             .with_snapshot_id(draft.snapshot_id)
             .with_parent_snapshot_id(draft.parent_id)
             .with_sequence_number(draft.sequence_number)
             .with_timestamp_ms(draft.timestamp_ms)
             .with_manifest_list(list)
-            .with_summary(Summary { operation: change.operation, additional_properties: summary })
+            .with_summary(Summary { operation: change.operation, additional_properties: snapshot_summary })
             .with_schema_id(self.metadata().current_schema_id())
             .build();
         let mut properties: HashMap<_, _> =
-            self.wanted_properties(commit).into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-        properties.extend(KEEP_VERSIONS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
-        let beyond_recent = self.beyond_recent()?;
+            self.changed_properties(commit).into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        properties
+            .extend(METADATA_RETENTION_PROPERTIES.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+        let dropped = self.snapshots_to_drop()?;
         let builder = self.metadata().clone().into_builder(Some(self.metadata_uri()));
         let built = builder
-            .remove_snapshots(&beyond_recent)
+            .remove_snapshots(&dropped)
             .set_properties(properties)
             .and_then(|builder| builder.set_branch_snapshot(snapshot, MAIN_BRANCH))
             .and_then(TableMetadataBuilder::build);
-        let metadata = built.map_err(self.format("add a snapshot"))?.metadata;
+        let metadata = built.map_err(self.iceberg_error("add a snapshot"))?.metadata;
         let extent = index.extent();
-        if !self.install(metadata, Some(index)).await? {
+        if !self.commit_version(metadata, Some(index)).await? {
             return Ok(None);
         }
-        Ok(Some(Committed {
+        Ok(Some(TableCommitResult {
             version: self.version_number(),
             snapshot_id: Some(draft.snapshot_id),
             added: change.added.len(),
@@ -228,51 +228,56 @@ impl Table {
         }))
     }
 
-    /// Writes the next version and then the hint; `false` if another writer was first. When the hint fails the change is
-    /// made all the same, and the error says that readers may not see it yet; the next change or [`Table::repair`]
-    /// writes the hint.
-    pub(super) async fn install(&mut self, metadata: TableMetadata, index: Option<Index>) -> Result<bool, TableError> {
-        let installed = version::install(&self.store, &self.location, &self.version.stem, metadata).await?;
+    /// Writes the next metadata version, then the version hint. Returns `false` if a concurrent writer committed first.
+    ///
+    /// If only the hint write fails, the commit stands but readers may not see it until the next commit or
+    /// [`IcebergTable::repair`].
+    pub(super) async fn commit_version(
+        &mut self,
+        metadata: TableMetadata,
+        index: Option<SnapshotFileIndex>,
+    ) -> Result<bool, TableError> {
+        let installed = version::try_commit(&self.store, &self.location, &self.version.stem, metadata).await?;
         let Some(version) = installed else { return Ok(false) };
         self.version = version;
         self.index = index;
-        self.hint_is_behind = true;
-        step("the table's version is written");
+        self.hint_is_stale = true;
+        failpoint("the table's version is written");
         version::write_hint(&self.store, &self.location, &self.version.stem).await?;
-        self.hint_is_behind = false;
-        step("the table's hint is written");
+        self.hint_is_stale = false;
+        failpoint("the table's hint is written");
         Ok(true)
     }
 
-    /// The snapshots that a version with another one names no longer: those before it do. A table with branches or tags
-    /// keeps its snapshots.
-    fn beyond_recent(&self) -> Result<Vec<i64>, TableError> {
+    /// Returns the oldest snapshots that the next metadata version omits to stay bounded; earlier versions still list
+    /// them. Empty if the table has branches or tags.
+    fn snapshots_to_drop(&self) -> Result<Vec<i64>, TableError> {
         let ordered = self.ordered_snapshots();
-        let beyond = ordered.len().saturating_sub(RECENT - 1);
-        if beyond == 0 || Document::of(self.metadata_uri(), self.metadata())?.has_branches() {
+        let excess = ordered.len().saturating_sub(MAX_RECENT_ENTRIES - 1);
+        if excess == 0 || TableMetadataJson::from_metadata(self.metadata_uri(), self.metadata())?.has_branches() {
             return Ok(Vec::new());
         }
         let current = self.metadata().current_snapshot_id();
-        Ok(ordered[..beyond].iter().map(|it| it.snapshot_id()).filter(|id| Some(*id) != current).collect())
+        Ok(ordered[..excess].iter().map(|it| it.snapshot_id()).filter(|id| Some(*id) != current).collect())
     }
 
-    /// What there is when nothing was to be done.
-    pub(super) async fn unchanged(&mut self) -> Result<Committed, TableError> {
+    /// Returns the commit result for a call that changed no files.
+    pub(super) async fn no_op_result(&mut self) -> Result<TableCommitResult, TableError> {
         let extent = self.extent().await?;
-        Ok(Committed { version: self.version_number(), snapshot_id: None, added: 0, removed: 0, extent })
+        Ok(TableCommitResult { version: self.version_number(), snapshot_id: None, added: 0, removed: 0, extent })
     }
 
-    pub(super) fn format(&self, action: &'static str) -> impl FnOnce(iceberg::Error) -> TableError + use<> {
-        TableError::format(action, &self.location)
+    pub(super) fn iceberg_error(&self, action: &'static str) -> impl FnOnce(iceberg::Error) -> TableError + use<> {
+        TableError::iceberg(action, &self.location)
     }
 }
 
-/// The counts that Iceberg has in a snapshot's summary.
-fn summary(added: &[Live], removed: &[Live], after: &Index) -> HashMap<String, String> {
-    let rows = |files: &[Live]| files.iter().map(|file| file.rows).sum::<u64>();
-    let bytes = |files: &[Live]| files.iter().map(|file| file.size_bytes).sum::<u64>();
-    let mut summary = HashMap::new();
-    let mut put = |key: &str, value: u64| summary.insert(key.to_owned(), value.to_string());
+/// Builds Iceberg's standard snapshot summary counters.
+fn snapshot_summary(added: &[LiveFile], removed: &[LiveFile], after: &SnapshotFileIndex) -> HashMap<String, String> {
+    let rows = |files: &[LiveFile]| files.iter().map(|file| file.rows).sum::<u64>();
+    let bytes = |files: &[LiveFile]| files.iter().map(|file| file.size_bytes).sum::<u64>();
+    let mut snapshot_summary = HashMap::new();
+    let mut put = |key: &str, value: u64| snapshot_summary.insert(key.to_owned(), value.to_string());
     if !added.is_empty() {
         put("added-data-files", added.len() as u64);
         put("added-records", rows(added));
@@ -289,5 +294,5 @@ fn summary(added: &[Live], removed: &[Live], after: &Index) -> HashMap<String, S
     put("total-delete-files", 0);
     put("total-position-deletes", 0);
     put("total-equality-deletes", 0);
-    summary
+    snapshot_summary
 }

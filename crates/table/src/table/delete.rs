@@ -1,113 +1,128 @@
-//! Deleting the table of a log that is dropped.
+//! Deletes the Iceberg table of a dropped log.
 
-use streamcast_proto::stream::place::is_in_bucket;
-use streamcast_sys::steps::step;
+use streamcast_proto::stream::place::is_s3_uri;
+use streamcast_sys::steps::failpoint;
 
 use super::error::TableError;
-use super::live::Table;
+use super::live::IcebergTable;
 use super::properties::RETIRED;
 use super::{names, version};
-use crate::store::{Object, Store};
+use crate::store::{ObjectInfo, ObjectStoreClient};
 
-/// Files deleted at a time.
+/// Number of files per bulk delete.
 const BATCH_FILES: usize = 1000;
 
-/// What else belongs to a table. The Python package keeps a replica of its buffer there, which has rows, and a lease.
-const BESIDE_DATA: [&str; 4] = ["metadata/", "_wal/", "_lease.json", "_lease.lock"];
+/// Paths outside `data/` that belong to a table. The Python server keeps a WAL replica, which contains rows, and a
+/// lease there.
+const NON_DATA_PATHS: [&str; 4] = ["metadata/", "_wal/", "_lease.json", "_lease.lock"];
 
-/// What a deletion has, or would have, deleted.
+/// Totals of the files that a table deletion removed, or would remove in a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Deletion {
-    /// Files.
+pub struct TableDeletionStats {
+    /// Number of files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size in bytes.
     pub bytes: u64,
 }
 
-/// Deletes the files of the table at `location`, whose log must be marked as finished (`litelink.retired`): data
-/// first, then metadata, then the hint, and the version that has the mark last. So a call that was cut off can be made
-/// again until nothing is left. Nothing there is deleted already. What else is below `location`, such as the tables of
-/// somebody who publishes there, stays.
+/// Deletes the table at `location`, which must be marked as retired (`litelink.retired`).
+///
+/// Deletes data files, then metadata, then the version hint, and last the metadata version with the mark, so an
+/// interrupted call can be repeated. Succeeds if there is no table. Unrelated files under `location`, such as nested
+/// tables, are kept.
 ///
 /// # Errors
-/// [`TableError::NotRetired`], or the store's.
-pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<Deletion, TableError> {
+/// [`TableError::NotRetired`] or a store error.
+pub async fn delete_table(
+    store: &ObjectStoreClient,
+    location: &str,
+    dry_run: bool,
+) -> Result<TableDeletionStats, TableError> {
     let location = location.trim_end_matches('/');
-    let Some(mut table) = marked(store, location).await? else {
-        return left_over(store, location, dry_run).await;
+    let Some(mut table) = open_retired(store, location).await? else {
+        return clean_up_without_metadata(store, location, dry_run).await;
     };
-    // The version that it names must outlast it.
-    if table.hint_is_behind && !dry_run {
+    // Update the hint first: the version it names must be deleted after it.
+    if table.hint_is_stale && !dry_run {
         table.repair().await?;
     }
     let last = table.metadata_uri();
     let (hint, lock) = (names::hint(location), format!("{}/.lock", names::metadata_directory(location)));
-    let mut deletion = Deletion::default();
-    let lasting = [hint.clone(), last.clone(), lock.clone()];
-    delete_data(store, location, dry_run, &mut deletion).await?;
-    let own = BESIDE_DATA.map(|name| format!("{location}/{name}"));
-    let goes_now = |uri: &str| own.iter().any(|own| uri.starts_with(own)) && !lasting.iter().any(|it| it == uri);
-    delete_below(store, location, goes_now, dry_run, &mut deletion).await?;
+    let mut stats = TableDeletionStats::default();
+    let deleted_last = [hint.clone(), last.clone(), lock.clone()];
+    delete_data(store, location, dry_run, &mut stats).await?;
+    let own = NON_DATA_PATHS.map(|name| format!("{location}/{name}"));
+    let is_deleted_now =
+        |uri: &str| own.iter().any(|own| uri.starts_with(own)) && !deleted_last.iter().any(|it| it == uri);
+    delete_matching(store, location, is_deleted_now, dry_run, &mut stats).await?;
     for uri in [hint, last, lock] {
         if let Some(object) = store.head(&uri).await? {
-            count(&mut deletion, &object);
+            count(&mut stats, &object);
         }
-        // Also what seems to be missing: the 404 to a HEAD may be a gateway's, and a hint that stays keeps the next table out.
+        // Delete even if HEAD found nothing: the 404 may come from a gateway, and a leftover hint blocks the next
+        // table.
         if !dry_run {
-            step("part of a table is deleted");
+            failpoint("part of a table is deleted");
             store.delete(&uri).await?;
         }
     }
     if !dry_run {
         store.delete_empty_directories(location).await?;
     }
-    Ok(deletion)
+    Ok(stats)
 }
 
-/// Deletes data files below a place where no table is, unless there are versions of one: a deletion that was cut off has
-/// left these, and [`delete_all`] goes on with it.
+/// Deletes the data files under a location that has no table. Does nothing if metadata versions exist, since
+/// [`delete_table`] resumes an interrupted deletion.
 ///
 /// # Errors
-/// The store's.
-pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableError> {
-    if version::find(store, location).await?.is_some() || version::highest(store, location, |_| true).await?.is_some() {
+/// A store error.
+pub async fn delete_stray_data_files(store: &ObjectStoreClient, location: &str) -> Result<(), TableError> {
+    if version::find_current(store, location).await?.is_some()
+        || version::highest_stem(store, location, |_| true).await?.is_some()
+    {
         return Ok(());
     }
-    delete_data(store, location, false, &mut Deletion::default()).await
+    delete_data(store, location, false, &mut TableDeletionStats::default()).await
 }
 
-/// Completes a deletion that has left nothing but the last version, if that has an owner. Nobody can take it over, and it would keep
-/// every later owner of the stream out.
+/// Completes an interrupted deletion that left only the last metadata version of an owned table. That version cannot be
+/// taken over and would fence out every later owner.
 ///
 /// # Errors
-/// As [`Table::remains`], or the store's.
-pub async fn delete_last_version(store: &Store, location: &str) -> Result<(), TableError> {
-    let is_left = |table: Table| table.lacks_hint && table.retired().is_some() && table.owner().is_some();
-    if !Table::remains(store, location).await?.is_some_and(is_left) {
+/// As for [`IcebergTable::open_partial`], or a store error.
+pub async fn finish_table_deletion(store: &ObjectStoreClient, location: &str) -> Result<(), TableError> {
+    let is_leftover = |table: IcebergTable| table.lacks_hint && table.retired().is_some() && table.owner().is_some();
+    if !IcebergTable::open_partial(store, location).await?.is_some_and(is_leftover) {
         return Ok(());
     }
     let mut data = store.list(&format!("{location}/data"))?;
     if data.next_page().await?.is_empty() {
-        delete_all(store, location, false).await?;
+        delete_table(store, location, false).await?;
     }
     Ok(())
 }
 
-/// On disk they are listed twice. A thread that waits for the disk outlives the work on its stream, and may give a file its name
-/// after that was listed by the temporary one. Afterwards it has none to rename.
-async fn delete_data(store: &Store, location: &str, dry_run: bool, deletion: &mut Deletion) -> Result<(), TableError> {
+/// Deletes a table's data files. A local directory gets two passes, because a blocking thread of a cancelled task may
+/// rename a temporary file after the first listing.
+async fn delete_data(
+    store: &ObjectStoreClient,
+    location: &str,
+    dry_run: bool,
+    stats: &mut TableDeletionStats,
+) -> Result<(), TableError> {
     let data = format!("{location}/data");
-    delete_below(store, &data, |_| true, dry_run, deletion).await?;
-    if dry_run || is_in_bucket(location) {
+    delete_matching(store, &data, |_| true, dry_run, stats).await?;
+    if dry_run || is_s3_uri(location) {
         return Ok(());
     }
-    delete_below(store, &data, |_| true, dry_run, deletion).await
+    delete_matching(store, &data, |_| true, dry_run, stats).await
 }
 
-/// The table at the version that has the mark; `None` if there is no version at all.
-async fn marked(store: &Store, location: &str) -> Result<Option<Table>, TableError> {
-    // A deletion that was cut off may have left only the version that the hint had named.
-    let Some(table) = Table::remains(store, location).await? else { return Ok(None) };
+/// Opens a table and checks that it is retired; `None` if no metadata version exists.
+async fn open_retired(store: &ObjectStoreClient, location: &str) -> Result<Option<IcebergTable>, TableError> {
+    // An interrupted deletion may have left only the last metadata version.
+    let Some(table) = IcebergTable::open_partial(store, location).await? else { return Ok(None) };
     if table.properties().contains_key(RETIRED) {
         Ok(Some(table))
     } else {
@@ -115,8 +130,12 @@ async fn marked(store: &Store, location: &str) -> Result<Option<Table>, TableErr
     }
 }
 
-/// Where there is no version there must be nothing of a table; a lock and empty directories may be left.
-async fn left_over(store: &Store, location: &str, dry_run: bool) -> Result<Deletion, TableError> {
+/// Removes the lock file and empty directories at a location without metadata. Fails if other table files are present.
+async fn clean_up_without_metadata(
+    store: &ObjectStoreClient,
+    location: &str,
+    dry_run: bool,
+) -> Result<TableDeletionStats, TableError> {
     let lock = format!("{}/.lock", names::metadata_directory(location));
     for directory in [format!("{location}/data"), names::metadata_directory(location)] {
         let mut listing = store.list(&directory)?;
@@ -124,8 +143,8 @@ async fn left_over(store: &Store, location: &str, dry_run: bool) -> Result<Delet
             && !page.is_empty()
         {
             if let Some(object) = page.iter().find(|object| object.uri != lock && object.size_bytes > 0) {
-                let what = "there are files at this place and no table's metadata, so it is not deleted".to_owned();
-                return Err(TableError::Damaged { uri: object.uri.clone(), what });
+                let reason = "there are files at this place and no table's metadata, so it is not deleted".to_owned();
+                return Err(TableError::Corrupt { uri: object.uri.clone(), reason });
             }
         }
     }
@@ -133,23 +152,23 @@ async fn left_over(store: &Store, location: &str, dry_run: bool) -> Result<Delet
         store.delete(&lock).await?;
         store.delete_empty_directories(location).await?;
     }
-    Ok(Deletion::default())
+    Ok(TableDeletionStats::default())
 }
 
-async fn delete_below(
-    store: &Store,
+async fn delete_matching(
+    store: &ObjectStoreClient,
     prefix: &str,
-    wanted: impl Fn(&str) -> bool,
+    filter: impl Fn(&str) -> bool,
     dry_run: bool,
-    deletion: &mut Deletion,
+    stats: &mut TableDeletionStats,
 ) -> Result<(), TableError> {
     let mut listing = store.list(prefix)?;
     let mut batch = Vec::new();
     loop {
         let page = listing.next_page().await?;
         let done = page.is_empty();
-        for object in page.into_iter().filter(|object| wanted(&object.uri)) {
-            count(deletion, &object);
+        for object in page.into_iter().filter(|object| filter(&object.uri)) {
+            count(stats, &object);
             batch.push(object.uri);
         }
         if !dry_run && (done || batch.len() >= BATCH_FILES) {
@@ -164,7 +183,7 @@ async fn delete_below(
     }
 }
 
-fn count(deletion: &mut Deletion, object: &Object) {
-    deletion.files += 1;
-    deletion.bytes += object.size_bytes;
+fn count(stats: &mut TableDeletionStats, object: &ObjectInfo) {
+    stats.files += 1;
+    stats.bytes += object.size_bytes;
 }

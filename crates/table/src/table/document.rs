@@ -1,43 +1,45 @@
-//! A version of the metadata as the JSON that it is written as, for changes that iceberg's builder cannot make: it takes
-//! the time from the clock, and then refuses its own result when the clock was set back, and it knows a greatest number
-//! of old versions but no age. Reading the result as metadata again checks it.
+//! Edits Iceberg table metadata as raw JSON.
+//!
+//! The iceberg crate's builder reads the system clock, rejects its own result if the clock went backwards, and trims
+//! the metadata log by count but not by age. Parsing the edited JSON back validates it.
 
 use iceberg::spec::TableMetadata;
 use serde_json::{Map, Value, json};
 
-use super::commit::time_after;
+use super::commit::monotonic_time_ms;
 use super::error::TableError;
-use super::properties::Changes;
-use super::spec::{KEEP_VERSIONS, RECENT};
+use super::properties::PropertyChanges;
+use super::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
 
-pub(super) struct Document {
+pub(super) struct TableMetadataJson {
     uri: String,
     fields: Map<String, Value>,
 }
 
-impl Document {
-    /// The version `metadata`, which is at `uri`.
-    pub(super) fn of(uri: String, metadata: &TableMetadata) -> Result<Self, TableError> {
+impl TableMetadataJson {
+    /// Serializes `metadata`, the version stored at `uri`, for editing.
+    pub(super) fn from_metadata(uri: String, metadata: &TableMetadata) -> Result<Self, TableError> {
         match serde_json::to_value(metadata) {
             Ok(Value::Object(fields)) => Ok(Self { uri, fields }),
-            Ok(_) => Err(TableError::Damaged { uri, what: "it is no JSON object".to_owned() }),
-            Err(error) => Err(TableError::Damaged { uri, what: error.to_string() }),
+            Ok(_) => Err(TableError::Corrupt { uri, reason: "it is no JSON object".to_owned() }),
+            Err(error) => Err(TableError::Corrupt { uri, reason: error.to_string() }),
         }
     }
 
-    /// Makes it the version that follows at `now_ms`: it has the one it was made from in its log.
-    pub(super) fn follow(&mut self, now_ms: i64) {
+    /// Turns the JSON into the successor version at `now_ms`, adding the original version to the metadata log.
+    pub(super) fn advance_version(&mut self, now_ms: i64) {
         let before = self.time("last-updated-ms");
         let uri = self.uri.clone();
         let log = self.list("metadata-log");
         log.push(json!({"metadata-file": uri, "timestamp-ms": before}));
-        log.drain(..log.len().saturating_sub(RECENT));
-        self.fields.insert("last-updated-ms".to_owned(), json!(time_after(before, now_ms)));
-        let keep = KEEP_VERSIONS.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
+        log.drain(..log.len().saturating_sub(MAX_RECENT_ENTRIES));
+        self.fields.insert("last-updated-ms".to_owned(), json!(monotonic_time_ms(before, now_ms)));
+        let keep =
+            METADATA_RETENTION_PROPERTIES.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
         self.set_properties(&keep.collect());
     }
 
-    pub(super) fn set_properties(&mut self, changes: &Changes) {
+    pub(super) fn set_properties(&mut self, changes: &PropertyChanges) {
         let properties = self.fields.entry("properties").or_insert_with(|| json!({}));
         let Some(properties) = properties.as_object_mut() else { return };
         for (key, value) in changes {
@@ -49,40 +51,41 @@ impl Document {
     }
 
     pub(super) fn remove_snapshots(&mut self, ids: &[i64]) {
-        let gone = |entry: &Value| entry.get("snapshot-id").and_then(Value::as_i64).is_some_and(|id| ids.contains(&id));
+        let removed =
+            |entry: &Value| entry.get("snapshot-id").and_then(Value::as_i64).is_some_and(|id| ids.contains(&id));
         for field in ["snapshots", "snapshot-log", "statistics", "partition-statistics"] {
             if self.fields.contains_key(field) {
-                self.list(field).retain(|entry| !gone(entry));
+                self.list(field).retain(|entry| !removed(entry));
             }
         }
     }
 
-    /// Takes versions out of the log that were superseded before `cutoff_ms`, and returns their URIs.
-    pub(super) fn forget_versions(&mut self, cutoff_ms: i64) -> Vec<String> {
+    /// Removes the metadata log entries that were superseded before `cutoff_ms` and returns their URIs.
+    pub(super) fn expire_metadata_log(&mut self, cutoff_ms: i64) -> Vec<String> {
         let current_ms = self.time("last-updated-ms");
         let log = self.list("metadata-log");
         let time = |entry: &Value| entry.get("timestamp-ms").and_then(Value::as_i64).unwrap_or(i64::MAX);
-        // An entry was superseded when the next one was made, the last one when the current version was.
+        // Each metadata log entry is superseded at the time of the next entry; the last at the current version's time.
         let superseded: Vec<i64> = log.iter().skip(1).map(time).chain([current_ms]).collect();
         let mut at = superseded.into_iter();
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         log.retain(|entry| {
-            let stays = at.next().is_none_or(|superseded_ms| superseded_ms >= cutoff_ms);
-            if !stays {
-                gone.extend(entry.get("metadata-file").and_then(Value::as_str).map(str::to_owned));
+            let is_kept = at.next().is_none_or(|superseded_ms| superseded_ms >= cutoff_ms);
+            if !is_kept {
+                removed.extend(entry.get("metadata-file").and_then(Value::as_str).map(str::to_owned));
             }
-            stays
+            is_kept
         });
-        gone
+        removed
     }
 
-    /// The names of the branches and tags besides the main one.
+    /// Returns the names of all branches and tags other than `main`.
     pub(super) fn branches(&self) -> Vec<&str> {
         let refs = self.fields.get("refs").and_then(Value::as_object);
         refs.into_iter().flat_map(|refs| refs.keys()).map(String::as_str).filter(|name| *name != "main").collect()
     }
 
-    /// Whether there are any.
+    /// Whether the table has branches or tags other than `main`.
     pub(super) fn has_branches(&self) -> bool {
         !self.branches().is_empty()
     }
@@ -90,7 +93,7 @@ impl Document {
     pub(super) fn into_metadata(self) -> Result<TableMetadata, TableError> {
         let uri = self.uri;
         serde_json::from_value(Value::Object(self.fields))
-            .map_err(|error| TableError::Damaged { uri, what: format!("no version can follow it ({error})") })
+            .map_err(|error| TableError::Corrupt { uri, reason: format!("no version can follow it ({error})") })
     }
 
     fn time(&self, field: &str) -> i64 {
@@ -102,7 +105,7 @@ impl Document {
         if !list.is_array() {
             *list = json!([]);
         }
-        // panics: never, it was made an array just above.
+        // panics: never; the value was made an array just above.
         list.as_array_mut().expect("an array")
     }
 }

@@ -1,148 +1,149 @@
-//! Why a table cannot be read or changed.
+//! Errors of Iceberg table operations.
 
-use crate::owner::Owner;
+use crate::owner::StreamOwner;
 use crate::store::StoreError;
 
-/// Where the ways out of a misfit are that this program does not bring about.
-pub(super) const BY_OTHERS: &str = "(docs/storage.md, \"Other programs\")";
+/// Documentation pointer for conflicts caused by other programs writing to a table.
+pub(super) const SEE_OTHER_WRITERS: &str = "(docs/storage.md, \"Other programs\")";
 
-/// Why a table cannot be read or changed.
+/// An error while reading or changing an Iceberg table.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// The store failed.
+    /// An object store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Files that no state needs any more stay. The table is as it should be.
+    /// Expired files could not be deleted. The table itself is consistent.
     #[error(transparent)]
-    Undeleted(StoreError),
-    /// Versions of a table are there, and nothing names one.
+    CleanupFailed(StoreError),
+    /// Metadata versions exist, but `version-hint.text` is missing.
     #[error(
         "{hint} is missing, and the table's other files are there; write the name of its newest version into it: {stem}"
     )]
-    NoHint {
-        /// Where the hint belongs.
+    VersionHintMissing {
+        /// URI of the missing hint file.
         hint: String,
-        /// What it would hold.
+        /// Name of the newest metadata version, which the hint should contain.
         stem: String,
     },
-    /// What is there does not make sense.
-    #[error("the table file {uri} is damaged: {what}; {}", way_out(.uri))]
-    Damaged {
-        /// The file.
+    /// A metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
+    #[error("the table file {uri} is damaged: {reason}; {}", way_out(.uri))]
+    Corrupt {
+        /// URI of the corrupt file.
         uri: String,
-        /// What is wrong with it.
-        what: String,
+        /// Description of the corruption.
+        reason: String,
     },
-    /// The table has something in it that this program does not write and cannot carry on.
+    /// Another program has used an Iceberg feature that this crate does not support.
     #[error(
-        "the table {location} {what}; it was written by another program and can only be read by others. If it was a stream's, \
+        "the table {location} {feature}; it was written by another program and can only be read by others. If it was a stream's, \
          write the name of the version before that change into metadata/version-hint.text"
     )]
-    Foreign {
-        /// The table.
+    Unsupported {
+        /// URI of the table.
         location: String,
-        /// What it has.
-        what: String,
+        /// The unsupported feature.
+        feature: String,
     },
-    /// A table that is to be created is there.
+    /// The table to be created already exists.
     #[error("a table exists at {location}; open it, or choose another place")]
-    Exists {
-        /// The table.
+    AlreadyExists {
+        /// URI of the table.
         location: String,
     },
-    /// There is no table.
+    /// No table exists at the location.
     #[error("there is no table at {location}")]
-    Missing {
-        /// Where it would be.
+    NotFound {
+        /// URI at which the table was expected.
         location: String,
     },
-    /// The table is not what its handle knows, nor made from that.
+    /// The stored table no longer descends from the version that this handle has read.
     #[error(
         "the table {location} was set back, replaced or changed by another program since it was read; the next attempt opens it \
          anew"
     )]
     Diverged {
-        /// The table.
+        /// URI of the table.
         location: String,
     },
-    /// The description of a table cannot be used.
-    #[error("the table {location} cannot be created: {why}")]
-    Spec {
-        /// The table.
+    /// The [`TableSpec`] of a new table is invalid.
+    #[error("the table {location} cannot be created: {reason}")]
+    InvalidSpec {
+        /// URI of the table.
         location: String,
-        /// What is wrong with the description.
-        why: String,
+        /// The violated rule.
+        reason: String,
     },
-    /// The files of a commit do not fit the table. Nothing was changed.
-    #[error("{uri} with offsets {start} to {end} does not fit the table {location}: {why}")]
-    Misfit {
-        /// The file.
+    /// A data file in a commit conflicts with the table's offsets or schema. Nothing was committed.
+    #[error("{uri} with offsets {start} to {end} does not fit the table {location}: {reason}")]
+    FileConflict {
+        /// URI of the data file.
         uri: String,
-        /// Its first offset.
+        /// First offset of the file.
         start: i64,
-        /// The offset after its last.
+        /// Exclusive end offset of the file.
         end: i64,
-        /// The table.
+        /// URI of the table.
         location: String,
-        /// What is wrong.
-        why: String,
+        /// Description of the conflict.
+        reason: String,
     },
-    /// Others change the table at the same time.
+    /// Every commit attempt lost to a concurrent writer.
     #[error(
-        "the table {location} was changed by another writer {times} times in a row; stop the other server of this stream"
+        "the table {location} was changed by another writer {attempts} times in a row; stop the other server of this stream"
     )]
     Contended {
-        /// The table.
+        /// URI of the table.
         location: String,
-        /// How often.
-        times: usize,
+        /// Number of attempts made.
+        attempts: usize,
     },
-    /// The stream was restored by another data root.
+    /// Another data root has restored the stream and owns the table.
     #[error(
         "the table {location} belongs to {owner}, so nothing is published from here. Stop this broker: rows that it has \
          not published are only in its data root. If it is to go on instead, stop the other one, and `restore` the stream \
          into a new data root"
     )]
-    Owned {
-        /// The table.
+    OwnerMismatch {
+        /// URI of the table.
         location: String,
-        /// Who writes it.
-        owner: Box<Owner>,
+        /// The table's current owner.
+        owner: Box<StreamOwner>,
     },
-    /// A server of the stream that started later has written to the table.
+    /// A broker with a higher writer epoch has committed to the table.
     #[error(
         "the table {location} was written by a server of the stream that started after this one (epoch {found}, here \
          {ours}), and only one may run: stop the one that is not to go on, and start the other again"
     )]
     Fenced {
-        /// The table.
+        /// URI of the table.
         location: String,
-        /// The epoch that the table records.
+        /// Writer epoch recorded in the table.
         found: u64,
-        /// The epoch of the commit.
+        /// Writer epoch of the rejected commit.
         ours: u64,
     },
-    /// A table may only be deleted when its log is finished.
+    /// The table cannot be deleted because its log is not retired.
     #[error(
         "the table {location} is not marked as retired (property litelink.retired), so it is not deleted; retire its log first"
     )]
     NotRetired {
-        /// The table.
+        /// URI of the table.
         location: String,
     },
-    /// The library of the format refused.
+    /// The iceberg crate failed to build a manifest or metadata version.
     #[error("cannot {action} of the table {location}: {source}")]
-    Format {
-        /// What was being done.
+    Iceberg {
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// The table.
+        /// URI of the table.
         location: String,
-        /// What the library said.
+        /// The iceberg crate's error.
         source: Box<iceberg::Error>,
     },
 }
 
-/// A hint from a backup names a version that has expired, and a table can do without one.
+/// Returns the fix for a corrupt file. A hint is deleted rather than restored, since a backup's hint may name an
+/// expired version.
 fn way_out(damaged: &str) -> &'static str {
     if damaged.ends_with("/version-hint.text") {
         "delete it, and the newest version is looked for"
@@ -152,18 +153,18 @@ fn way_out(damaged: &str) -> &'static str {
 }
 
 impl TableError {
-    /// Whether the same call may succeed later without anybody doing anything.
+    /// Whether a retry may succeed without operator action.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Store(error) | Self::Undeleted(error) => error.is_transient(),
+            Self::Store(error) | Self::CleanupFailed(error) => error.is_transient(),
             Self::Contended { .. } => true,
             _ => false,
         }
     }
 
-    pub(super) fn format(action: &'static str, location: &str) -> impl FnOnce(iceberg::Error) -> Self + use<> {
+    pub(super) fn iceberg(action: &'static str, location: &str) -> impl FnOnce(iceberg::Error) -> Self + use<> {
         let location = location.to_owned();
-        move |source| Self::Format { action, location, source: Box::new(source) }
+        move |source| Self::Iceberg { action, location, source: Box::new(source) }
     }
 }

@@ -1,168 +1,175 @@
-//! Letting go of what no reader can be using any more: earlier states, the files that only they had, and old versions
-//! of the metadata. Everything goes by the time at which it was *superseded*: a reader that opened the table just before
-//! a change has the whole retention for what it opened.
+//! Snapshot expiry: deletes old snapshots, the files that only they reference, and old metadata versions.
 //!
-//! What is there is told by versions, the newest by the current one and the rest by those before it (history.rs). So
-//! versions that are too old are read once more, what only they had is deleted, and then they are, the oldest first:
-//! whatever a crash leaves of that is found again.
+//! Age counts from when a snapshot was superseded, so a reader that opened the table just before a commit gets the full
+//! retention period. Metadata versions are deleted last, so a run that crashes is completed by the next one.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use iceberg::spec::SnapshotRef;
-use streamcast_sys::steps::step;
-use streamcast_sys::telemetry::is_obstacle_news;
+use streamcast_sys::steps::failpoint;
+use streamcast_sys::telemetry::should_log_blocker;
 
 use super::commit::{MAX_ATTEMPTS, now_ms};
-use super::document::Document;
-use super::error::{BY_OTHERS, TableError};
-use super::history::{Passed, ordered};
-use super::live::Table;
+use super::document::TableMetadataJson;
+use super::error::{SEE_OTHER_WRITERS, TableError};
+use super::history::{ExpiredHistory, sort_snapshots};
+use super::live::IcebergTable;
 use super::manifests;
-use crate::owner::Owner;
+use crate::owner::StreamOwner;
 
-/// What [`Table::expire`] lets go of.
+/// Options for [`IcebergTable::expire`].
 #[derive(Debug, Clone)]
-pub struct Expire {
-    /// How long a superseded state stays readable. An hour, unless all readers are known.
+pub struct ExpiryOptions {
+    /// How long a superseded snapshot stays readable. Defaults to one hour.
     pub retention: Duration,
-    /// Data files that stay although no reader of the table needs them, by URI.
+    /// URIs of data files to keep even if no retained snapshot references them.
     pub keep: HashSet<String>,
-    /// The owner of the stream as its data root knows it. The table of another is refused.
-    pub owner: Option<Owner>,
-    /// The time in milliseconds since 1970; without it, now.
+    /// The caller's fencing token. Expiry fails if the table has a different owner.
+    pub owner: Option<StreamOwner>,
+    /// Current time in Unix milliseconds; defaults to the system clock.
     pub now_ms: Option<i64>,
 }
 
-impl Default for Expire {
+impl Default for ExpiryOptions {
     fn default() -> Self {
         Self { retention: Duration::from_secs(3600), keep: HashSet::new(), owner: None, now_ms: None }
     }
 }
 
-/// What was let go of.
+/// The snapshots and files removed by one expiry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Expired {
-    /// Snapshots taken out of the metadata.
+pub struct ExpiryResult {
+    /// Number of snapshots expired.
     pub snapshots: usize,
-    /// Data files deleted, by URI.
+    /// URIs of the deleted data files.
     pub data_files: Vec<String>,
-    /// Manifests, manifest lists and versions deleted.
+    /// Number of manifests, manifest lists and metadata versions deleted.
     pub metadata_files: usize,
 }
 
-/// Objects that go with snapshots.
+/// URIs of the data and metadata files that only expired snapshots reference.
 #[derive(Default)]
-struct Garbage {
+struct ExpiredFiles {
     data: BTreeSet<String>,
     metadata: BTreeSet<String>,
 }
 
-impl Table {
-    /// Takes out states that were superseded longer than the retention ago, then deletes what only they had. What a crash
-    /// in between leaves is deleted by the next call. A table with branches or tags is left alone.
+impl IcebergTable {
+    /// Expires the snapshots superseded longer than the retention ago and deletes the files that only they reference.
+    /// The next call completes an interrupted run. No snapshots expire while the table has branches or tags.
     ///
     /// # Errors
-    /// When another writer is in the way, or the store fails.
-    pub async fn expire(&mut self, expire: &Expire) -> Result<Expired, TableError> {
+    /// If the table has another owner, commits keep conflicting, or the store fails.
+    pub async fn options(&mut self, options: &ExpiryOptions) -> Result<ExpiryResult, TableError> {
         let lock = self.lock().await?;
-        let retention_ms = i64::try_from(expire.retention.as_millis()).unwrap_or(i64::MAX);
-        let at_ms = expire.now_ms.unwrap_or_else(now_ms);
+        let retention_ms = i64::try_from(options.retention.as_millis()).unwrap_or(i64::MAX);
+        let at_ms = options.now_ms.unwrap_or_else(now_ms);
         for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
-            self.check_owner(expire.owner.as_ref())?;
-            // From a version that changes nothing its age can be counted.
-            if self.is_dated_ahead().await? && !self.install_properties(&BTreeMap::new(), Some(at_ms)).await? {
+            self.repair_locked().await?;
+            self.check_owner(options.owner.as_ref())?;
+            // If the last commit is dated in the future, write an empty version from whose file time ages can be
+            // measured.
+            if self.has_future_timestamp().await? && !self.commit_properties(&BTreeMap::new(), Some(at_ms)).await? {
                 continue;
             }
-            let cutoff_ms = self.table_time(at_ms.saturating_sub(retention_ms), at_ms).await?;
-            let mut document = Document::of(self.metadata_uri(), self.metadata())?;
-            let branches = document.has_branches();
-            if branches && is_obstacle_news("branches", &self.location) {
-                let names = document.branches().join(", ");
+            let cutoff_ms = self.cutoff_in_table_time(at_ms.saturating_sub(retention_ms), at_ms).await?;
+            let mut json = TableMetadataJson::from_metadata(self.metadata_uri(), self.metadata())?;
+            let branches = json.has_branches();
+            if branches && should_log_blocker("branches", &self.location) {
+                let names = json.branches().join(", ");
                 tracing::warn!(
                     table = self.location,
                     names,
                     "tags or branches keep all states of a table: files that were merged or cut off stay, and no erasure counts \
-                     as purged; remove them {BY_OTHERS}"
+                     as purged; remove them {SEE_OTHER_WRITERS}"
                 );
             }
-            let passed = self.passed(cutoff_ms).await?;
-            // Those that the current version names go first: whoever reads it never finds them half deleted.
-            let named = if branches { Vec::new() } else { self.old_snapshots(cutoff_ms) };
-            let forgotten = document.forget_versions(cutoff_ms);
-            if named.is_empty() && forgotten.is_empty() && passed.versions.is_empty() {
-                return Ok(Expired::default());
+            let history = self.expired_history(cutoff_ms).await?;
+            // Remove snapshots from the current version before deleting their files, so that readers never see partial
+            // snapshots.
+            let expired_current = if branches { Vec::new() } else { self.old_snapshots(cutoff_ms) };
+            let expired_versions = json.expire_metadata_log(cutoff_ms);
+            if expired_current.is_empty() && expired_versions.is_empty() && history.versions.is_empty() {
+                return Ok(ExpiryResult::default());
             }
-            let (old, states) = if branches { (HashSet::new(), Vec::new()) } else { self.states(&passed, cutoff_ms) };
-            // Forgetting a single version would put this one in its place, again and again: it waits for another.
-            let is_single = forgotten.len() == 1 && passed.versions.len() == 1 && !passed.has_damaged;
-            if is_single && named.is_empty() && old.is_empty() {
-                return Ok(Expired::default());
+            let (old, all_snapshots) =
+                if branches { (HashSet::new(), Vec::new()) } else { self.classify_snapshots(&history, cutoff_ms) };
+            // Expiring a single version creates another one to expire, endlessly. Wait until there are more.
+            let is_single = expired_versions.len() == 1 && history.versions.len() == 1 && !history.has_corrupt;
+            if is_single && expired_current.is_empty() && old.is_empty() {
+                return Ok(ExpiryResult::default());
             }
-            let mut garbage = self.garbage(&states, &old).await?;
-            self.keep_current(&mut garbage).await?;
-            if !named.is_empty() || !forgotten.is_empty() {
-                document.remove_snapshots(&named);
-                document.follow(at_ms);
+            let mut garbage = self.find_expired_files(&all_snapshots, &old).await?;
+            self.exclude_current_files(&mut garbage).await?;
+            if !expired_current.is_empty() || !expired_versions.is_empty() {
+                json.remove_snapshots(&expired_current);
+                json.advance_version(at_ms);
                 let index = self.index.clone();
-                if !self.install(document.into_metadata()?, index).await? {
+                if !self.commit_version(json.into_metadata()?, index).await? {
                     continue;
                 }
             }
             drop(lock);
-            return self.delete(garbage, passed, old.len(), &expire.keep).await;
+            return self.delete_expired(garbage, history, old.len(), &options.keep).await;
         }
         Err(self.contended())
     }
 
-    /// Whether branches or tags keep earlier states from expiring.
+    /// Whether branches or tags prevent old snapshots from expiring.
     ///
     /// # Errors
-    /// When the current version makes no sense.
-    pub fn is_held_back(&self) -> Result<bool, TableError> {
-        Ok(self.snapshot_count() > 1 && Document::of(self.metadata_uri(), self.metadata())?.has_branches())
+    /// If the current metadata cannot be serialized.
+    pub fn is_expiry_blocked(&self) -> Result<bool, TableError> {
+        Ok(self.snapshot_count() > 1
+            && TableMetadataJson::from_metadata(self.metadata_uri(), self.metadata())?.has_branches())
     }
 
-    /// Deletes data files, then manifests and lists, then versions.
-    async fn delete(
+    /// Deletes data files, then manifests and manifest lists, then metadata versions.
+    async fn delete_expired(
         &self,
-        garbage: Garbage,
-        passed: Passed,
+        garbage: ExpiredFiles,
+        history: ExpiredHistory,
         snapshots: usize,
         keep: &HashSet<String>,
-    ) -> Result<Expired, TableError> {
+    ) -> Result<ExpiryResult, TableError> {
         let data_files: Vec<String> = garbage.data.into_iter().filter(|uri| !keep.contains(uri)).collect();
-        self.store.delete_many(&data_files).await.map_err(TableError::Undeleted)?;
-        step("expired data files are deleted");
+        self.store.delete_many(&data_files).await.map_err(TableError::CleanupFailed)?;
+        failpoint("expired data files are deleted");
         let metadata: Vec<String> = garbage.metadata.into_iter().collect();
-        self.store.delete_many(&metadata).await.map_err(TableError::Undeleted)?;
-        step("expired manifests are deleted");
-        self.store.delete_many(&passed.versions).await.map_err(TableError::Undeleted)?;
-        Ok(Expired { snapshots, data_files, metadata_files: metadata.len() + passed.versions.len() })
+        self.store.delete_many(&metadata).await.map_err(TableError::CleanupFailed)?;
+        failpoint("expired manifests are deleted");
+        self.store.delete_many(&history.versions).await.map_err(TableError::CleanupFailed)?;
+        Ok(ExpiryResult { snapshots, data_files, metadata_files: metadata.len() + history.versions.len() })
     }
 
-    /// Snapshots that the current version names and that were superseded before `cutoff_ms`.
+    /// Returns the ids of the current version's snapshots that were superseded before `cutoff_ms`.
     fn old_snapshots(&self, cutoff_ms: i64) -> Vec<i64> {
         let current = self.metadata().current_snapshot_id();
-        superseded(&self.ordered_snapshots(), cutoff_ms).filter(|id| Some(*id) != current).collect()
+        superseded_before(&self.ordered_snapshots(), cutoff_ms).filter(|id| Some(*id) != current).collect()
     }
 
-    /// All snapshots that are known, oldest first, and which of them were superseded before `cutoff_ms`.
-    fn states(&self, passed: &Passed, cutoff_ms: i64) -> (HashSet<i64>, Vec<SnapshotRef>) {
-        let states = ordered(passed.snapshots.iter().chain(self.metadata().snapshots()));
+    /// Returns the ids of the snapshots superseded before `cutoff_ms`, and all known snapshots, oldest first.
+    fn classify_snapshots(&self, history: &ExpiredHistory, cutoff_ms: i64) -> (HashSet<i64>, Vec<SnapshotRef>) {
+        let all_snapshots = sort_snapshots(history.snapshots.iter().chain(self.metadata().snapshots()));
         let current = self.metadata().current_snapshot_id();
-        let old = superseded(&states.iter().collect::<Vec<_>>(), cutoff_ms).filter(|id| Some(*id) != current).collect();
-        (old, states)
+        let old = superseded_before(&all_snapshots.iter().collect::<Vec<_>>(), cutoff_ms)
+            .filter(|id| Some(*id) != current)
+            .collect();
+        (old, all_snapshots)
     }
 
-    /// What only the `old` ones of `states` have. A file of a table never comes back once it is gone, so it is enough to
-    /// compare each of them with the one that came after it. What is deleted already is passed over: data goes before the
-    /// manifests that tell of it. So is what is damaged of a state that goes; the sweep finds what that would have told of.
-    async fn garbage(&self, states: &[SnapshotRef], old: &HashSet<i64>) -> Result<Garbage, TableError> {
-        let mut garbage = Garbage::default();
+    /// Finds the files that only the `old` snapshots reference. A removed file is never re-added, so comparing each
+    /// snapshot with its successor is enough. Missing or corrupt manifests of expired snapshots are skipped; orphan
+    /// cleanup finds their files.
+    async fn find_expired_files(
+        &self,
+        all_snapshots: &[SnapshotRef],
+        old: &HashSet<i64>,
+    ) -> Result<ExpiredFiles, TableError> {
+        let mut garbage = ExpiredFiles::default();
         let mut before: Option<HashSet<String>> = None;
-        for pair in states.windows(2) {
+        for pair in all_snapshots.windows(2) {
             if !old.contains(&pair[0].snapshot_id()) {
                 before = None;
                 continue;
@@ -174,23 +181,24 @@ impl Table {
             };
             let id = pair[1].snapshot_id();
             let found = manifests::find_list(&self.store, &self.location, &pair[1]).await;
-            let Some(newer_manifests) = unless_damaged(found, old.contains(&id))? else { continue };
+            let Some(newer_manifests) = skip_if_corrupt(found, old.contains(&id))? else { continue };
             for manifest in newer_manifests.iter().filter(|it| it.added_snapshot_id == id && it.has_deleted_files()) {
                 let found = manifests::find_manifest(&self.store, manifest).await;
-                let entries = unless_damaged(found, old.contains(&id))?.unwrap_or_default();
-                let gone = entries.iter().filter(|entry| manifests::deleted_by(entry, id));
-                garbage.data.extend(gone.map(|entry| entry.file_path().to_owned()));
+                let entries = skip_if_corrupt(found, old.contains(&id))?.unwrap_or_default();
+                let removed = entries.iter().filter(|entry| manifests::deleted_by(entry, id));
+                garbage.data.extend(removed.map(|entry| entry.file_path().to_owned()));
             }
             let newer: HashSet<String> = newer_manifests.into_iter().map(|manifest| manifest.manifest_path).collect();
             garbage.metadata.extend(older.difference(&newer).cloned());
             before = Some(newer);
         }
-        self.keep_own(&mut garbage);
+        self.exclude_external_files(&mut garbage);
         Ok(garbage)
     }
 
-    /// After a branch or a rollback of another program, the state that came after one is not made from it: what it lacks may be in use.
-    async fn keep_current(&mut self, garbage: &mut Garbage) -> Result<(), TableError> {
+    /// Keeps files that the current snapshot uses. After an external rollback or branch, a snapshot may not descend
+    /// from its predecessor.
+    async fn exclude_current_files(&mut self, garbage: &mut ExpiredFiles) -> Result<(), TableError> {
         if garbage.metadata.is_empty() {
             return Ok(());
         }
@@ -204,23 +212,23 @@ impl Table {
         Ok(())
     }
 
-    /// Whatever a table may name, only files below it are deleted.
-    fn keep_own(&self, garbage: &mut Garbage) {
-        let below = format!("{}/", self.location);
-        garbage.data.retain(|uri| uri.starts_with(&below));
-        garbage.metadata.retain(|uri| uri.starts_with(&below));
+    /// Keeps files outside the table's directory, even if the table references them.
+    fn exclude_external_files(&self, garbage: &mut ExpiredFiles) {
+        let prefix = format!("{}/", self.location);
+        garbage.data.retain(|uri| uri.starts_with(&prefix));
+        garbage.metadata.retain(|uri| uri.starts_with(&prefix));
     }
 
     async fn manifest_uris(&self, snapshot: &SnapshotRef) -> Result<HashSet<String>, TableError> {
-        let listed = unless_damaged(manifests::find_list(&self.store, &self.location, snapshot).await, true)?;
+        let listed = skip_if_corrupt(manifests::find_list(&self.store, &self.location, snapshot).await, true)?;
         Ok(listed.into_iter().flatten().map(|manifest| manifest.manifest_path).collect())
     }
 }
 
-/// A file that was `found` damaged counts as missing if its state `goes`: it would keep that and all later ones for ever.
-fn unless_damaged<T>(found: Result<Option<T>, TableError>, goes: bool) -> Result<Option<T>, TableError> {
+/// Treats a corrupt file of an expired snapshot as missing; otherwise it would block expiry forever.
+fn skip_if_corrupt<T>(found: Result<Option<T>, TableError>, is_expired: bool) -> Result<Option<T>, TableError> {
     match found {
-        Err(TableError::Damaged { uri, what }) if goes => {
+        Err(TableError::Corrupt { uri, reason: what }) if is_expired => {
             tracing::warn!(uri, what, "a file of an expired state of a table is damaged, and is passed over");
             Ok(None)
         }
@@ -228,8 +236,8 @@ fn unless_damaged<T>(found: Result<Option<T>, TableError>, goes: bool) -> Result
     }
 }
 
-/// Those of `ordered` that were superseded before `cutoff_ms`.
-fn superseded<'a>(ordered: &'a [&'a SnapshotRef], cutoff_ms: i64) -> impl Iterator<Item = i64> + 'a {
+/// Returns the ids of the `ordered` snapshots whose successor was committed before `cutoff_ms`.
+fn superseded_before<'a>(ordered: &'a [&'a SnapshotRef], cutoff_ms: i64) -> impl Iterator<Item = i64> + 'a {
     let old = ordered.windows(2).filter(move |pair| pair[1].timestamp_ms() < cutoff_ms);
     old.map(|pair| pair[0].snapshot_id())
 }

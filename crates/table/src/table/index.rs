@@ -1,4 +1,4 @@
-//! The live files of one snapshot, in short.
+//! In-memory index of a snapshot's live data files by offset.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -7,9 +7,9 @@ use iceberg::spec::ManifestFile;
 
 use crate::data_file::DataFile;
 
-/// One live file, without what is known of its columns.
+/// A data file of the current snapshot, without its column statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Live {
+pub(super) struct LiveFile {
     pub uri: Box<str>,
     pub start: i64,
     pub end: i64,
@@ -19,8 +19,8 @@ pub(super) struct Live {
     pub split_offsets: Box<[i64]>,
 }
 
-impl Live {
-    pub(super) fn of(file: &DataFile) -> Self {
+impl LiveFile {
+    pub(super) fn from_data_file(file: &DataFile) -> Self {
         Self {
             uri: file.uri.as_str().into(),
             start: file.start,
@@ -32,7 +32,7 @@ impl Live {
         }
     }
 
-    pub(super) fn data_file(&self) -> DataFile {
+    pub(super) fn to_data_file(&self) -> DataFile {
         DataFile {
             uri: self.uri.to_string(),
             start: self.start,
@@ -46,27 +46,27 @@ impl Live {
     }
 }
 
-/// The live files of a snapshot by offset, and the manifests they are in.
+/// The live data files of a snapshot, sorted by offset, and the manifests that list them.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Index {
-    /// Disjoint and increasing.
-    pub files: Vec<Live>,
-    /// As the manifest list has them.
+pub(super) struct SnapshotFileIndex {
+    /// Live files with disjoint, ascending offset ranges.
+    pub files: Vec<LiveFile>,
+    /// The entries of the snapshot's manifest list.
     pub manifests: Vec<ManifestFile>,
 }
 
-/// How a file stands to those that are there.
+/// How a file to be appended relates to the table's existing files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fit {
-    /// After all of them.
+pub(super) enum AppendCheck {
+    /// The file starts at or after the table's end offset.
     After,
-    /// All its rows are in files that are there.
+    /// All of the file's rows are already in the table.
     Covered,
-    /// Some are and some are not, none is and there are later ones, or nobody can tell.
-    Misfit(&'static str),
+    /// The file partly overlaps the table, falls into a gap, or cannot be shown to be a duplicate.
+    Conflict(&'static str),
 }
 
-impl Index {
+impl SnapshotFileIndex {
     pub(super) fn extent(&self) -> Option<(i64, i64)> {
         Some((self.files.first()?.start, self.files.last()?.end))
     }
@@ -79,60 +79,62 @@ impl Index {
         self.files.iter().map(|file| file.size_bytes).sum()
     }
 
-    /// The files that have offsets in `range`, as positions.
-    pub(super) fn touching(&self, range: &Range<i64>) -> Range<usize> {
+    /// Returns the index range of the files that overlap the offsets in `range`.
+    pub(super) fn overlapping(&self, range: &Range<i64>) -> Range<usize> {
         let first = self.files.partition_point(|file| file.end <= range.start);
         let last = self.files.partition_point(|file| file.start < range.end);
         first..last.max(first)
     }
 
-    pub(super) fn fit(&self, file: &DataFile) -> Fit {
+    pub(super) fn check_append(&self, file: &DataFile) -> AppendCheck {
         let (start, end) = (file.start, file.end);
         if self.extent().is_none_or(|(_, last)| start >= last) {
-            return Fit::After;
+            return AppendCheck::After;
         }
-        let touched = &self.files[self.touching(&(start..end))];
-        let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
-            return Fit::Misfit("it is before files that are there, and its offsets are in none of them");
+        let overlapped = &self.files[self.overlapping(&(start..end))];
+        let (Some(first), Some(last)) = (overlapped.first(), overlapped.last()) else {
+            return AppendCheck::Conflict("it is before files that are there, and its offsets are in none of them");
         };
-        if touched.iter().any(|there| *there.uri == file.uri) {
-            return Fit::Covered;
+        if overlapped.iter().any(|existing| *existing.uri == file.uri) {
+            return AppendCheck::Covered;
         }
-        let gapless = touched.windows(2).all(|pair| pair[0].end == pair[1].start);
+        let gapless = overlapped.windows(2).all(|pair| pair[0].end == pair[1].start);
         if first.start > start || end > last.end || !gapless {
-            return Fit::Misfit("some of its offsets are there already and some are not");
+            return AppendCheck::Conflict("some of its offsets are there already and some are not");
         }
-        let stamps = (first.ts_us.0, touched.iter().map(|there| there.ts_us.1).max().unwrap_or(i64::MAX));
-        if file.ts_us.0 < stamps.0 || file.ts_us.1 > stamps.1 {
-            return Fit::Misfit(
+        let timestamps = (first.ts_us.0, overlapped.iter().map(|existing| existing.ts_us.1).max().unwrap_or(i64::MAX));
+        if file.ts_us.0 < timestamps.0 || file.ts_us.1 > timestamps.1 {
+            return AppendCheck::Conflict(
                 "its offsets are there with rows of another time: the data root was put back from an older copy, and has given \
                  them out again",
             );
         }
-        // Offsets without a row are left out for ever if this file has none there either. Any others may be those of its rows.
-        let without_row = |start: i64, end: i64, rows| end.abs_diff(start).saturating_sub(rows);
-        let there = without_row(first.start, last.end, touched.iter().map(|there| there.rows).sum());
-        if there > without_row(start, end, file.rows) {
-            return Fit::Misfit("the files with its offsets lack rows, and nobody can tell that they are not its own");
+        // The existing files may have no more offset gaps than this file; extra gaps could be exactly this file's rows.
+        let gap_count = |start: i64, end: i64, rows| end.abs_diff(start).saturating_sub(rows);
+        let existing = gap_count(first.start, last.end, overlapped.iter().map(|existing| existing.rows).sum());
+        if existing > gap_count(start, end, file.rows) {
+            return AppendCheck::Conflict(
+                "the files with its offsets lack rows, and nobody can tell that they are not its own",
+            );
         }
-        Fit::Covered
+        AppendCheck::Covered
     }
 
-    /// Puts `files` in the place of those in `range`.
-    pub(super) fn splice(&mut self, range: &Range<i64>, files: impl IntoIterator<Item = Live>) {
-        let place = self.touching(range);
-        self.files.splice(place, files);
+    /// Replaces the files that overlap `range` with `files`.
+    pub(super) fn splice(&mut self, range: &Range<i64>, files: impl IntoIterator<Item = LiveFile>) {
+        let positions = self.overlapping(range);
+        self.files.splice(positions, files);
     }
 
-    /// The first pair of files that share offsets or have the same name.
-    pub(super) fn overlap(&self) -> Option<(&Live, &Live)> {
+    /// Returns the first pair of files with overlapping offsets or the same URI.
+    pub(super) fn find_overlap(&self) -> Option<(&LiveFile, &LiveFile)> {
         let pair = self.files.windows(2).find(|pair| pair[0].end > pair[1].start || pair[0].start >= pair[0].end);
         if let Some([one, two]) = pair {
             return Some((one, two));
         }
         let mut names = HashSet::with_capacity(self.files.len());
-        let twice = self.files.iter().find(|file| !names.insert(&*file.uri))?;
-        Some((twice, twice))
+        let duplicate = self.files.iter().find(|file| !names.insert(&*file.uri))?;
+        Some((duplicate, duplicate))
     }
 }
 
@@ -140,8 +142,8 @@ impl Index {
 mod tests {
     use super::*;
 
-    fn index(ranges: &[(i64, i64)]) -> Index {
-        let live = |&(start, end): &(i64, i64)| Live {
+    fn index(ranges: &[(i64, i64)]) -> SnapshotFileIndex {
+        let live = |&(start, end): &(i64, i64)| LiveFile {
             uri: format!("file:///{start}").into(),
             start,
             end,
@@ -150,65 +152,65 @@ mod tests {
             ts_us: (0, 0),
             split_offsets: Box::new([]),
         };
-        Index { files: ranges.iter().map(live).collect(), manifests: Vec::new() }
+        SnapshotFileIndex { files: ranges.iter().map(live).collect(), manifests: Vec::new() }
     }
 
     fn file(start: i64, end: i64, rows: u64) -> DataFile {
-        let mut file = index(&[(start, end)]).files.remove(0).data_file();
+        let mut file = index(&[(start, end)]).files.remove(0).to_data_file();
         (file.uri, file.rows) = ("file:///new".to_owned(), rows);
         file
     }
 
     #[test]
-    fn a_file_is_not_covered_by_one_that_only_spans_it() {
+    fn sparse_file_does_not_cover_a_file_within_its_range() {
         let mut index = index(&[(1, 1000)]);
-        // Another writer has merged what it had with rows far above.
+        // Simulates another writer that compacted its rows with rows at much higher offsets.
         index.files[0].rows = 110;
-        assert!(matches!(index.fit(&file(101, 121, 20)), Fit::Misfit(_)));
+        assert!(matches!(index.check_append(&file(101, 121, 20)), AppendCheck::Conflict(_)));
         let same = DataFile { uri: index.files[0].uri.to_string(), ..file(1, 1000, 110) };
-        assert_eq!(index.fit(&same), Fit::Covered);
-        // It lacks what this one lacks, too.
-        assert_eq!(index.fit(&file(1, 1000, 110)), Fit::Covered);
-        assert!(matches!(index.fit(&file(1, 1000, 111)), Fit::Misfit(_)));
+        assert_eq!(index.check_append(&same), AppendCheck::Covered);
+        // A file with the same number of offset gaps counts as covered.
+        assert_eq!(index.check_append(&file(1, 1000, 110)), AppendCheck::Covered);
+        assert!(matches!(index.check_append(&file(1, 1000, 111)), AppendCheck::Conflict(_)));
     }
 
     #[test]
-    fn files_fit_after_or_are_covered() {
+    fn appended_files_must_follow_or_be_covered() {
         let index = index(&[(1, 10), (10, 20), (30, 40)]);
-        let fit = |start: i64, end: i64| index.fit(&file(start, end, end.abs_diff(start)));
+        let fit = |start: i64, end: i64| index.check_append(&file(start, end, end.abs_diff(start)));
         for (start, end, fits) in
             [(40, 50, true), (45, 50, true), (1, 10, true), (5, 15, true), (1, 20, true), (30, 31, true)]
         {
-            assert!(!matches!(fit(start, end), Fit::Misfit(_)), "{start} {end} {fits}");
+            assert!(!matches!(fit(start, end), AppendCheck::Conflict(_)), "{start} {end} {fits}");
         }
-        assert_eq!(fit(40, 41), Fit::After);
-        assert_eq!(fit(3, 4), Fit::Covered);
+        assert_eq!(fit(40, 41), AppendCheck::After);
+        assert_eq!(fit(3, 4), AppendCheck::Covered);
         for (start, end) in [(0, 1), (0, 5), (15, 25), (20, 30), (22, 23), (15, 35), (35, 45)] {
-            assert!(matches!(fit(start, end), Fit::Misfit(_)), "{start} {end}");
+            assert!(matches!(fit(start, end), AppendCheck::Conflict(_)), "{start} {end}");
         }
-        assert_eq!(super::Index::default().fit(&file(7, 9, 2)), Fit::After);
+        assert_eq!(super::SnapshotFileIndex::default().check_append(&file(7, 9, 2)), AppendCheck::After);
     }
 
     #[test]
-    fn rows_of_another_time_do_not_cover_a_file() {
+    fn rows_with_other_timestamps_do_not_cover_a_file() {
         let mut index = index(&[(1, 10), (10, 20)]);
         (index.files[0].ts_us, index.files[1].ts_us) = ((100, 200), (200, 300));
         for (ts_us, covered) in [((100, 300), true), ((150, 250), true), ((150, 301), false), ((99, 200), false)] {
-            let fit = index.fit(&DataFile { ts_us, ..file(1, 20, 19) });
-            assert_eq!(fit == Fit::Covered, covered, "{ts_us:?} {fit:?}");
+            let fit = index.check_append(&DataFile { ts_us, ..file(1, 20, 19) });
+            assert_eq!(fit == AppendCheck::Covered, covered, "{ts_us:?} {fit:?}");
         }
     }
 
     #[test]
     fn files_are_found_by_range() {
         let index = index(&[(1, 10), (10, 20), (30, 40)]);
-        assert_eq!(index.touching(&(10..20)), 1..2);
-        assert_eq!(index.touching(&(9..31)), 0..3);
-        assert_eq!(index.touching(&(20..30)), 2..2);
+        assert_eq!(index.overlapping(&(10..20)), 1..2);
+        assert_eq!(index.overlapping(&(9..31)), 0..3);
+        assert_eq!(index.overlapping(&(20..30)), 2..2);
         assert_eq!(index.extent(), Some((1, 40)));
-        assert!(index.overlap().is_none());
+        assert!(index.find_overlap().is_none());
         let mut broken = index;
         broken.files[1].start = 9;
-        assert!(broken.overlap().is_some());
+        assert!(broken.find_overlap().is_some());
     }
 }

@@ -1,4 +1,5 @@
-//! The Iceberg table of one log (docs/storage.md, "Published tables").
+//! The Iceberg table of one log: opening, commits, snapshot expiry and orphan cleanup
+//! (docs/internals/storage-format.md, "Iceberg tables").
 
 mod append;
 mod avro;
@@ -23,14 +24,14 @@ mod spec;
 mod sweep;
 mod version;
 
-pub use commit::{Commit, Committed};
-pub use delete::{Deletion, delete_all, delete_last_version, delete_unnamed};
+pub use commit::{CommitOptions, TableCommitResult};
+pub use delete::{TableDeletionStats, delete_stray_data_files, delete_table, finish_table_deletion};
 pub use error::TableError;
-pub use expire::{Expire, Expired};
-pub use live::Table;
-pub use properties::{Changes, Retired};
+pub use expire::{ExpiryOptions, ExpiryResult};
+pub use live::IcebergTable;
+pub use properties::{PropertyChanges, RetirementMarker};
 pub use spec::TableSpec;
-pub use sweep::{Sweep, Swept};
+pub use sweep::{OrphanScanOptions, OrphanScanResult};
 
 #[cfg(test)]
 mod tests;

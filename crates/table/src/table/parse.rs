@@ -1,18 +1,18 @@
-//! The files of a table, read by libraries that panic on some damaged bytes.
+//! Runs the parsers of table files off the async runtime and contains their panics.
 
 use std::fmt::Display;
 
 use streamcast_sys::runtime::spawn_blocking;
 
 use super::error::TableError;
-use crate::guard::guarded;
+use crate::guard::catch_decode_panic;
 
-/// Has a thread for work that blocks `parse` the file at `uri`. If that fails or panics, the file is damaged.
-pub(super) async fn apart<T: Send + 'static, E: Display + 'static>(
+/// Runs `parse` on the blocking thread pool. An error or panic is reported as corruption of the file at `uri`.
+pub(super) async fn parse_blocking<T: Send + 'static, E: Display + 'static>(
     uri: &str,
     parse: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, TableError> {
-    let parsed = spawn_blocking(move || guarded(parse)).await;
+    let parsed = spawn_blocking(move || catch_decode_panic(parse)).await;
     let parsed = parsed.unwrap_or_else(|error| Err(error.to_string()));
-    parsed.map_err(|what| TableError::Damaged { uri: uri.to_owned(), what })
+    parsed.map_err(|reason| TableError::Corrupt { uri: uri.to_owned(), reason })
 }

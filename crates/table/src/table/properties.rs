@@ -1,4 +1,4 @@
-//! What a table says of itself besides its files.
+//! Table properties that record offsets, retirement, ownership and writer epochs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use streamcast_proto::schema::json;
 
-use super::commit::{Commit, MAX_ATTEMPTS, now_ms};
+use super::commit::{CommitOptions, MAX_ATTEMPTS, now_ms};
 use super::error::TableError;
-use super::live::Table;
+use super::live::IcebergTable;
 use super::spec::{ARROW_SCHEMA, SORT_BY};
-use crate::owner::Owner;
+use crate::owner::StreamOwner;
 
 pub(super) const ISSUED_THROUGH: &str = "litelink.issued_through";
 pub(super) const RETIRED: &str = "litelink.retired";
@@ -18,66 +18,66 @@ pub(super) const WRITER_EPOCH: &str = "streamcast.writer-epoch";
 pub(super) const OWNER: &str = "streamcast.owner";
 const CLEARED: &str = "streamcast.cleared";
 
-/// Properties by name: the value to be set, or `None` for one to be removed.
-pub type Changes = BTreeMap<String, Option<String>>;
+/// Table property updates by name: `Some` sets a value and `None` removes the property.
+pub type PropertyChanges = BTreeMap<String, Option<String>>;
 
-/// That a log is finished, as its table says it (`litelink.retired`).
+/// The value of the table property `litelink.retired`, which marks a log as finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retired {
-    /// The last offset of the log; `None` if it never had one.
+pub struct RetirementMarker {
+    /// Last offset of the log; `None` if it never had a row.
     pub through: Option<i64>,
-    /// When, in ISO 8601 with an offset: `2026-11-29T19:17:55+00:00`.
+    /// Retirement time in ISO 8601 with a UTC offset, such as `2026-11-29T19:17:55+00:00`.
     pub at: String,
 }
 
-impl Table {
-    /// The last offset that the log had given out when it was last published.
+impl IcebergTable {
+    /// Returns the highest offset that the log had issued at its last commit.
     #[must_use]
     pub fn issued_through(&self) -> Option<i64> {
         self.properties().get(ISSUED_THROUGH)?.parse().ok()
     }
 
-    /// The Arrow schema of the columns without the offset: an IPC message in hexadecimal digits.
+    /// Returns the hex-encoded Arrow IPC schema of all columns except the offset.
     #[must_use]
     pub fn arrow_schema(&self) -> Option<&str> {
         self.properties().get(ARROW_SCHEMA).map(String::as_str)
     }
 
-    /// The columns that rows are sorted by in a file; `None` if the table does not say.
+    /// Returns the sort columns from the property `litelink.sort_by`, if it is set.
     #[must_use]
     pub fn sort_by(&self) -> Option<Vec<String>> {
         json::deserialize(self.properties().get(SORT_BY)?).ok()
     }
 
-    /// The columns of the declared sort order; empty if there is none.
+    /// Returns the column names of the table's default Iceberg sort order; empty if unsorted.
     #[must_use]
     pub fn sort_order(&self) -> Vec<String> {
         let name = |id| self.schema().field_by_id(id).map(|field| field.name.clone());
         self.metadata().default_sort_order().fields.iter().filter_map(|field| name(field.source_id)).collect()
     }
 
-    /// The mark of a finished log. One that cannot be read counts as none.
+    /// Returns the retirement marker; `None` if it is absent or unparsable.
     #[must_use]
-    pub fn retired(&self) -> Option<Retired> {
+    pub fn retired(&self) -> Option<RetirementMarker> {
         json::deserialize(self.properties().get(RETIRED)?).ok()
     }
 
-    /// Whether nothing is left below the table of a finished log that its current snapshot does not need, as
-    /// [`Table::set_cleared`] noted.
+    /// Whether [`IcebergTable::set_cleared`] recorded that no files remain beyond those of the current snapshot.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
-        self.properties().get(CLEARED) == Some(&self.state())
+        self.properties().get(CLEARED) == Some(&self.snapshot_token())
     }
 
-    /// The current snapshot: another one has left something behind again.
-    fn state(&self) -> String {
+    /// Returns the current snapshot id as the value of `streamcast.cleared`, so that a new snapshot invalidates that
+    /// property.
+    fn snapshot_token(&self) -> String {
         self.metadata().current_snapshot_id().unwrap_or(-1).to_string()
     }
 
-    /// For how long the table has been as it is. Where a clock ran ahead once, only the store knows.
+    /// Returns the time since the last commit. Uses the store's modification time if the commit is dated in the future.
     ///
     /// # Errors
-    /// The store's.
+    /// A store error.
     pub async fn unchanged_for(&self) -> Result<Duration, TableError> {
         let (now_ms, mut since_ms) = (now_ms(), self.metadata().last_updated_ms());
         if since_ms > now_ms {
@@ -86,116 +86,125 @@ impl Table {
         Ok(Duration::from_millis(u64::try_from(now_ms - since_ms).unwrap_or(0)))
     }
 
-    /// The highest epoch of a server that changed the table.
+    /// Returns the writer epoch recorded in the table.
     #[must_use]
     pub fn writer_epoch(&self) -> Option<u64> {
         self.properties().get(WRITER_EPOCH)?.parse().ok()
     }
 
-    /// Who writes the table since its stream was restored.
+    /// Returns the table's fencing token, which is set once its stream has been restored.
     #[must_use]
-    pub fn owner(&self) -> Option<Owner> {
+    pub fn owner(&self) -> Option<StreamOwner> {
         json::deserialize(self.properties().get(OWNER)?).ok()
     }
 
-    /// Whether `ours` may change the table, as far as is known without asking the store.
+    /// Checks the token `ours` against the cached table metadata, without a request to the store.
     ///
     /// # Errors
-    /// [`TableError::Owned`] when it may not.
-    pub fn check_owner(&self, ours: Option<&Owner>) -> Result<(), TableError> {
+    /// [`TableError::OwnerMismatch`] if the table has a different owner.
+    pub fn check_owner(&self, ours: Option<&StreamOwner>) -> Result<(), TableError> {
         match self.owner() {
-            Some(owner) if !Owner::admits(Some(&owner), ours) => {
-                Err(TableError::Owned { location: self.location.clone(), owner: Box::new(owner) })
+            Some(owner) if !StreamOwner::permits_write(Some(&owner), ours) => {
+                Err(TableError::OwnerMismatch { location: self.location.clone(), owner: Box::new(owner) })
             }
             _ => Ok(()),
         }
     }
 
-    /// Makes the owner and the epoch of `commit` those of the table, whoever is known to have it: from now on all others are refused.
-    /// False if it has been marked as finished since it was read, and is left as it is.
+    /// Takes ownership by recording the owner and writer epoch of `commit`, which fences out all other writers. Returns
+    /// false and changes nothing if the table was retired since it was read.
     ///
     /// # Errors
-    /// As [`Table::set_properties`], with [`TableError::Owned`] if another has taken it over since it was read.
-    pub async fn take_over(&mut self, commit: &Commit) -> Result<bool, TableError> {
-        let (former, was_marked) = (self.owner(), self.retired().is_some());
-        self.change_properties(commit.now_ms, |table| {
+    /// As for [`IcebergTable::set_properties`]; [`TableError::OwnerMismatch`] if another owner took over since the
+    /// table was read.
+    pub async fn take_over(&mut self, commit: &CommitOptions) -> Result<bool, TableError> {
+        let (former, was_retired) = (self.owner(), self.retired().is_some());
+        self.update_properties(commit.now_ms, |table| {
             table.check_owner(former.as_ref())?;
-            Ok((was_marked || table.retired().is_none()).then(|| table.wanted_properties(commit)))
+            Ok((was_retired || table.retired().is_none()).then(|| table.changed_properties(commit)))
         })
         .await
     }
 
-    /// Writes a version that changes nothing. It takes the place of any change that is still on its way to the store, so what the
-    /// table lacks afterwards it will not get. One that refuses `commit` was written since by its new writer, and is left alone.
+    /// Commits an empty metadata version, so that a delayed in-flight commit can no longer succeed. Does nothing if a
+    /// newer writer has already fenced out `commit`.
     ///
     /// # Errors
-    /// When another writer is in the way, or the store fails.
-    pub async fn fence(&mut self, commit: &Commit) -> Result<(), TableError> {
-        let nothing = |table: &Self| Ok(table.check_writer(commit).is_ok().then(Changes::new));
-        self.change_properties(commit.now_ms, nothing).await.map(drop)
+    /// If commits keep conflicting or the store fails.
+    pub async fn fence(&mut self, commit: &CommitOptions) -> Result<(), TableError> {
+        let empty_commit = |table: &Self| Ok(table.check_writer(commit).is_ok().then(PropertyChanges::new));
+        self.update_properties(commit.now_ms, empty_commit).await.map(drop)
     }
 
-    /// Sets properties, and removes those given as `None`. Nothing is written when nothing changes.
+    /// Sets or removes table properties. Commits nothing if no value changes.
     ///
     /// # Errors
-    /// When another writer is in the way, or the store fails; [`TableError::Owned`] unless it is `owner`'s to the last.
-    pub async fn set_properties(&mut self, changes: &Changes, owner: Option<&Owner>) -> Result<(), TableError> {
-        self.change_own(owner, |_| changes.clone()).await
+    /// [`TableError::OwnerMismatch`] if the table has a different owner, [`TableError::Contended`], or a store error.
+    pub async fn set_properties(
+        &mut self,
+        changes: &PropertyChanges,
+        owner: Option<&StreamOwner>,
+    ) -> Result<(), TableError> {
+        self.update_owned_properties(owner, |_| changes.clone()).await
     }
 
-    /// Notes that offsets up to `through` are given out, unless the table knows of later ones.
+    /// Raises `litelink.issued_through` to `through`; a higher recorded value is kept.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
-    pub async fn issue_through(&mut self, through: i64, owner: Option<&Owner>) -> Result<(), TableError> {
-        let commit = Commit { issued_through: Some(through), ..Commit::default() };
-        self.change_own(owner, |table| table.wanted_properties(&commit)).await
+    /// As for [`IcebergTable::set_properties`].
+    pub async fn issue_through(&mut self, through: i64, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+        let commit = CommitOptions { issued_through: Some(through), ..CommitOptions::default() };
+        self.update_owned_properties(owner, |table| table.changed_properties(&commit)).await
     }
 
-    /// Notes that nothing is left that the snapshot which is known here does not need.
+    /// Records that no files remain beyond those of the handle's current snapshot.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
-    pub async fn set_cleared(&mut self, owner: Option<&Owner>) -> Result<(), TableError> {
-        self.set_properties(&Changes::from([(CLEARED.to_owned(), Some(self.state()))]), owner).await
+    /// As for [`IcebergTable::set_properties`].
+    pub async fn set_cleared(&mut self, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+        self.set_properties(&PropertyChanges::from([(CLEARED.to_owned(), Some(self.snapshot_token()))]), owner).await
     }
 
-    /// Marks the table as that of a finished log. A mark that is there is kept.
+    /// Marks the table's log as retired. An existing marker is kept.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
-    pub async fn retire(&mut self, mark: &Retired, owner: Option<&Owner>) -> Result<(), TableError> {
-        let text = serde_json::json!({"through": mark.through, "at": mark.at}).to_string();
-        self.change_own(owner, |table| match table.retired() {
-            Some(_) => Changes::new(),
-            None => Changes::from([(RETIRED.to_owned(), Some(text.clone()))]),
+    /// As for [`IcebergTable::set_properties`].
+    pub async fn retire(&mut self, marker: &RetirementMarker, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+        let text = serde_json::json!({"through": marker.through, "at": marker.at}).to_string();
+        self.update_owned_properties(owner, |table| match table.retired() {
+            Some(_) => PropertyChanges::new(),
+            None => PropertyChanges::from([(RETIRED.to_owned(), Some(text.clone()))]),
         })
         .await
     }
 
-    /// Makes those of the `wanted` changes that change something, in a table of `owner`.
-    async fn change_own(&mut self, owner: Option<&Owner>, wanted: impl Fn(&Self) -> Changes) -> Result<(), TableError> {
+    /// Checks ownership, then commits those of the computed property changes that differ from the current values.
+    async fn update_owned_properties(
+        &mut self,
+        owner: Option<&StreamOwner>,
+        compute_changes: impl Fn(&Self) -> PropertyChanges,
+    ) -> Result<(), TableError> {
         let decide = |table: &Self| {
             table.check_owner(owner)?;
-            let mut changes = wanted(table);
+            let mut changes = compute_changes(table);
             changes.retain(|key, value| table.properties().get(key) != value.as_ref());
             Ok(Some(changes).filter(|changes| !changes.is_empty()))
         };
-        self.change_properties(None, decide).await.map(drop)
+        self.update_properties(None, decide).await.map(drop)
     }
 
-    /// Writes a version with the changes that `decide` makes of the current one, and asks again if another writer was first. False if
-    /// it wants no version.
-    async fn change_properties(
+    /// Commits the property changes that `decide` computes from the latest version, retrying on conflict. Returns false
+    /// if `decide` returns `None`.
+    async fn update_properties(
         &mut self,
         at_ms: Option<i64>,
-        decide: impl Fn(&Self) -> Result<Option<Changes>, TableError>,
+        decide: impl Fn(&Self) -> Result<Option<PropertyChanges>, TableError>,
     ) -> Result<bool, TableError> {
         let _lock = self.lock().await?;
         for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
+            self.repair_locked().await?;
             let Some(changes) = decide(self)? else { return Ok(false) };
-            if self.install_properties(&changes, at_ms).await? {
+            if self.commit_properties(&changes, at_ms).await? {
                 return Ok(true);
             }
         }

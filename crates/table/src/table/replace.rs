@@ -1,61 +1,61 @@
-//! Files in the place of others, and files taken away, in one snapshot: no reader ever sees a hole.
+//! Replaces or removes data files in a single snapshot, so that readers never see a gap.
 
 use std::collections::HashSet;
 use std::ops::Range;
 
 use iceberg::spec::{ManifestEntry, ManifestFile, Operation};
 
-use super::append::{check_order, misfit};
-use super::commit::{Change, Commit, Committed, Draft, MAX_ATTEMPTS};
+use super::append::{check_order, file_conflict};
+use super::commit::{CommitOptions, MAX_ATTEMPTS, SnapshotChange, SnapshotDraft, TableCommitResult};
 use super::error::TableError;
-use super::index::{Index, Live};
-use super::live::Table;
-use super::manifests::{self, NewEntry};
+use super::index::{LiveFile, SnapshotFileIndex};
+use super::live::IcebergTable;
+use super::manifests::{self, NewManifestEntry};
 use crate::data_file::DataFile;
 
-/// Whether files (the last) may take the place of those inside a range; the table's location is for the error.
-pub(super) type Check = fn(&str, &Range<i64>, &[Live], &[DataFile]) -> Result<(), TableError>;
+/// Validates a replacement. Arguments: table location (for errors), offset range, old files, new files.
+pub(super) type ReplacementCheck = fn(&str, &Range<i64>, &[LiveFile], &[DataFile]) -> Result<(), TableError>;
 
-impl Table {
-    /// Puts `files` in the place of all files inside `range`, with the same number of rows, in one commit. Where they
-    /// are in place already nothing is done, so that a call can be made again.
+impl IcebergTable {
+    /// Replaces all files within `range` with `files`, which must have the same offset range and row count, in one
+    /// commit. Idempotent.
     ///
     /// # Errors
-    /// [`TableError::Misfit`] when a file lies across an end of the range, the new files are outside of it or have not
-    /// the offsets and rows of the old, [`TableError::Fenced`], or the store's.
+    /// [`TableError::FileConflict`] if an old file straddles the range or the new files do not match the old;
+    /// [`TableError::Fenced`]; or a store error.
     pub async fn replace(
         &mut self,
         range: Range<i64>,
         files: &[DataFile],
-        commit: &Commit,
-    ) -> Result<Committed, TableError> {
-        self.exchange(Operation::Replace, range, files, check_replacement, commit).await
+        commit: &CommitOptions,
+    ) -> Result<TableCommitResult, TableError> {
+        self.swap_files(Operation::Replace, range, files, check_replacement, commit).await
     }
 
-    /// Puts `files` in the place of all files inside `range` if `check` lets it, in one commit of the kind `operation`.
-    /// Where they are in place already nothing is done.
-    pub(super) async fn exchange(
+    /// Replaces the files within `range` with `files` in one `operation` snapshot, after `check` approves. Adds no
+    /// snapshot if `files` are already in the table.
+    pub(super) async fn swap_files(
         &mut self,
         operation: Operation,
         range: Range<i64>,
         files: &[DataFile],
-        check: Check,
-        commit: &Commit,
-    ) -> Result<Committed, TableError> {
+        check: ReplacementCheck,
+        commit: &CommitOptions,
+    ) -> Result<TableCommitResult, TableError> {
         check_order(&self.location, files)?;
         let _lock = self.lock().await?;
         for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
+            self.repair_locked().await?;
             self.check_writer(commit)?;
             let location = self.location.clone();
             let index = self.index().await?;
-            let old = &index.files[index.touching(&range)];
+            let old = &index.files[index.overlapping(&range)];
             let same = old.iter().map(|file| &*file.uri).eq(files.iter().map(|file| file.uri.as_str()));
             let done = if same {
-                self.settle(commit).await?
+                self.commit_properties_only(commit).await?
             } else {
                 check(&location, &range, old, files)?;
-                self.try_change(operation.clone(), range.clone(), files, commit).await?
+                self.try_swap(operation.clone(), range.clone(), files, commit).await?
             };
             if let Some(committed) = done {
                 return Ok(committed);
@@ -64,22 +64,25 @@ impl Table {
         Err(self.contended())
     }
 
-    /// Takes away all files that end at or before `floor`, in one commit. The first offset afterwards may be lower than
-    /// `floor`, because files are not split.
+    /// Removes all files that end at or before `floor` in one commit. Files are not split, so the first remaining
+    /// offset may be below `floor`.
     ///
     /// # Errors
-    /// [`TableError::Fenced`], or the store's.
-    pub async fn truncate(&mut self, floor: i64, commit: &Commit) -> Result<Committed, TableError> {
+    /// [`TableError::Fenced`] or a store error.
+    pub async fn truncate(&mut self, floor: i64, commit: &CommitOptions) -> Result<TableCommitResult, TableError> {
         let _lock = self.lock().await?;
         for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
+            self.repair_locked().await?;
             self.check_writer(commit)?;
             let index = self.index().await?;
-            let gone = index.files.partition_point(|file| file.end <= floor);
-            let range = index.files[..gone].first().zip(index.files[..gone].last()).map(|(a, b)| a.start..b.end);
+            let removed_count = index.files.partition_point(|file| file.end <= floor);
+            let range = index.files[..removed_count]
+                .first()
+                .zip(index.files[..removed_count].last())
+                .map(|(a, b)| a.start..b.end);
             let done = match range {
-                Some(range) => self.try_change(Operation::Delete, range, &[], commit).await?,
-                None => self.settle(commit).await?,
+                Some(range) => self.try_swap(Operation::Delete, range, &[], commit).await?,
+                None => self.commit_properties_only(commit).await?,
             };
             if let Some(committed) = done {
                 return Ok(committed);
@@ -88,29 +91,32 @@ impl Table {
         Err(self.contended())
     }
 
-    async fn try_change(
+    async fn try_swap(
         &mut self,
         operation: Operation,
         range: Range<i64>,
         files: &[DataFile],
-        commit: &Commit,
-    ) -> Result<Option<Committed>, TableError> {
-        let mut draft = Draft::new(self.metadata(), commit);
-        let added: Vec<Live> = files.iter().map(Live::of).collect();
+        commit: &CommitOptions,
+    ) -> Result<Option<TableCommitResult>, TableError> {
+        let mut draft = SnapshotDraft::new(self.metadata(), commit);
+        let added: Vec<LiveFile> = files.iter().map(LiveFile::from_data_file).collect();
         let mut new = Vec::with_capacity(files.len());
         for file in files {
-            new.push((file.start, NewEntry::Added(manifests::entry(&self.location, self.schema(), file)?)));
+            new.push((
+                file.start,
+                NewManifestEntry::Added(manifests::to_manifest_entry(&self.location, self.schema(), file)?),
+            ));
         }
         let index = self.index().await?.clone();
-        let removed: Vec<Live> = index.files[index.touching(&range)].to_vec();
-        let mut after = Index { files: index.files, manifests: Vec::new() };
+        let removed: Vec<LiveFile> = index.files[index.overlapping(&range)].to_vec();
+        let mut after = SnapshotFileIndex { files: index.files, manifests: Vec::new() };
         after.splice(&range, added.iter().cloned());
-        let (kept, mut entries) = self.take_apart(index.manifests, &removed, new.len()).await?;
+        let (kept, mut entries) = self.split_manifests(index.manifests, &removed, new.len()).await?;
         entries.extend(new);
         entries.sort_by_key(|(start, _)| *start);
         let written = self.write_manifests(&mut draft, entries.into_iter().map(|(_, entry)| entry).collect()).await?;
         let listed = kept.into_iter().chain(written).collect();
-        let change = Change {
+        let change = SnapshotChange {
             operation,
             manifests: listed,
             added,
@@ -118,86 +124,94 @@ impl Table {
             files: after.files,
             range: (range.start, range.end),
         };
-        self.install_snapshot(draft, change, commit).await
+        self.commit_snapshot(draft, change, commit).await
     }
 
-    /// Splits manifests into those that stay as they are, and the entries of those that have to be written anew with
-    /// `new` more: the ones with files that go, and small ones ([`manifests::absorb`]).
-    async fn take_apart(
+    /// Returns the manifests to keep and the entries to rewrite. A manifest is rewritten if it lists a removed file or
+    /// is small enough to merge ([`manifests::take_mergeable`]).
+    async fn split_manifests(
         &mut self,
         listed: Vec<ManifestFile>,
-        removed: &[Live],
+        removed: &[LiveFile],
         new: usize,
-    ) -> Result<(Vec<ManifestFile>, Vec<(i64, NewEntry)>), TableError> {
-        let gone: HashSet<&str> = removed.iter().map(|file| &*file.uri).collect();
+    ) -> Result<(Vec<ManifestFile>, Vec<(i64, NewManifestEntry)>), TableError> {
+        let removed_uris: HashSet<&str> = removed.iter().map(|file| &*file.uri).collect();
         let (mut kept, mut entries, mut found) = (Vec::new(), Vec::new(), 0);
         let uris: HashSet<&String> = listed.iter().map(|manifest| &manifest.manifest_path).collect();
-        self.searched.retain(|uri, _| uris.contains(uri));
+        self.manifest_spans.retain(|uri, _| uris.contains(uri));
         let may_have = |(first, last): &(i64, i64)| removed.iter().any(|file| (*first..=*last).contains(&file.start));
-        // Files that go are mostly late ones, and once all are found the rest need not be read. A purge begins with the earliest,
-        // and would read all manifests for each.
-        for manifest in listed.into_iter().rev().filter(|manifest| manifests::live_files(manifest) > 0) {
-            if found == gone.len() || !self.searched.get(&manifest.manifest_path).is_none_or(may_have) {
+        // Search newest first, since compaction mostly removes recent files. Purges start with old files, so cached
+        // offset spans let them skip manifests.
+        for manifest in listed.into_iter().rev().filter(|manifest| manifests::live_file_count(manifest) > 0) {
+            if found == removed_uris.len() || !self.manifest_spans.get(&manifest.manifest_path).is_none_or(may_have) {
                 kept.push(manifest);
                 continue;
             }
-            let there = manifests::read_manifest(&self.store, &manifest).await?;
-            let leaving = there.iter().filter(|it| it.is_alive() && gone.contains(it.file_path())).count();
-            if leaving == 0 {
+            let existing = manifests::read_manifest(&self.store, &manifest).await?;
+            let removed_here =
+                existing.iter().filter(|it| it.is_alive() && removed_uris.contains(it.file_path())).count();
+            if removed_here == 0 {
                 let mut span = (i64::MAX, i64::MIN);
-                for entry in there.iter().filter(|it| it.is_alive()) {
-                    let start = manifests::live(self.metadata(), &entry.data_file)?.start;
+                for entry in existing.iter().filter(|it| it.is_alive()) {
+                    let start = manifests::to_live_file(self.metadata(), &entry.data_file)?.start;
                     span = (span.0.min(start), span.1.max(start));
                 }
-                self.searched.insert(manifest.manifest_path.clone(), span);
+                self.manifest_spans.insert(manifest.manifest_path.clone(), span);
                 kept.push(manifest);
                 continue;
             }
-            found += leaving;
-            self.take_entries(there, &gone, &mut entries)?;
+            found += removed_here;
+            self.collect_entries(existing, &removed_uris, &mut entries)?;
         }
-        if found < gone.len() {
-            let what = format!("its manifests have only {found} of {} files that are to go", gone.len());
-            return Err(TableError::Damaged { uri: self.metadata_uri(), what });
+        if found < removed_uris.len() {
+            let reason = format!("its manifests have only {found} of {} files that are to go", removed_uris.len());
+            return Err(TableError::Corrupt { uri: self.metadata_uri(), reason });
         }
         kept.reverse();
-        for small in manifests::absorb(&mut kept, entries.len() - found + new) {
-            let there = manifests::read_manifest(&self.store, &small).await?;
-            self.take_entries(there, &gone, &mut entries)?;
+        for small in manifests::take_mergeable(&mut kept, entries.len() - found + new) {
+            let existing = manifests::read_manifest(&self.store, &small).await?;
+            self.collect_entries(existing, &removed_uris, &mut entries)?;
         }
         Ok((kept, entries))
     }
 
-    fn take_entries(
+    fn collect_entries(
         &self,
-        there: Vec<ManifestEntry>,
-        gone: &HashSet<&str>,
-        entries: &mut Vec<(i64, NewEntry)>,
+        existing: Vec<ManifestEntry>,
+        removed_uris: &HashSet<&str>,
+        entries: &mut Vec<(i64, NewManifestEntry)>,
     ) -> Result<(), TableError> {
-        for entry in there.into_iter().filter(ManifestEntry::is_alive) {
-            let start = manifests::live(self.metadata(), &entry.data_file)?.start;
-            let goes = gone.contains(entry.file_path());
-            entries.push((start, if goes { NewEntry::Deleted(entry) } else { NewEntry::Existing(entry) }));
+        for entry in existing.into_iter().filter(ManifestEntry::is_alive) {
+            let start = manifests::to_live_file(self.metadata(), &entry.data_file)?.start;
+            let is_removed = removed_uris.contains(entry.file_path());
+            entries.push((
+                start,
+                if is_removed { NewManifestEntry::Deleted(entry) } else { NewManifestEntry::Existing(entry) },
+            ));
         }
         Ok(())
     }
 }
 
-fn check_replacement(location: &str, range: &Range<i64>, old: &[Live], new: &[DataFile]) -> Result<(), TableError> {
-    if let Some(across) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
-        return Err(misfit(location, &across.data_file(), "it is not wholly inside the range that is to be replaced"));
+fn check_replacement(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
+    if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
+        return Err(file_conflict(
+            location,
+            &straddling.to_data_file(),
+            "it is not wholly inside the range that is to be replaced",
+        ));
     }
     let Some(first) = new.first() else {
-        let why = "nothing was given in its place; truncate the table instead";
-        return old.first().map_or(Ok(()), |file| Err(misfit(location, &file.data_file(), why)));
+        let reason = "nothing was given in its place; truncate the table instead";
+        return old.first().map_or(Ok(()), |file| Err(file_conflict(location, &file.to_data_file(), reason)));
     };
     let (Some(old_first), Some(old_last)) = (old.first(), old.last()) else {
-        return Err(misfit(location, first, "there is nothing in the range that is to be replaced"));
+        return Err(file_conflict(location, first, "there is nothing in the range that is to be replaced"));
     };
     let spans = first.start == old_first.start && new.last().is_some_and(|last| last.end == old_last.end);
     let rows = (old.iter().map(|file| file.rows).sum::<u64>(), new.iter().map(|file| file.rows).sum::<u64>());
     if !spans || rows.0 != rows.1 {
-        let why = format!(
+        let reason = format!(
             "the files it is to replace have {} rows from {} to {}, the new ones {} from {} to {}",
             rows.0,
             old_first.start,
@@ -206,15 +220,15 @@ fn check_replacement(location: &str, range: &Range<i64>, old: &[Live], new: &[Da
             first.start,
             new.last().map_or(first.end, |last| last.end)
         );
-        return Err(misfit(location, first, &why));
+        return Err(file_conflict(location, first, &reason));
     }
-    check_names(location, old, new)
+    check_new_uris(location, old, new)
 }
 
-/// No new file has the name of an old one.
-pub(super) fn check_names(location: &str, old: &[Live], new: &[DataFile]) -> Result<(), TableError> {
+/// Checks that no new file reuses the URI of a file it replaces.
+pub(super) fn check_new_uris(location: &str, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
     match new.iter().find(|file| old.iter().any(|old| *old.uri == file.uri)) {
-        Some(same) => Err(misfit(location, same, "it has the name of a file that it is to replace")),
+        Some(same) => Err(file_conflict(location, same, "it has the name of a file that it is to replace")),
         None => Ok(()),
     }
 }

@@ -1,23 +1,23 @@
-//! Earlier states of a table.
+//! Queries over a table's snapshots.
 
 use iceberg::spec::{Operation, SnapshotRef};
 
-use super::commit::is_ours;
-use super::live::Table;
+use super::commit::is_our_snapshot;
+use super::live::IcebergTable;
 
-impl Table {
-    /// How many states have not expired.
+impl IcebergTable {
+    /// Returns the number of snapshots in the current metadata version.
     #[must_use]
     pub fn snapshot_count(&self) -> usize {
         self.metadata().snapshots().count()
     }
 
-    /// The newest snapshot that this program has made, if another has made one the current one that is from before rows were added.
+    /// Detects an external rollback that dropped appended rows, and returns the id of our newest snapshot in that case.
     #[must_use]
     pub fn rolled_back_from(&self) -> Option<i64> {
         let current = self.current_snapshot().map(|snapshot| snapshot.sequence_number());
         let mut later = self.ordered_snapshots();
-        later.retain(|it| is_ours(it) && Some(it.sequence_number()) > current);
+        later.retain(|it| is_our_snapshot(it) && Some(it.sequence_number()) > current);
         let has_added = later.iter().any(|it| it.summary().operation == Operation::Append);
         later.last().filter(|_| has_added).map(|it| it.snapshot_id())
     }

@@ -1,4 +1,4 @@
-//! What a new table is made of.
+//! The specification and initial metadata of a new Iceberg table.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,44 +11,45 @@ use uuid::Uuid;
 
 use super::error::TableError;
 
-/// The name of the offsets' column, the first of every table.
+/// Name of the offset column, the first of every table.
 pub(super) const OFFSET_COLUMN: &str = "litelink_offset";
-/// The name of the stamps' column, the last of every table.
-pub(super) const STAMP_COLUMN: &str = "streamcast_ts";
+/// Name of the timestamp column, the last of every table.
+pub(super) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 
 pub(super) const NAME_MAPPING: &str = "schema.name-mapping.default";
 pub(super) const SORT_BY: &str = "litelink.sort_by";
 pub(super) const ARROW_SCHEMA: &str = "litelink.arrow_schema";
-/// The newest versions and snapshots that a version names. Older ones, as long as they are kept, are found by way of the
-/// oldest version that it names: so versions do not grow with how many there are.
-pub(super) const RECENT: usize = 64;
+/// Maximum number of snapshots and metadata log entries in one metadata version. Older ones are reachable through the
+/// oldest log entry.
+pub(super) const MAX_RECENT_ENTRIES: usize = 64;
 
-/// Old versions are deleted by age, by [`super::Table::expire`], and never by another program's count.
-pub(super) const KEEP_VERSIONS: &[(&str, &str)] =
+/// Table properties that stop other Iceberg writers from deleting metadata versions by count; expiry deletes them by
+/// age.
+pub(super) const METADATA_RETENTION_PROPERTIES: &[(&str, &str)] =
     &[("write.metadata.delete-after-commit.enabled", "false"), ("write.metadata.previous-versions-max", "64")];
 
-/// A table that is to be created.
+/// The location, schema and properties of an Iceberg table to create.
 #[derive(Debug, Clone)]
 pub struct TableSpec {
-    /// The absolute URI of its directory, raw: `<published>/<log>`.
+    /// Absolute URI of the table directory, not percent-encoded: `<published>/<log>`.
     pub location: String,
-    /// Its columns, numbered: all fields of a level in order before those below them, from 1. The first is
-    /// `litelink_offset`, the last `streamcast_ts`, both required longs.
+    /// Iceberg schema, with each struct's fields numbered before their children, from 1. The first column must be
+    /// `litelink_offset` and the last `streamcast_ts`, both required longs.
     pub schema: Schema,
-    /// The columns that rows are sorted by within a file.
+    /// Columns by which rows are sorted within each row group.
     pub sort_by: Vec<String>,
-    /// The Arrow schema of the columns without the offset, as an IPC message in hexadecimal digits.
+    /// Hex-encoded Arrow IPC schema of all columns except the offset.
     pub arrow_schema: Option<String>,
-    /// Further properties.
+    /// Additional table properties.
     pub properties: BTreeMap<String, String>,
 }
 
 impl TableSpec {
-    /// The first version of the table's metadata.
+    /// Builds the table's initial metadata.
     pub(super) fn metadata(&self) -> Result<TableMetadata, TableError> {
-        let fail = |why: String| TableError::Spec { location: self.location.clone(), why };
+        let fail = |reason: String| TableError::InvalidSpec { location: self.location.clone(), reason };
         let format = |error: iceberg::Error| fail(error.to_string());
-        self.check_ends().map_err(|why| fail(why.to_owned()))?;
+        self.check_system_columns().map_err(|reason| fail(reason.to_owned()))?;
         let mut order = SortOrder::builder();
         for column in &self.sort_by {
             let field = self.schema.field_by_name(column);
@@ -75,14 +76,14 @@ impl TableSpec {
                 builder.add_sort_order(order).and_then(|builder| builder.set_default_sort_order(-1)).map_err(format)?;
         }
         let metadata = builder.build().map_err(format)?.metadata;
-        // The builder numbers fields itself. Files have the numbers of the description, and both must be the same.
+        // The builder reassigns field ids, and they must match the ids written into the Parquet files.
         if metadata.current_schema().as_struct() != self.schema.as_struct() {
             return Err(fail("its fields are not numbered level by level from 1".to_owned()));
         }
         Ok(metadata)
     }
 
-    fn check_ends(&self) -> Result<(), &'static str> {
+    fn check_system_columns(&self) -> Result<(), &'static str> {
         let long = Type::Primitive(iceberg::spec::PrimitiveType::Long);
         let is = |field: Option<&std::sync::Arc<NestedField>>, name: &str| {
             field.is_some_and(|field| field.name == name && field.required && *field.field_type == long)
@@ -91,7 +92,7 @@ impl TableSpec {
         if !is(fields.first(), OFFSET_COLUMN) {
             return Err("its first column is not litelink_offset, a required long");
         }
-        if !is(fields.last(), STAMP_COLUMN) {
+        if !is(fields.last(), TIMESTAMP_COLUMN) {
             return Err("its last column is not streamcast_ts, a required long");
         }
         Ok(())
@@ -99,7 +100,7 @@ impl TableSpec {
 
     fn all_properties(&self) -> HashMap<String, String> {
         let mut all: HashMap<_, _> = self.properties.clone().into_iter().collect();
-        all.extend(KEEP_VERSIONS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+        all.extend(METADATA_RETENTION_PROPERTIES.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
         all.insert(NAME_MAPPING.to_owned(), name_mapping(&self.schema).to_string());
         all.insert(SORT_BY.to_owned(), json!(self.sort_by).to_string());
         all.extend(self.arrow_schema.clone().map(|schema| (ARROW_SCHEMA.to_owned(), schema)));
@@ -107,21 +108,21 @@ impl TableSpec {
     }
 }
 
-/// Iceberg's mapping of names to field ids, for readers of files that have none.
+/// Builds the Iceberg name mapping, which lets readers resolve Parquet files without field ids.
 pub(super) fn name_mapping(schema: &Schema) -> Value {
-    Value::Array(schema.as_struct().fields().iter().map(|field| mapped(&field.name, field)).collect())
+    Value::Array(schema.as_struct().fields().iter().map(|field| field_mapping(&field.name, field)).collect())
 }
 
-fn mapped(name: &str, field: &NestedField) -> Value {
-    let below: Vec<Value> = match &*field.field_type {
+fn field_mapping(name: &str, field: &NestedField) -> Value {
+    let children: Vec<Value> = match &*field.field_type {
         Type::Primitive(_) => Vec::new(),
-        Type::Struct(inner) => inner.fields().iter().map(|field| mapped(&field.name, field)).collect(),
-        Type::List(list) => vec![mapped("element", &list.element_field)],
-        Type::Map(map) => vec![mapped("key", &map.key_field), mapped("value", &map.value_field)],
+        Type::Struct(inner) => inner.fields().iter().map(|field| field_mapping(&field.name, field)).collect(),
+        Type::List(list) => vec![field_mapping("element", &list.element_field)],
+        Type::Map(map) => vec![field_mapping("key", &map.key_field), field_mapping("value", &map.value_field)],
     };
     let mut this = json!({"names": [name], "field-id": field.id});
-    if !below.is_empty() {
-        this["fields"] = Value::Array(below);
+    if !children.is_empty() {
+        this["fields"] = Value::Array(children);
     }
     this
 }

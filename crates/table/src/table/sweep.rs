@@ -1,4 +1,4 @@
-//! Finding files below a table that nothing refers to: what attempts, crashes and lost races have left.
+//! Finds orphan files: unreferenced files left under a table by failed commits and crashes.
 
 use std::collections::HashSet;
 use std::collections::hash_map::DefaultHasher;
@@ -9,68 +9,70 @@ use iceberg::spec::SnapshotRef;
 
 use super::commit::now_ms;
 use super::error::TableError;
-use super::live::Table;
+use super::live::IcebergTable;
 use super::{manifests, names};
-use crate::store::{Object, Store, StoreError};
+use crate::store::{ObjectInfo, ObjectStoreClient, StoreError};
 
-/// What [`Table::orphans`] takes for left over.
+/// Options for [`IcebergTable::find_orphans`].
 #[derive(Debug, Clone)]
-pub struct Sweep {
-    /// Files younger than this stay: they may belong to a change that is under way. At least an hour.
+pub struct OrphanScanOptions {
+    /// Minimum age of an orphan; younger files may belong to a commit in progress. Defaults to one hour.
     pub min_age: Duration,
-    /// Files that stay although the table does not refer to them, such as sealed ones that are not published yet.
+    /// URIs to keep even if unreferenced, such as sealed files that are not yet committed.
     pub keep: HashSet<String>,
-    /// Files that go at any age, once a version was written after them: the change that they were for has lost its place.
-    pub condemned: HashSet<String>,
-    /// The most files found at once.
+    /// URIs exempt from `min_age` once a newer metadata version exists, which means that their commit can no longer
+    /// succeed.
+    pub urgent: HashSet<String>,
+    /// Maximum number of orphans returned per scan.
     pub max_files: usize,
-    /// The time in milliseconds since 1970; without it, now.
+    /// Current time in Unix milliseconds; defaults to the system clock.
     pub now_ms: Option<i64>,
 }
 
-impl Default for Sweep {
+impl Default for OrphanScanOptions {
     fn default() -> Self {
         let min_age = Duration::from_secs(3600);
-        Self { min_age, keep: HashSet::new(), condemned: HashSet::new(), max_files: 1000, now_ms: None }
+        Self { min_age, keep: HashSet::new(), urgent: HashSet::new(), max_files: 1000, now_ms: None }
     }
 }
 
-/// What was found.
+/// The result of an orphan scan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Swept {
-    /// Files that nothing refers to and that are old enough.
-    pub orphans: Vec<Object>,
-    /// Whether there are more than `max_files`.
-    pub more: bool,
-    /// Whether a condemned file stays only because no version was written after it.
-    pub wants_version: bool,
-    /// Files that were looked at.
-    pub seen: usize,
+pub struct OrphanScanResult {
+    /// Unreferenced files that are safe to delete.
+    pub orphans: Vec<ObjectInfo>,
+    /// Whether more than `max_files` orphans exist.
+    pub is_truncated: bool,
+    /// Whether an `urgent` file was kept only because no metadata version is newer than it.
+    pub needs_commit: bool,
+    /// Number of files listed.
+    pub scanned: usize,
 }
 
-impl Swept {
-    /// Deletes the orphans.
+impl OrphanScanResult {
+    /// Deletes the orphans found by the scan.
     ///
     /// # Errors
-    /// When the store refuses; some may be gone then.
-    pub async fn delete(&self, store: &Store) -> Result<(), StoreError> {
+    /// If the store fails; some files may already be deleted.
+    pub async fn delete(&self, store: &ObjectStoreClient) -> Result<(), StoreError> {
         let uris: Vec<String> = self.orphans.iter().map(|orphan| orphan.uri.clone()).collect();
         store.delete_many(&uris).await
     }
 }
 
-/// Files by a hash of 64 bits. Should two be the same, a file that could go stays.
+/// Set of referenced files, stored as 64-bit hashes; a collision only keeps an orphan.
 ///
-/// It is of the name alone, which has a random part: the table may spell its directory in another way than whoever has opened it.
+/// Only the file name, which has a random part, is hashed, because the table may have been opened through a different
+/// path.
 #[derive(Default)]
-struct Reachable(HashSet<u64>);
+struct ReachableFiles(HashSet<u64>);
 
-impl Reachable {
+impl ReachableFiles {
     fn add(&mut self, uri: &str) -> bool {
         self.0.insert(hash(uri))
     }
 
-    fn has(&self, uri: &str) -> bool {
+    fn contains(&self, uri: &str) -> bool {
         self.0.contains(&hash(uri))
     }
 }
@@ -81,20 +83,20 @@ fn hash(uri: &str) -> u64 {
     hasher.finish()
 }
 
-impl Table {
-    /// Looks at every file below the table and finds those that are in none of its states, that are older than
-    /// `min_age` or `condemned`, and that `keep` does not have. Versions of the metadata in the log stay.
+impl IcebergTable {
+    /// Lists the table's data and metadata files and returns those that no retained snapshot or metadata log
+    /// references, subject to `options`.
     ///
     /// # Errors
-    /// When the table or the store cannot be read.
-    pub async fn orphans(&mut self, sweep: &Sweep) -> Result<Swept, TableError> {
-        // Looked at first: what is written from now on is younger than the minimum age.
-        let now_ms = sweep.now_ms.unwrap_or_else(now_ms);
-        let min_age_ms = i64::try_from(sweep.min_age.as_millis()).unwrap_or(i64::MAX);
+    /// If the table cannot be read or listed.
+    pub async fn find_orphans(&mut self, options: &OrphanScanOptions) -> Result<OrphanScanResult, TableError> {
+        // Read the clock before the metadata, so that files written during the scan are too young to count.
+        let now_ms = options.now_ms.unwrap_or_else(now_ms);
+        let min_age_ms = i64::try_from(options.min_age.as_millis()).unwrap_or(i64::MAX);
         self.repair().await?;
-        let reachable = self.reachable().await?;
+        let reachable = self.reachable_files().await?;
         let version_ms = self.store.head(&self.metadata_uri()).await?.map_or(i64::MIN, |version| version.modified_ms);
-        let mut swept = Swept::default();
+        let mut result = OrphanScanResult::default();
         for directory in ["metadata", "data"] {
             let mut listing = self.store.list(&format!("{}/{directory}", self.location))?;
             loop {
@@ -102,58 +104,59 @@ impl Table {
                 if page.is_empty() {
                     break;
                 }
-                swept.seen += page.len();
+                result.scanned += page.len();
                 for object in page {
-                    // No change can come of what is older than the last one, or dated by a clock that ran ahead.
-                    let is_settled =
+                    // No pending commit can add a file that is older than the last commit or dated far in the future.
+                    let cannot_be_committed =
                         object.modified_ms < version_ms || object.modified_ms > now_ms.saturating_add(min_age_ms);
                     let old = object.modified_ms.saturating_add(min_age_ms) < now_ms
-                        || (is_settled && sweep.condemned.contains(&object.uri));
+                        || (cannot_be_committed && options.urgent.contains(&object.uri));
                     let marker = object.uri.ends_with("/.lock") || object.uri.ends_with('/');
-                    if marker || sweep.keep.contains(&object.uri) || reachable.has(&object.uri) {
+                    if marker || options.keep.contains(&object.uri) || reachable.contains(&object.uri) {
                         continue;
                     }
                     if !old {
-                        swept.wants_version |= sweep.condemned.contains(&object.uri);
+                        result.needs_commit |= options.urgent.contains(&object.uri);
                         continue;
                     }
-                    if swept.orphans.len() == sweep.max_files {
-                        swept.more = true;
+                    if result.orphans.len() == options.max_files {
+                        result.is_truncated = true;
                         break;
                     }
-                    swept.orphans.push(object);
+                    result.orphans.push(object);
                 }
-                if swept.more {
+                if result.is_truncated {
                     break;
                 }
             }
         }
-        Ok(swept)
+        Ok(result)
     }
 
-    /// Whether a file is in any state of the table that is kept, as far as its name tells.
+    /// Whether any retained snapshot references a file with the same name as `uri`.
     ///
     /// # Errors
-    /// When the table or the store cannot be read.
+    /// If the table cannot be read.
     pub async fn refers_to(&self, uri: &str) -> Result<bool, TableError> {
-        Ok(self.reachable().await?.has(uri))
+        Ok(self.reachable_files().await?.contains(uri))
     }
 
-    async fn reachable(&self) -> Result<Reachable, TableError> {
-        let mut reachable = Reachable::default();
+    async fn reachable_files(&self) -> Result<ReachableFiles, TableError> {
+        let mut reachable = ReachableFiles::default();
         reachable.add(&names::hint(&self.location));
         reachable.add(&self.metadata_uri());
-        // The current one first: a manifest is read once, and only for this one is it an error that one is missing.
+        // Visit the current snapshot first: each manifest is read only once, and only this snapshot treats a missing
+        // one as an error.
         if let Some(current) = self.current_snapshot() {
-            self.reach(&mut reachable, current).await?;
+            self.add_snapshot_files(&mut reachable, current).await?;
         }
-        for page in self.pages().await? {
+        for page in self.history_pages().await? {
             for entry in page.metadata_log() {
                 reachable.add(&entry.metadata_file);
             }
             for snapshot in page.snapshots() {
-                self.reach(&mut reachable, snapshot).await?;
-                // Other programs write these, and plan their queries by them.
+                self.add_snapshot_files(&mut reachable, snapshot).await?;
+                // Keep the statistics files that other engines write for query planning.
                 let id = snapshot.snapshot_id();
                 if let Some(file) = page.statistics_for_snapshot(id) {
                     reachable.add(&file.statistics_path);
@@ -166,13 +169,17 @@ impl Table {
         Ok(reachable)
     }
 
-    /// Adds what a snapshot has. One that is deleted, or half deleted, has less; the current one must be whole.
-    async fn reach(&self, reachable: &mut Reachable, snapshot: &SnapshotRef) -> Result<(), TableError> {
+    /// Adds a snapshot's manifests and data files. Missing files are tolerated except in the current snapshot.
+    async fn add_snapshot_files(
+        &self,
+        reachable: &mut ReachableFiles,
+        snapshot: &SnapshotRef,
+    ) -> Result<(), TableError> {
         if !reachable.add(snapshot.manifest_list()) {
             return Ok(());
         }
-        let whole = Some(snapshot.snapshot_id()) == self.metadata().current_snapshot_id();
-        let listed = if whole {
+        let is_current = Some(snapshot.snapshot_id()) == self.metadata().current_snapshot_id();
+        let listed = if is_current {
             Some(manifests::read_list(&self.store, &self.location, snapshot).await?)
         } else {
             manifests::find_list(&self.store, &self.location, snapshot).await?
@@ -181,7 +188,7 @@ impl Table {
             if !reachable.add(&manifest.manifest_path) {
                 continue;
             }
-            let entries = if whole {
+            let entries = if is_current {
                 Some(manifests::read_manifest(&self.store, &manifest).await?)
             } else {
                 manifests::find_manifest(&self.store, &manifest).await?

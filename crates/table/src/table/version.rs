@@ -1,10 +1,8 @@
-//! Versions of a table's metadata: finding the current one and putting the next one in its place.
+//! Finds and commits Iceberg metadata versions.
 //!
-//! The version a table is at is the last of a chain. The hint names one of its links, normally the last; the name of the
-//! next link follows from the one before ([`names::next_stem`]). A version is written with "only if it is not there",
-//! which is the moment of commit: of two writers one gets it, and the other starts over from what is there now. The hint
-//! is written after it. A writer that dies in between leaves a hint that is behind, and whoever opens the table for
-//! writing goes along the chain to its end and repairs the hint.
+//! Versions form a chain in which each name is derived from the previous one ([`next_stem`](super::paths::next_stem)).
+//! A put-if-absent of the next version is the commit point, so exactly one concurrent writer wins. `version-hint.text`
+//! is updated afterwards; if a crash leaves it stale, the next writer follows the chain and repairs it.
 
 use bytes::Bytes;
 use iceberg::spec::{FormatVersion, TableMetadata};
@@ -13,180 +11,194 @@ use uuid::Uuid;
 
 use super::error::TableError;
 use super::names;
-use super::parse::apart;
+use super::parse::parse_blocking;
 use super::spec::OFFSET_COLUMN;
-use crate::store::{Object, Placed, Store};
+use crate::store::{ObjectInfo, ObjectStoreClient, PutOutcome};
 
-/// More links than that are not followed at once. A hint is behind by one, if at all.
-const MAX_LINKS: usize = 1000;
+/// Maximum number of versions followed past the hint, which normally lags by at most one.
+const MAX_CHAIN_LENGTH: usize = 1000;
 
-/// How a version begins that was written with `write.metadata.compression-codec = gzip`.
+/// First bytes of a metadata file written with `write.metadata.compression-codec = gzip`.
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
-/// One version of a table's metadata.
+/// One Iceberg metadata file: its name stem and parsed content.
 #[derive(Debug, Clone)]
-pub(super) struct Version {
+pub(super) struct MetadataVersion {
     pub stem: String,
     pub metadata: TableMetadata,
 }
 
-/// The current version, and what the hint says.
-pub(super) struct Found {
-    pub version: Version,
-    /// The stem in the hint.
-    pub hinted: String,
+/// The latest metadata version of a table and the version that its hint names.
+pub(super) struct CurrentVersion {
+    pub version: MetadataVersion,
+    /// The stem stored in `version-hint.text`.
+    pub hinted_stem: String,
 }
 
-/// Finds the current version of the table at `location`; `None` where there is no hint.
-pub(super) async fn find(store: &Store, location: &str) -> Result<Option<Found>, TableError> {
-    let Some(hinted) = hinted(store, location).await? else { return Ok(None) };
-    let uri = names::metadata(location, &hinted);
+/// Finds the latest metadata version by following the chain from the hint; `None` if there is no hint.
+pub(super) async fn find_current(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<CurrentVersion>, TableError> {
+    let Some(hinted_stem) = read_hint(store, location).await? else { return Ok(None) };
+    let uri = names::metadata(location, &hinted_stem);
     let Some(bytes) = store.get(&uri).await? else {
-        // A hint that is old or cut. Without it nothing is lost, unless the newest version is the one that is missing.
-        let newest = highest(store, location, |_| true).await.ok().flatten();
-        if newest.is_some_and(|newest| names::number(&newest) >= names::number(&hinted)) {
-            let what = format!("it names {hinted}, which does not exist");
-            return Err(TableError::Damaged { uri: names::hint(location), what });
+        // If an equal or higher version exists, the hint is stale or truncated. Otherwise the newest metadata file is
+        // lost.
+        let newest = highest_stem(store, location, |_| true).await.ok().flatten();
+        if newest.is_some_and(|newest| names::version_number(&newest) >= names::version_number(&hinted_stem)) {
+            let reason = format!("it names {hinted_stem}, which does not exist");
+            return Err(TableError::Corrupt { uri: names::hint(location), reason });
         }
-        let what = "it does not exist, although version-hint.text names it".to_owned();
-        return Err(TableError::Damaged { uri, what });
+        let reason = "it does not exist, although version-hint.text names it".to_owned();
+        return Err(TableError::Corrupt { uri, reason });
     };
-    let version = Version { metadata: decode(location, &uri, bytes).await?, stem: hinted.clone() };
-    let later = follow(store, location, version.metadata.uuid(), &hinted).await?;
-    Ok(Some(Found { version: later.unwrap_or(version), hinted }))
+    let version = MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: hinted_stem.clone() };
+    let later = follow_chain(store, location, version.metadata.uuid(), &hinted_stem).await?;
+    Ok(Some(CurrentVersion { version: later.unwrap_or(version), hinted_stem }))
 }
 
-/// The end of the chain after the version `stem` of a table; `None` if that is the end.
-pub(super) async fn follow(
-    store: &Store,
+/// Returns the last version in the chain after `stem`; `None` if `stem` is already the last.
+pub(super) async fn follow_chain(
+    store: &ObjectStoreClient,
     location: &str,
     table: Uuid,
     stem: &str,
-) -> Result<Option<Version>, TableError> {
-    let mut last = None;
+) -> Result<Option<MetadataVersion>, TableError> {
+    let mut latest = None;
     let mut stem = stem.to_owned();
-    for _ in 0..MAX_LINKS {
-        let Some(next) = names::next_stem(table, &stem) else { return Ok(last) };
+    for _ in 0..MAX_CHAIN_LENGTH {
+        let Some(next) = names::next_stem(table, &stem) else { return Ok(latest) };
         stem = next;
         let uri = names::metadata(location, &stem);
-        let Some(bytes) = store.get(&uri).await? else { return Ok(last) };
-        last = Some(Version { metadata: decode(location, &uri, bytes).await?, stem: stem.clone() });
+        let Some(bytes) = store.get(&uri).await? else { return Ok(latest) };
+        latest = Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: stem.clone() });
     }
-    Err(TableError::Damaged {
+    Err(TableError::Corrupt {
         uri: names::hint(location),
-        what: format!("there are more than {MAX_LINKS} versions after the one it names"),
+        reason: format!("there are more than {MAX_CHAIN_LENGTH} versions after the one it names"),
     })
 }
 
-/// The stem that the hint holds.
-pub(super) async fn hinted(store: &Store, location: &str) -> Result<Option<String>, TableError> {
+/// Reads the stem from `version-hint.text`; `None` if the file does not exist.
+pub(super) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Result<Option<String>, TableError> {
     let uri = names::hint(location);
     let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
     let stem = std::str::from_utf8(&bytes).map(str::trim).unwrap_or_default();
-    // Some programs write the whole name of the file.
+    // Some Iceberg writers store the full file name in the hint.
     let stem = stem.strip_suffix(".metadata.json").unwrap_or(stem);
     if names::is_stem(stem) {
         Ok(Some(stem.to_owned()))
     } else {
-        Err(TableError::Damaged { uri, what: "it does not name a version".to_owned() })
+        Err(TableError::Corrupt { uri, reason: "it does not name a version".to_owned() })
     }
 }
 
-pub(super) async fn write_hint(store: &Store, location: &str, stem: &str) -> Result<(), TableError> {
+pub(super) async fn write_hint(store: &ObjectStoreClient, location: &str, stem: &str) -> Result<(), TableError> {
     Ok(store.replace(&names::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
 }
 
-/// Writes the version after `current`; `None` if somebody else has written it.
-pub(super) async fn install(
-    store: &Store,
+/// Writes the successor of version `current` with put-if-absent; `None` if a concurrent writer won.
+pub(super) async fn try_commit(
+    store: &ObjectStoreClient,
     location: &str,
     current: &str,
     metadata: TableMetadata,
-) -> Result<Option<Version>, TableError> {
-    let stem = names::next_stem(metadata.uuid(), current).ok_or_else(|| TableError::Damaged {
+) -> Result<Option<MetadataVersion>, TableError> {
+    let stem = names::next_stem(metadata.uuid(), current).ok_or_else(|| TableError::Corrupt {
         uri: names::metadata(location, current),
-        what: "its name has the highest number that there is, so no version can follow it".to_owned(),
+        reason: "its name has the highest number that there is, so no version can follow it".to_owned(),
     })?;
     let uri = names::metadata(location, &stem);
     match store.put_if_absent(&uri, encode(&uri, &metadata)?).await? {
-        Placed::Ours => Ok(Some(Version { stem, metadata })),
-        Placed::Taken => Ok(None),
+        PutOutcome::Written => Ok(Some(MetadataVersion { stem, metadata })),
+        PutOutcome::Conflict => Ok(None),
     }
 }
 
 pub(super) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, TableError> {
-    let damaged = |error| TableError::Damaged { uri: uri.to_owned(), what: format!("it cannot be written ({error})") };
-    let mut document = serde_json::to_value(metadata).map_err(damaged)?;
-    // The library keeps these in hash maps, and readers take the last snapshot for the newest.
+    let corrupt =
+        |error| TableError::Corrupt { uri: uri.to_owned(), reason: format!("it cannot be written ({error})") };
+    let mut json = serde_json::to_value(metadata).map_err(corrupt)?;
+    // Sort the lists, which the iceberg crate keeps in hash maps: some readers assume that the last snapshot is the
+    // newest.
     for (list, key) in [("snapshots", "sequence-number"), ("sort-orders", "order-id")] {
-        if let Some(items) = document.get_mut(list).and_then(serde_json::Value::as_array_mut) {
+        if let Some(items) = json.get_mut(list).and_then(serde_json::Value::as_array_mut) {
             items.sort_by_key(|item| item[key].as_i64());
         }
     }
-    serde_json::to_vec(&document).map(Bytes::from).map_err(damaged)
+    serde_json::to_vec(&json).map(Bytes::from).map_err(corrupt)
 }
 
-/// Reads a version, of whatever kind of table.
+/// Parses a metadata file without checking for unsupported features.
 pub(super) async fn parse(uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
-    apart(uri, move || json::deserialize::<TableMetadata>(&bytes)).await
+    parse_blocking(uri, move || json::deserialize::<TableMetadata>(&bytes)).await
 }
 
-/// Reads a version to go on from. What this program cannot work with is refused here, once.
+/// Parses a metadata file and rejects tables that this crate cannot write to.
 pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
-    let foreign = |what: &str| TableError::Foreign { location: location.to_owned(), what: what.to_owned() };
+    let unsupported =
+        |reason: &str| TableError::Unsupported { location: location.to_owned(), feature: reason.to_owned() };
     if bytes.starts_with(GZIP_MAGIC) {
-        return Err(foreign("has compressed metadata"));
+        return Err(unsupported("has compressed metadata"));
     }
     let metadata = parse(uri, bytes).await?;
     if metadata.format_version() != FormatVersion::V2 {
-        return Err(foreign("is not of Iceberg's format version 2"));
+        return Err(unsupported("is not of Iceberg's format version 2"));
     }
     if !metadata.default_partition_spec().fields().is_empty() {
-        return Err(foreign("is partitioned"));
+        return Err(unsupported("is partitioned"));
     }
     if metadata.current_schema().field_by_name(OFFSET_COLUMN).is_none() {
-        return Err(foreign("has no offsets, and is no stream's"));
+        return Err(unsupported("has no offsets, and is no stream's"));
     }
     Ok(metadata)
 }
 
-/// The highest version below `location`, whatever the hint says.
-pub(super) async fn last(store: &Store, location: &str) -> Result<Option<Version>, TableError> {
-    let Some(stem) = highest(store, location, |_| true).await? else { return Ok(None) };
+/// Reads the highest-numbered metadata version, ignoring the hint.
+pub(super) async fn read_highest(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<MetadataVersion>, TableError> {
+    let Some(stem) = highest_stem(store, location, |_| true).await? else { return Ok(None) };
     let uri = names::metadata(location, &stem);
     let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
-    Ok(Some(Version { metadata: decode(location, &uri, bytes).await?, stem }))
+    Ok(Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem }))
 }
 
-/// The highest version below `location` that makes sense.
-pub(super) async fn last_sound(store: &Store, location: &str) -> Result<Option<Version>, TableError> {
+/// Reads the highest-numbered metadata version that parses and is supported.
+pub(super) async fn read_highest_valid(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<MetadataVersion>, TableError> {
     let mut above = u64::MAX;
     loop {
-        let is_lower = move |it: &Object| names::stem_of(&it.uri).is_some_and(|stem| names::number(stem) < above);
-        let Some(stem) = highest(store, location, is_lower).await? else { return Ok(None) };
+        let is_lower =
+            move |it: &ObjectInfo| names::stem_of(&it.uri).is_some_and(|stem| names::version_number(stem) < above);
+        let Some(stem) = highest_stem(store, location, is_lower).await? else { return Ok(None) };
         let uri = names::metadata(location, &stem);
         if let Some(bytes) = store.get(&uri).await?
             && let Ok(metadata) = decode(location, &uri, bytes).await
         {
-            return Ok(Some(Version { stem, metadata }));
+            return Ok(Some(MetadataVersion { stem, metadata }));
         }
-        above = names::number(&stem);
+        above = names::version_number(&stem);
     }
 }
 
-/// The stem of the highest version below `location` among the files that `counts`, whatever the hint says.
-pub(super) async fn highest(
-    store: &Store,
+/// Lists the metadata directory and returns the highest version stem among the files that pass `filter`.
+pub(super) async fn highest_stem(
+    store: &ObjectStoreClient,
     location: &str,
-    counts: impl Fn(&Object) -> bool,
+    filter: impl Fn(&ObjectInfo) -> bool,
 ) -> Result<Option<String>, TableError> {
-    let mut highest = None;
+    let mut best = None;
     let listing = store.list(&names::metadata_directory(location))?;
     listing
         .for_each(|object| {
-            let stem = names::stem_of(&object.uri).filter(|_| counts(&object));
-            highest = highest.take().max(stem.map(|stem| (names::number(stem), stem.to_owned())));
+            let stem = names::stem_of(&object.uri).filter(|_| filter(&object));
+            best = best.take().max(stem.map(|stem| (names::version_number(stem), stem.to_owned())));
         })
         .await?;
-    Ok(highest.map(|(_, stem)| stem))
+    Ok(best.map(|(_, stem)| stem))
 }

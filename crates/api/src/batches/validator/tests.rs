@@ -1,4 +1,4 @@
-//! Validators over rows that pass, fail and cost too much.
+//! Tests of validator semantics and cost limits.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn rows(texts: &[&str]) -> RowBatch {
 }
 
 fn failing(source: &str, texts: &[&str]) -> Vec<u64> {
-    let validator = Validator::compile(source).expect("compiles");
+    let validator = CelValidator::compile_stored(source).expect("compiles");
     match validator.check(&rows(texts), Instant::now() + Duration::from_secs(20)) {
         Ok(()) => Vec::new(),
         Err(error) => {
@@ -28,7 +28,7 @@ fn failing(source: &str, texts: &[&str]) -> Vec<u64> {
 }
 
 #[test]
-fn entries_pass_that_make_it_true() {
+fn entries_pass_if_the_expression_is_true() {
     let users = [r#"{"user_id":"u","n":3}"#, r#"{"user_id":"","n":4}"#, r#"{"n":5}"#, r#"{"user_id":7,"n":1.5}"#];
     assert_eq!(failing(r#"entry.user_id != """#, &users), [1, 2]);
     assert_eq!(failing("has(entry.user_id) && entry.n > 2", &users), [2, 3]);
@@ -41,7 +41,7 @@ fn entries_pass_that_make_it_true() {
 }
 
 #[test]
-fn types_have_names() {
+fn type_names_can_be_compared() {
     let rows = [r#"{"a":1}"#, r#"{"a":1.5}"#, r#"{"a":"s"}"#, r#"{"a":null}"#, r#"{"a":[1]}"#, r#"{"a":{}}"#];
     for (index, name) in ["int", "double", "string", "null_type", "list", "map"].into_iter().enumerate() {
         let others: Vec<u64> = (0..6).filter(|other| *other != index as u64).collect();
@@ -64,7 +64,7 @@ fn times_are_in_utc_unless_a_zone_is_named() {
 }
 
 #[test]
-fn a_duration_is_read_to_its_end() {
+fn durations_reject_trailing_text() {
     let short = "duration(duration(entry.d)) <= duration('1h')";
     let row = |text: &str| format!(r#"{{"d":"{text}"}}"#);
     for text in ["0", "1h", "-2h", "+1s", "59m59.5s", ".5h", "1ms2us3ns"] {
@@ -78,7 +78,7 @@ fn a_duration_is_read_to_its_end() {
 }
 
 #[test]
-fn what_does_not_compile_is_refused() {
+fn invalid_expressions_are_rejected() {
     let deep = "entry.l.all(a, a.all(b, b.all(c, c > 0)))";
     let long = format!("entry.a == \"{}\"", "x".repeat(MAX_EXPRESSION_BYTES));
     let many = vec!["entry.a == 1"; 200].join(" || ");
@@ -98,26 +98,26 @@ fn what_does_not_compile_is_refused() {
     .into_iter()
     .chain([deep, &long, &many])
     {
-        let error = Validator::accept(source).expect_err(source);
+        let error = CelValidator::compile_new(source).expect_err(source);
         assert_eq!((error.status, error.code), (400, "invalid_validator"), "{source}: {error}");
     }
 }
 
 #[test]
-fn an_entry_that_costs_too_much_fails_before_it_is_looked_at() {
+fn costly_entry_fails_without_evaluation() {
     let numbers = vec!["1"; 100_000].join(",");
     let entry = format!(r#"{{"l":[{numbers}]}}"#);
-    let began = Instant::now();
+    let started = Instant::now();
     assert_eq!(failing("entry.l.all(x, entry.l.all(y, x == y))", &[&entry, r#"{"l":[1,1]}"#]), [0]);
     let text = format!(r#"{{"s":"{}","l":[{numbers}]}}"#, "x".repeat(100_000));
     assert_eq!(failing("size(entry.l.map(x, entry.s + entry.s)) > 0", &[&text]), [0]);
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
 }
 
 #[test]
-fn loops_cost_what_they_do_and_not_what_they_could() {
+fn loop_cost_follows_actual_item_sizes() {
     let of = |name: &str, item: &str, count: usize| format!(r#"{{"{name}":[{}],"n":1}}"#, vec![item; count].join(","));
-    let began = Instant::now();
+    let started = Instant::now();
     for (usual, entry) in [
         (
             "entry.orders.all(o, o.lines.all(l, l.qty > 0 && l.price > 0.0))",
@@ -135,7 +135,7 @@ fn loops_cost_what_they_do_and_not_what_they_could() {
     // One large item among many small ones.
     let mixed = format!(r#"{{"rows":[{},{}]}}"#, vec!["[1]"; 1_000].join(","), of("l", "1", 1_000));
     assert_eq!(failing("entry.rows.all(r, r.all(c, c != 7))", &[&mixed]), [0_u64; 0]);
-    // What looks like one step may go through everything, each time.
+    // A single operation in a loop body can traverse the whole entry on every iteration.
     let text = format!(r#"{{"l":[{}],"s":"{}","t":{{"a":1}}}}"#, vec!["1"; 10_000].join(","), "x".repeat(400_000));
     for costly in [
         "entry.l.all(x, !entry.s.contains('xy'))",
@@ -153,12 +153,12 @@ fn loops_cost_what_they_do_and_not_what_they_could() {
     ] {
         assert_eq!(failing(costly, &[&text]), [0], "{costly}");
     }
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
 }
 
 #[test]
-fn what_would_double_again_and_again_fails_before_it_does() {
-    let began = Instant::now();
+fn exponential_growth_is_rejected_before_evaluation() {
+    let started = Instant::now();
     let doubled = |times| format!("size([\"xxxxxxxxxx\"]{}[0]) > 0", ".map(a, a + a)".repeat(times));
     assert_eq!(failing(&doubled(2), &[r#"{"a":1}"#]), [0_u64; 0]);
     assert_eq!(failing(&doubled(24), &[r#"{"a":1}"#]), [0]);
@@ -168,7 +168,7 @@ fn what_would_double_again_and_again_fails_before_it_does() {
     assert_eq!(failing(&optional, &[r#"{"a":1}"#]), [0]);
     let tripled = format!("optional.of(1){}.hasValue()", ".optMap(a, [a, a, a])".repeat(20));
     assert_eq!(failing(&tripled, &[r#"{"a":1}"#]), [0]);
-    // A list of lists has as many as both together, and a written map is made anew each time.
+    // Nested lists multiply in size, and a map literal is rebuilt on every iteration.
     let numbers = vec!["1"; 14_000].join(",");
     assert_eq!(failing("size(entry.l.map(x, entry.l)) > 0", &[&format!(r#"{{"l":[{numbers}]}}"#)]), [0]);
     let pairs: Vec<String> = (0..225).map(|pair| format!("{pair}:{pair}")).collect();
@@ -183,7 +183,7 @@ fn what_would_double_again_and_again_fails_before_it_does() {
     let numbers = vec!["0"; 6_600].join(",");
     let copies = format!("entry.l.all(x, size([{}]) > 0)", vec!["entry"; 100].join(","));
     assert_eq!(failing(&copies, &[&format!(r#"{{"l":[{numbers}]}}"#)]), [0]);
-    // Parts of an entry are as large as they are.
+    // Fields of the entry are charged at their actual size.
     let items = vec![r#"{"cur":"EUR","sku":"0123456789","n":1,"m":2}"#; 500].join(",");
     let shop = format!(r#"{{"cur":"USD","prefix":"a","allowed":["a0123456789"],"items":[{items}]}}"#);
     for usual in [
@@ -192,7 +192,7 @@ fn what_would_double_again_and_again_fails_before_it_does() {
     ] {
         assert_eq!(failing(usual, &[&shop]), [0_u64; 0], "{usual}");
     }
-    // What is written out costs what its text does.
+    // List and map literals are charged at their actual size.
     let kinds: Vec<String> = (0..10).map(|kind| format!("'kind {kind}'")).collect();
     let known = format!("entry.items.all(i, [{}].exists(c, c == i.kind))", kinds.join(", "));
     let items = vec![r#"{"kind":"kind 7","n":1}"#; 60].join(",");
@@ -202,27 +202,27 @@ fn what_would_double_again_and_again_fails_before_it_does() {
     assert_eq!(failing(&least, &[&format!(r#"{{"items":[{items}]}}"#)]), [0_u64; 0]);
     let allowed = "entry.items.all(i, {'a': ['x', 'y'], 'kind 7': ['z', '1']}[i.kind].exists(v, v != i.kind))";
     assert_eq!(failing(allowed, &[&format!(r#"{{"items":[{items}]}}"#)]), [0_u64; 0]);
-    // And steps that only pass things on cost what they did.
+    // Chained `map` calls that only pass items through do not inflate the estimate.
     let passed = format!("entry.l{}.all(a, a > 0)", ".map(a, a)".repeat(10));
     let numbers = vec!["1"; 1_000].join(",");
     assert_eq!(failing(&passed, &[&format!(r#"{{"l":[{numbers}]}}"#)]), [0_u64; 0]);
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
 }
 
 #[test]
-fn expressions_are_compiled_once_and_those_of_entries_are_small() {
-    // One that takes milliseconds to compile, for more rows than there would be time for.
+fn literal_regexes_compile_once_and_dynamic_ones_are_limited() {
+    // This regex takes milliseconds to compile, so compiling it for each row would exceed the deadline.
     let source = r"entry.id.matches('^[\\pL.-]{1,128}$') && !entry.id.matches('^b')";
-    let validator = Validator::compile(source).expect("compiles");
+    let validator = CelValidator::compile_stored(source).expect("compiles");
     assert_eq!(validator.patterns.len(), 2);
     assert_eq!(failing(source, &vec![r#"{"id":"a-b"}"#; 20_000]), [0_u64; 0]);
     assert_eq!(failing("entry.id.matches(entry.p)", &[r#"{"id":"a","p":"^[\\pL.-]{1,128}$"}"#]), [0]);
-    // One that was recorded when nobody looked fails for entries, and its stream can be read.
+    // A stored validator with an invalid regex still compiles; only the entries fail.
     assert_eq!(failing("entry.id.matches('(')", &[r#"{"id":"a"}"#]), [0]);
 }
 
 #[test]
-fn operands_that_wait_for_others_count_together() {
+fn live_operands_add_up_in_the_memory_estimate() {
     let entry = format!(r#"{{"l":[{}],"s":"{}"}}"#, vec!["0"; 100].join(","), "x".repeat(100_000));
     let nested =
         |levels| (0..levels).fold("true".to_owned(), |inner, _| format!("entry.l.map(x, entry.s) != ({inner})"));
@@ -233,7 +233,7 @@ fn operands_that_wait_for_others_count_together() {
 }
 
 #[test]
-fn and_so_do_errors_that_wait() {
+fn live_errors_add_up_in_the_memory_estimate() {
     let entry = format!(r#"{{"l":[{}]}}"#, vec!["0"; 50_000].join(","));
     let nested =
         |operand: &str, levels| (0..levels).fold("true".to_owned(), |inner, _| format!("{operand} || ({inner})"));
@@ -248,7 +248,7 @@ fn and_so_do_errors_that_wait() {
 }
 
 #[test]
-fn what_looks_small_is_counted() {
+fn hidden_costs_are_counted() {
     let list = |item: &str, items| format!("[{}]", vec![item; items].join(","));
     let doubled = |list: &str, times| format!("size({list}{}) > 0", ".map(a,a+a)".repeat(times));
     let twice = |step: String| format!("entry.l.all(x, entry.l.all(y, {step} != 0))");
@@ -269,13 +269,13 @@ fn what_looks_small_is_counted() {
 }
 
 #[test]
-fn a_duration_is_short() {
+fn duration_length_is_limited() {
     let entry = |seconds: usize| format!(r#"{{"s":"{}"}}"#, "1s".repeat(seconds));
     assert_eq!(failing("duration(entry.s) > duration('0')", &[&entry(64), &entry(65)]), [1]);
 }
 
 #[test]
-fn a_member_costs_what_it_is_however_it_is_named() {
+fn field_cost_is_independent_of_access_syntax() {
     let entry =
         format!(r#"{{"c":"x","items":[{}]}}"#, vec![r#"{"id":1,"sku":"0123456789","n":1,"m":2}"#; 4_000].join(","));
     for usual in [
@@ -288,7 +288,7 @@ fn a_member_costs_what_it_is_however_it_is_named() {
 }
 
 #[test]
-fn classes_are_those_of_re2() {
+fn character_classes_follow_re2() {
     for (pattern, matching, other) in [
         (r"^\d$", "3", "٣"),
         (r"^\D$", "٣", "3"),
@@ -305,40 +305,40 @@ fn classes_are_those_of_re2() {
 }
 
 #[test]
-fn compiling_is_bounded_before_it_is_done() {
+fn regex_compile_cost_is_bounded_up_front() {
     let wide = |times: usize| format!("(?i){}", r"\p{Any}".repeat(times));
     let validator = |pattern: &str| format!("entry.s.matches(r'{pattern}')");
-    // All together, here too.
+    // The compile budget covers all regexes of a validator together.
     for source in [validator(&wide(500)), [20, 21].map(|times| validator(&wide(times))).join(" || ")] {
-        let error = Validator::accept(&source).expect_err("seconds");
+        let error = CelValidator::compile_new(&source).expect_err("seconds");
         assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
         assert!(error.message.contains("before the first (?i)"), "{error}");
     }
-    assert!(Validator::compile(&validator(&wide(33))).is_ok(), "one that was recorded");
-    // Many ranges that make few states.
+    assert!(CelValidator::compile_stored(&validator(&wide(33))).is_ok(), "one that was recorded");
+    // A class with many ranges that compiles to few NFA states.
     let class: String =
         (0..1331).filter_map(|n| char::from_u32((1 + n / 121) << 12 | (n / 11 % 11) << 6 | (n % 11) << 1)).collect();
-    let error = Validator::accept(&validator(&format!("[{class}]{{30000}}"))).expect_err("seconds");
+    let error = CelValidator::compile_new(&validator(&format!("[{class}]{{30000}}"))).expect_err("seconds");
     assert!(error.message.contains("too long to compile"), "{error}");
-    assert!(Validator::accept(&validator(&format!("(?i){}", r"a[\s\S]*".repeat(100)))).is_ok());
+    assert!(CelValidator::compile_new(&validator(&format!("(?i){}", r"a[\s\S]*".repeat(100)))).is_ok());
     let usual = validator(r"(?i)^\pL+ é[\s\S]*[^\W]\S$");
-    assert!(Validator::accept(&usual).is_ok());
+    assert!(CelValidator::compile_new(&usual).is_ok());
     assert_eq!(failing(&usual, &[r#"{"s":"a É\nb!"}"#, r#"{"s":"a E\nb!"}"#]), [1]);
     let entries = [4, 5].map(|times| serde_json::json!({"s": "abcde", "p": wide(times)}).to_string());
     assert_eq!(failing("entry.s.matches(entry.p)", &[&entries[0], &entries[1]]), [1]);
 }
 
 #[test]
-fn what_expressions_take_is_bounded() {
-    let began = Instant::now();
-    // All together: one is fine that would not be beside others.
+fn regex_memory_and_match_time_are_bounded() {
+    let started = Instant::now();
+    // The memory limit covers all regexes together: each one alone is accepted.
     let many: Vec<String> = (0..60).map(|more| format!(r"entry.s.matches('\\pL{{{}}}')", 150 + more)).collect();
-    let error = Validator::accept(&many.join(" || ")).expect_err("gigabytes");
+    let error = CelValidator::compile_new(&many.join(" || ")).expect_err("gigabytes");
     assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
     assert!(error.message.contains("repeat less"), "{error}");
-    assert!(Validator::compile(&many.join(" || ")).is_err());
+    assert!(CelValidator::compile_stored(&many.join(" || ")).is_err());
     assert_eq!(failing(&many[0], &[r#"{"s":"a"}"#]), [0]);
-    // Each letter of the text leads to a state that there has not been: all of them are looked at for each letter.
+    // Every input character creates a new DFA state, which forces the slow PikeVM fallback.
     let mut random = 1_u32;
     let mut letter = || {
         random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -350,33 +350,33 @@ fn what_expressions_take_is_bounded() {
     let short = format!(r#"{{"s":"{}"}}"#, &text[..1_000]);
     assert_eq!(failing("!entry.s.matches('a[ab]{900}c')", &[&short, &short]), [0_u64; 0]);
     assert_eq!(failing(r"entry.s.matches('\\bwort\\b')", &[r#"{"s":"ein wort für"}"#, r#"{"s":"wörter"}"#]), [1]);
-    assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(60), "{:?}", started.elapsed());
 }
 
 #[test]
-fn only_little_work_is_done_where_others_wait() {
-    let is_quick = |source: &str, bytes| Validator::compile(source).expect("compiles").is_quick(bytes);
+fn only_cheap_validators_run_inline() {
+    let is_quick = |source: &str, bytes| CelValidator::compile_stored(source).expect("compiles").can_run_inline(bytes);
     assert!(is_quick("entry.a == 1 && entry.b != ''", 1_000));
     assert!(!is_quick("entry.a == 1 && entry.b != ''", 30_000));
     assert!(!is_quick("entry.s.matches('^a$')", 100) && !is_quick("entry.l.all(x, x > 0)", 100));
 }
 
 #[test]
-fn entries_without_a_row_are_counted_when_the_others_are_judged() {
-    let validator = Validator::compile("entry.a == 1").expect("compiles");
+fn failure_indexes_account_for_schema_violations() {
+    let validator = CelValidator::compile_stored("entry.a == 1").expect("compiles");
     let later = Instant::now() + Duration::from_secs(20);
-    // Of eight entries the ones at 0, 3 and 4 are misfits, and those at 2 and 7 fail.
+    // Of eight entries, 0, 3 and 4 violate the schema, and 2 and 7 fail the validator.
     let rows = rows(&["{\"a\":1}", "{\"a\":2}", "{\"a\":1}", "{\"a\":1}", "{\"a\":2}"]);
-    let misfits = [0, 3, 4].map(|place| (place, "no".to_owned())).to_vec();
-    let details = validator.refuse_also(&rows, misfits, later).details.expect("details");
-    let places: Vec<u64> =
+    let invalid = [0, 3, 4].map(|index| (index, "no".to_owned())).to_vec();
+    let details = validator.merge_failures(&rows, invalid, later).details.expect("details");
+    let indexes: Vec<u64> =
         details["failures"].as_array().expect("a list").iter().filter_map(|one| one["index"].as_u64()).collect();
-    assert_eq!((places, &details["truncated"]), (vec![0, 2, 3, 4, 7], &serde_json::Value::Bool(false)));
+    assert_eq!((indexes, &details["truncated"]), (vec![0, 2, 3, 4, 7], &serde_json::Value::Bool(false)));
 }
 
 #[test]
-fn a_batch_ends_at_its_deadline() {
-    let validator = Validator::compile("entry.a == 1").expect("compiles");
+fn validation_stops_at_the_deadline() {
+    let validator = CelValidator::compile_stored("entry.a == 1").expect("compiles");
     let error = validator.check(&rows(&[r#"{"a":1}"#]), Instant::now() - Duration::from_secs(1)).expect_err("late");
     assert_eq!(error.status, 503);
 }

@@ -1,4 +1,4 @@
-//! A request as the handlers of the batch API see it.
+//! The axum extractor shared by all batch API handlers.
 
 use std::sync::Arc;
 
@@ -10,58 +10,59 @@ use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
 
-use crate::batches::{ApiError, Service};
-use crate::http::activity::Activity;
-use crate::http::caller::Caller;
+use crate::batches::{BatchApiError, BatchService};
+use crate::http::activity::ConnectionActivity;
+use crate::http::caller::HttpCaller;
 
-/// Everything of a request but its body.
-pub struct Call {
-    /// The batch API.
-    pub service: Arc<Service>,
-    /// Who asks.
-    pub caller: Caller,
-    /// What its connection is doing, if it came by one.
-    pub activity: Option<Arc<Activity>>,
-    /// The fields of the request.
+/// The parts of a batch API request other than its body, with the service that handles it.
+pub struct BatchRequest {
+    /// The service that executes the request.
+    pub service: Arc<BatchService>,
+    /// The authenticated caller.
+    pub caller: HttpCaller,
+    /// Timeout state of the connection; `None` if the request did not arrive over one.
+    pub activity: Option<Arc<ConnectionActivity>>,
+    /// Request headers.
     pub headers: HeaderMap,
-    /// The query as it was sent.
+    /// Raw query string.
     pub query: Option<String>,
-    /// The name or id of a stream in the path, decoded; empty for the calls that are about no single one.
+    /// Percent-decoded stream name or id from the path; empty for collection routes.
     pub stream: String,
 }
 
-/// Refuses a change that comes with a query or a condition. None knows either, and they may have been meant as a safeguard.
-fn check_change(parts: &Parts) -> Result<(), ApiError> {
+/// Rejects a mutation that has a query string or a precondition header. Neither is supported, and ignoring one could
+/// defeat a safeguard the client intended.
+fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     if parts.uri.query().is_some_and(|query| !query.is_empty()) {
-        return Err(ApiError::invalid(
+        return Err(BatchApiError::invalid(
             "this call takes no query, and has done nothing; options go into the body, and there is no dry run",
         ));
     }
-    // Nothing here has an entity tag, so these are false (RFC 9110, section 13.1).
+    // These resources have no entity tags, so such conditions evaluate to false (RFC 9110 section 13.1).
     let values = |name| parts.headers.get_all(name).iter();
     if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
-        return Err(ApiError::invalid(
+        return Err(BatchApiError::invalid(
             "this call takes no If-Match or If-None-Match, and has done nothing; to be sure of a stream, name it by its id",
         ));
     }
     Ok(())
 }
 
-impl FromRequestParts<Arc<Service>> for Call {
+impl FromRequestParts<Arc<BatchService>> for BatchRequest {
     type Rejection = Response<Body>;
 
-    async fn from_request_parts(parts: &mut Parts, service: &Arc<Service>) -> Result<Self, Response<Body>> {
+    async fn from_request_parts(parts: &mut Parts, service: &Arc<BatchService>) -> Result<Self, Response<Body>> {
         let stream = match RawPathParams::from_request_parts(parts, service).await {
             Ok(params) => params.iter().next().map(|(_, stream)| stream.to_owned()).unwrap_or_default(),
             Err(RawPathParamsRejection::InvalidUtf8InPathParam(_)) => {
-                return Err(ApiError::invalid("the path is not percent-encoded UTF-8").into_response());
+                return Err(BatchApiError::invalid("the path is not percent-encoded UTF-8").into_response());
             }
             Err(_) => String::new(),
         };
         if !parts.method.is_safe() {
-            check_change(parts).map_err(ApiError::into_response)?;
+            reject_query_and_preconditions(parts).map_err(BatchApiError::into_response)?;
         }
-        let Ok(caller) = Caller::from_request_parts(parts, service).await;
+        let Ok(caller) = HttpCaller::from_request_parts(parts, service).await;
         Ok(Self {
             service: Arc::clone(service),
             caller,

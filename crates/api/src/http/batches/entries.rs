@@ -1,4 +1,4 @@
-//! Inserting entries and reading them page by page.
+//! Handlers for `/v1/streams/{stream}/entries`: inserts and reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,86 +8,91 @@ use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_LENGTH};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use streamcast_auth::Action;
+use streamcast_auth::AuthAction;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::answer::{Answer, too_large};
-use super::call::Call;
+use super::answer::{HandlerResult, too_large};
+use super::call::BatchRequest;
 use super::follow;
-use super::held::written;
-use super::query::Query;
+use super::held::chunked_body;
+use super::query::QueryParams;
 use super::streams::find;
-use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_WAIT};
-use crate::batches::pieces::{InsertedEntries, Lines, RecordBatches};
-use crate::batches::read::Wanted;
-use crate::batches::shared::Shared;
-use crate::batches::{ApiError, Stream, render};
-use crate::http::body::read_all;
+use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
+use crate::batches::pieces::{ArrowChunks, InsertResponseChunks, NdjsonChunks};
+use crate::batches::read::ReadRequest;
+use crate::batches::shared::SharedPage;
+use crate::batches::{BatchApiError, BatchStream, render};
+use crate::http::body::read_body;
 use crate::http::coding;
-use crate::http::errors::{json, typed};
-use crate::http::lookout::Lookout;
-use crate::http::pieces::joined;
+use crate::http::errors::{json, with_content_type};
+use crate::http::lookout::CredentialRevalidator;
+use crate::http::pieces::body_with_suffix;
 use crate::http::routes::no_store;
 
-/// So much of a body is read before it has room, and one that is no longer needs none: it would wait behind all long ones.
-const FIRST_BYTES: usize = 64 << 10;
+/// Body bytes that are read before memory is reserved. Smaller bodies need no reservation, so they never queue behind
+/// large ones.
+const UNMETERED_BODY_BYTES: usize = 64 << 10;
 
-/// Answers of more bytes than this are written on a thread of their own.
-const INLINE_ANSWER_BYTES: usize = 256 << 10;
+/// Pages larger than this many bytes are rendered on a blocking thread.
+const INLINE_RENDER_BYTES: usize = 256 << 10;
 
-/// Inserts entries.
-pub async fn insert(call: Call, body: Body) -> Answer {
-    let stream = find(&call, Action::DataPublish)?;
-    let mut lookout = Lookout::new(&call.caller, Action::DataPublish);
-    let began = Instant::now();
-    let (room, body) = collect_large(&call, body).await?;
-    lookout.look(&stream.served.name)?;
-    let waits = call.service.place_for_waiting(&stream)?;
-    let (inserted, list) = call.service.insert(&stream, body, || lookout.look(&stream.served.name)).await?;
-    drop(room);
-    if waits.is_some() {
-        call.service.acknowledge(&stream, &inserted, began).await?;
+/// Handles `POST /v1/streams/{stream}/entries`.
+pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+    let stream = find(&request, AuthAction::DataPublish)?;
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataPublish);
+    let started = Instant::now();
+    let (permit, body) = read_large_body(&request, body).await?;
+    recheck.check(&stream.served.name)?;
+    let publish_slots = request.service.reserve_publish_wait(&stream)?;
+    let (inserted, list) = request.service.insert(&stream, body, || recheck.check(&stream.served.name)).await?;
+    drop(permit);
+    if publish_slots.is_some() {
+        request.service.wait_published(&stream, &inserted, started).await?;
     }
-    let answer = match list {
-        true => written(InsertedEntries::new(stream, inserted).map(Ok))?,
-        false => render::inserted(&stream.tokens, &inserted).into(),
+    let response = match list {
+        true => chunked_body(InsertResponseChunks::new(stream, inserted).map(Ok))?,
+        false => render::insert_response(&stream.tokens, &inserted).into(),
     };
-    Ok(json(StatusCode::OK, answer))
+    Ok(json(StatusCode::OK, response))
 }
 
-/// A body of up to 8 MiB that may have an idempotency key, and its room, which it takes as it comes.
-pub async fn collect_large(call: &Call, body: Body) -> Result<(Option<OwnedSemaphorePermit>, Bytes), ApiError> {
-    if call.headers.contains_key("idempotency-key") {
-        // Whoever sends it relies on it.
-        return Err(ApiError::invalid(
+/// Reads the body of an insert or erasure, up to [`MAX_BODY_BYTES`], and returns it with its memory reservation.
+pub async fn read_large_body(
+    request: &BatchRequest,
+    body: Body,
+) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
+    if request.headers.contains_key("idempotency-key") {
+        // Reject the header rather than ignore it: a client that sends it relies on deduplication.
+        return Err(BatchApiError::invalid(
             "the field Idempotency-Key is not read here: put the key into the body, as idempotencyKey",
         ));
     }
-    refuse_coded(call)?;
-    let announced = call.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let bytes: usize = announced.unwrap_or(MAX_BODY_BYTES);
+    reject_content_encoding(request)?;
+    let content_length = request.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let bytes: usize = content_length.unwrap_or(MAX_BODY_BYTES);
     if bytes > MAX_BODY_BYTES {
         return Err(too_large(MAX_BODY_BYTES));
     }
-    read_with_room(call, body, bytes).await
+    read_metered(request, body, bytes).await
 }
 
-/// Reads a body of `bytes` at most. Its room is taken only when it comes to that, so that whoever announces much and sends little
-/// keeps nobody else out; and all at once, or those who have a part could wait for each other.
-async fn read_with_room(
-    call: &Call,
+/// Reads a body of at most `bytes`. Memory is reserved only after [`UNMETERED_BODY_BYTES`] have arrived, so that a
+/// large `Content-Length` alone cannot exhaust the budget. It is reserved all at once, because partial reservations
+/// could deadlock.
+async fn read_metered(
+    request: &BatchRequest,
     body: Body,
     bytes: usize,
-) -> Result<(Option<OwnedSemaphorePermit>, Bytes), ApiError> {
+) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
     let mut body = Limited::new(body, MAX_BODY_BYTES);
-    let (mut first, mut joined, mut taken, mut room) = (None, Vec::new(), 0, None);
+    let (mut first, mut joined, mut received, mut permit) = (None, Vec::new(), 0, None);
     while let Some(frame) = body.frame().await {
-        let Ok(part) = frame.map_err(|error| unread(&*error, MAX_BODY_BYTES))?.into_data() else { continue };
-        taken += part.len();
-        if taken > FIRST_BYTES && room.is_none() {
-            room = Some(call.service.room_for_body(bytes).await?);
+        let Ok(part) = frame.map_err(|error| body_error(&*error, MAX_BODY_BYTES))?.into_data() else { continue };
+        received += part.len();
+        if received > UNMETERED_BODY_BYTES && permit.is_none() {
+            permit = Some(request.service.reserve_body_memory(bytes).await?);
         }
-        if taken == part.len() {
+        if received == part.len() {
             first = Some(part);
             continue;
         }
@@ -96,155 +101,179 @@ async fn read_with_room(
         }
         joined.extend_from_slice(&part);
     }
-    Ok((room, first.unwrap_or_else(|| joined.into())))
+    Ok((permit, first.unwrap_or_else(|| joined.into())))
 }
 
-/// The whole body of a call that needs no room of its own.
-pub async fn collect(call: &Call, body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
-    refuse_coded(call)?;
-    read_all(body, max_bytes).await.map_err(|error| unread(&*error, max_bytes))
+/// Reads a body of at most `max_bytes` without charging the memory budget.
+pub async fn read_small_body(request: &BatchRequest, body: Body, max_bytes: usize) -> Result<Bytes, BatchApiError> {
+    reject_content_encoding(request)?;
+    read_body(body, max_bytes).await.map_err(|error| body_error(&*error, max_bytes))
 }
 
-/// Refuses a body that is compressed or otherwise coded, before any of it is read.
-fn refuse_coded(call: &Call) -> Result<(), ApiError> {
-    coding::of_body(&call.headers).map_or(Ok(()), |codings| Err(ApiError::coded(&codings)))
+/// Fails with 415 if the body has a `Content-Encoding` other than `identity`.
+fn reject_content_encoding(request: &BatchRequest) -> Result<(), BatchApiError> {
+    coding::unsupported_encodings(&request.headers)
+        .map_or(Ok(()), |codings| Err(BatchApiError::unsupported_encoding(&codings)))
 }
 
-/// Why a body could not be read.
-fn unread(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes: usize) -> ApiError {
+/// Maps a body read error to 413 if the length limit was hit, otherwise to 400.
+fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes: usize) -> BatchApiError {
     match error.downcast_ref::<LengthLimitError>() {
         Some(_) => too_large(max_bytes),
-        None => ApiError::invalid(format!("the body ended early: {error}")),
+        None => BatchApiError::invalid(format!("the body ended early: {error}")),
     }
 }
 
-/// Reads entries: a page, a stream of lines or record batches, or events for as long as the reader stays.
-pub async fn read(call: Call) -> Answer {
-    let stream = find(&call, Action::DataRead)?;
-    let query = Query::read(call.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
-    let form = Form::of(call.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
-    let wait = Duration::from_secs_f64(query.seconds("wait", MAX_WAIT.as_secs_f64())?);
-    let mut wanted = Wanted {
-        after: start(&stream, &query)?,
+/// Handles `GET /v1/streams/{stream}/entries`, responding with a JSON page, NDJSON, Arrow IPC or server-sent events
+/// according to `Accept`.
+pub async fn read(request: BatchRequest) -> HandlerResult {
+    let stream = find(&request, AuthAction::DataRead)?;
+    let query = QueryParams::parse(request.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
+    let format =
+        ResponseFormat::negotiate(request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
+    let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
+    let mut read = ReadRequest {
+        after: start_offset(&stream, &query)?,
         limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
-        filter: query.get("where").map(|text| call.service.filter(&stream, text)).transpose()?,
+        filter: query.get("where").map(|text| request.service.filter(&stream, text)).transpose()?,
         is_following: !wait.is_zero(),
     };
-    if matches!(form, Form::Lines | Form::RecordBatches) && query.get("limit").is_none() && !wait.is_zero() {
-        // Everything up to the head, once there is anything.
-        waited(&call, &stream, &Wanted { limit: 1, ..wanted.clone() }, wait).await?;
+    if matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow)
+        && query.get("limit").is_none()
+        && !wait.is_zero()
+    {
+        // Wait for the first row; the download below then sends everything up to the head.
+        long_poll(&request, &stream, &ReadRequest { limit: 1, ..read.clone() }, wait).await?;
     }
-    match form {
-        Form::Page => page(&call, &stream, &wanted, wait).await,
-        Form::Events => {
-            // An empty one is that of a reader who had no event yet.
-            let last = call.headers.get("last-event-id").filter(|last| !last.is_empty());
+    match format {
+        ResponseFormat::JsonPage => json_page(&request, &stream, &read, wait).await,
+        ResponseFormat::EventStream => {
+            // An empty `Last-Event-ID` comes from a client that has not received an event yet.
+            let last = request.headers.get("last-event-id").filter(|last| !last.is_empty());
             if let Some(last) = last {
-                let last = last.to_str().map_err(|_| ApiError::cursor())?;
-                wanted.after = Some(stream.position(last)?);
+                let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
+                read.after = Some(stream.decode_cursor(last)?);
             }
-            follow::events(&call, stream, wanted, last.is_none() && query.get("after") == Some("head")).await
+            follow::events(&request, stream, read, last.is_none() && query.get("after") == Some("head")).await
         }
-        Form::RecordBatches if query.get("limit").is_none() => follow::record_batches(&call, stream, wanted).await,
-        Form::RecordBatches => {
-            let found = waited(&call, &stream, &wanted, wait).await?;
-            let cursor = found.next.map(|next| stream.tokens.cursor(next));
-            let bytes = written(RecordBatches::new(&stream, found)?)?;
-            Ok(follow::with_cursor(no_store(typed(StatusCode::OK, follow::RECORD_BATCHES, bytes)), cursor))
+        ResponseFormat::Arrow if query.get("limit").is_none() => follow::arrow(&request, stream, read).await,
+        ResponseFormat::Arrow => {
+            let rows = long_poll(&request, &stream, &read, wait).await?;
+            let cursor = rows.next.map(|next| stream.tokens.cursor(next));
+            let bytes = chunked_body(ArrowChunks::new(&stream, rows)?)?;
+            Ok(follow::with_cursor(
+                no_store(with_content_type(StatusCode::OK, follow::ARROW_MEDIA_TYPE, bytes)),
+                cursor,
+            ))
         }
-        Form::Lines if query.get("limit").is_none() => follow::lines(&call, stream, wanted).await,
-        Form::Lines => {
-            let found = waited(&call, &stream, &wanted, wait).await?;
-            let cursor = found.next.map(|next| stream.tokens.cursor(next));
-            let lines = written(Lines::new(stream, found).map(Ok))?;
-            Ok(follow::with_cursor(no_store(typed(StatusCode::OK, follow::LINES, lines)), cursor))
+        ResponseFormat::Ndjson if query.get("limit").is_none() => follow::ndjson(&request, stream, read).await,
+        ResponseFormat::Ndjson => {
+            let rows = long_poll(&request, &stream, &read, wait).await?;
+            let cursor = rows.next.map(|next| stream.tokens.cursor(next));
+            let lines = chunked_body(NdjsonChunks::new(stream, rows).map(Ok))?;
+            Ok(follow::with_cursor(
+                no_store(with_content_type(StatusCode::OK, follow::NDJSON_MEDIA_TYPE, lines)),
+                cursor,
+            ))
         }
     }
 }
 
-/// Where a read starts: at the boundary that `after` names, or at the item with the number `offset`.
-fn start(stream: &Stream, query: &Query) -> Result<Option<i64>, ApiError> {
-    let Some(text) = query.get("offset") else { return after(stream, query.get("after")) };
+/// Returns the start offset given by the `after` or `offset` parameter; `None` means the earliest row.
+fn start_offset(stream: &BatchStream, query: &QueryParams) -> Result<Option<i64>, BatchApiError> {
+    let Some(text) = query.get("offset") else { return parse_after(stream, query.get("after")) };
     if query.get("after").is_some() {
-        return Err(ApiError::invalid("give either after or offset"));
+        return Err(BatchApiError::invalid("give either after or offset"));
     }
     let number = text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let offset: i64 = number.ok_or_else(|| ApiError::invalid("offset has to be a whole number from 0"))?;
+    let offset: i64 = number.ok_or_else(|| BatchApiError::invalid("offset has to be a whole number from 0"))?;
     let head = stream.end();
     if offset > head {
-        return Err(ApiError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));
+        return Err(BatchApiError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));
     }
     Ok(Some(offset).filter(|offset| *offset > 0))
 }
 
-/// The boundary of an `after` parameter: a cursor, `head` for the present end, or nothing for the origin.
-fn after(stream: &Stream, text: Option<&str>) -> Result<Option<i64>, ApiError> {
+/// Parses the `after` parameter: a cursor, `head` for the current end, or empty for the earliest row.
+fn parse_after(stream: &BatchStream, text: Option<&str>) -> Result<Option<i64>, BatchApiError> {
     match text {
         None | Some("" | "null") => Ok(None),
         Some("head") => Ok(stream.head()),
-        Some(cursor) => stream.position(cursor).map(Some),
+        Some(cursor) => stream.decode_cursor(cursor).map(Some),
     }
 }
 
-/// One read, which may wait for rows; for a reader who may still have them then.
-async fn waited(call: &Call, stream: &Stream, wanted: &Wanted, wait: Duration) -> Result<Arc<Shared>, ApiError> {
-    let mut lookout = Lookout::new(&call.caller, Action::DataRead);
-    // A place among those who wait is free again when whoever asked has left.
-    let waits = || call.activity.iter().for_each(|activity| activity.becomes_endless(true));
-    let found = call.service.read_or_wait(stream, wanted, Instant::now() + wait, waits).await?;
-    lookout.look(&stream.served.name)?;
-    Ok(found)
+/// Reads one page, waiting up to `wait` for rows, and then re-checks the caller's authorization.
+async fn long_poll(
+    request: &BatchRequest,
+    stream: &BatchStream,
+    read: &ReadRequest,
+    wait: Duration,
+) -> Result<Arc<SharedPage>, BatchApiError> {
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataRead);
+    // Cancel the wait if the client disconnects, which frees its slot.
+    let on_wait = || request.activity.iter().for_each(|activity| activity.set_long_lived(true));
+    let page = request.service.read_or_wait(stream, read, Instant::now() + wait, on_wait).await?;
+    recheck.check(&stream.served.name)?;
+    Ok(page)
 }
 
-async fn page(call: &Call, stream: &Arc<Stream>, wanted: &Wanted, wait: Duration) -> Answer {
-    let found = waited(call, stream, wanted, wait).await?;
-    let room = found.room.clone();
-    // What ends before the head may have been read for somebody else, before this was asked.
-    let end = render::page_end(&stream.tokens, if found.next == found.head { found.head } else { stream.head() });
-    let write =
-        |stream: &Stream, found: &Shared| found.page(|found| render::page(&stream.tokens, &found.frames, found.next));
-    let text = if found.bytes() > INLINE_ANSWER_BYTES {
-        let stream = stream.clone();
-        call.service.apart(move || Ok(write(&stream, &found))).await?
-    } else {
-        write(stream, &found)
+async fn json_page(
+    request: &BatchRequest,
+    stream: &Arc<BatchStream>,
+    read: &ReadRequest,
+    wait: Duration,
+) -> HandlerResult {
+    let rows = long_poll(request, stream, read, wait).await?;
+    let reservation = rows.reservation.clone();
+    // A page that ends before the head may come from the cache with an outdated head, so report the current one.
+    let end = render::page_end(&stream.tokens, if rows.next == rows.head { rows.head } else { stream.head() });
+    let render_page = |stream: &BatchStream, rows: &SharedPage| {
+        rows.page(|rows| render::page(&stream.tokens, &rows.frames, rows.next))
     };
-    Ok(no_store(json(StatusCode::OK, joined(text, end, room))))
+    let text = if rows.bytes() > INLINE_RENDER_BYTES {
+        let stream = stream.clone();
+        request.service.run_blocking(move || Ok(render_page(&stream, &rows))).await?
+    } else {
+        render_page(stream, &rows)
+    };
+    Ok(no_store(json(StatusCode::OK, body_with_suffix(text, end, reservation))))
 }
 
-/// The form of an answer.
+/// Media type of the response to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
-    Page,
-    Events,
-    Lines,
-    RecordBatches,
+enum ResponseFormat {
+    JsonPage,
+    EventStream,
+    Ndjson,
+    Arrow,
 }
 
-impl Form {
-    /// The form that the reader prefers, by weight and then by its order; a page if none is known.
-    fn of<'a>(accepts: impl Iterator<Item = &'a str>) -> Self {
-        let mut best = (Self::Page, 0.0);
-        for (form, weight) in accepts.flat_map(|accept| accept.split(',')).filter_map(Self::of_range) {
+impl ResponseFormat {
+    /// Picks the format with the highest `q` value in the `Accept` headers, the first one on a tie. Defaults to a JSON
+    /// page.
+    fn negotiate<'a>(accepts: impl Iterator<Item = &'a str>) -> Self {
+        let mut best = (Self::JsonPage, 0.0);
+        for (format, weight) in accepts.flat_map(|accept| accept.split(',')).filter_map(Self::from_media_range) {
             if weight > best.1 {
-                best = (form, weight);
+                best = (format, weight);
             }
         }
         best.0
     }
 
-    /// The form of one media range, and its weight: 1 unless it says less, and 0 if it is refused.
-    fn of_range(range: &str) -> Option<(Self, f64)> {
+    /// Parses one media range into its format and `q` value, which defaults to 1.
+    fn from_media_range(range: &str) -> Option<(Self, f64)> {
         let mut parts = range.split(';').map(str::trim);
-        let form = match parts.next()?.to_ascii_lowercase().as_str() {
-            "text/event-stream" => Self::Events,
-            "application/x-ndjson" | "application/ndjson" => Self::Lines,
-            follow::RECORD_BATCHES => Self::RecordBatches,
-            "application/json" | "application/*" | "*/*" => Self::Page,
+        let format = match parts.next()?.to_ascii_lowercase().as_str() {
+            "text/event-stream" => Self::EventStream,
+            "application/x-ndjson" | "application/ndjson" => Self::Ndjson,
+            follow::ARROW_MEDIA_TYPE => Self::Arrow,
+            "application/json" | "application/*" | "*/*" => Self::JsonPage,
             _ => return None,
         };
         let weight = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
-        Some((form, weight.and_then(|weight| weight.parse().ok()).unwrap_or(1.0)))
+        Some((format, weight.and_then(|weight| weight.parse().ok()).unwrap_or(1.0)))
     }
 }
 
@@ -253,22 +282,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_with_the_most_weight_is_given() {
-        for (accept, form) in [
-            ("", Form::Page),
-            ("*/*", Form::Page),
-            ("text/event-stream", Form::Events),
-            ("text/html, application/x-ndjson;q=0.9, application/json;q=0.8", Form::Lines),
-            ("application/x-ndjson;q=0.1, application/json;q=0.9", Form::Page),
-            ("*/*;q=0.1, text/event-stream; charset=utf-8; q=0.5", Form::Events),
-            ("application/x-ndjson, application/json", Form::Lines),
-            ("application/json, text/event-stream", Form::Page),
-            ("Text/Event-Stream; charset=utf-8", Form::Events),
-            ("application/x-ndjson;q=0, text/event-stream;q=0.1", Form::Events),
-            ("application/x-ndjson; q=0.000, image/png", Form::Page),
+    fn format_with_the_highest_quality_is_chosen() {
+        for (accept, format) in [
+            ("", ResponseFormat::JsonPage),
+            ("*/*", ResponseFormat::JsonPage),
+            ("text/event-stream", ResponseFormat::EventStream),
+            ("text/html, application/x-ndjson;q=0.9, application/json;q=0.8", ResponseFormat::Ndjson),
+            ("application/x-ndjson;q=0.1, application/json;q=0.9", ResponseFormat::JsonPage),
+            ("*/*;q=0.1, text/event-stream; charset=utf-8; q=0.5", ResponseFormat::EventStream),
+            ("application/x-ndjson, application/json", ResponseFormat::Ndjson),
+            ("application/json, text/event-stream", ResponseFormat::JsonPage),
+            ("Text/Event-Stream; charset=utf-8", ResponseFormat::EventStream),
+            ("application/x-ndjson;q=0, text/event-stream;q=0.1", ResponseFormat::EventStream),
+            ("application/x-ndjson; q=0.000, image/png", ResponseFormat::JsonPage),
         ] {
-            assert_eq!(Form::of([accept].into_iter()), form, "{accept}");
+            assert_eq!(ResponseFormat::negotiate([accept].into_iter()), format, "{accept}");
         }
-        assert_eq!(Form::of(["text/html", "application/x-ndjson"].into_iter()), Form::Lines);
+        assert_eq!(
+            ResponseFormat::negotiate(["text/html", "application/x-ndjson"].into_iter()),
+            ResponseFormat::Ndjson
+        );
     }
 }

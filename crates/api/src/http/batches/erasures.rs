@@ -1,34 +1,34 @@
-//! Erasing entries, and what was erased.
+//! Handlers for `/v1/streams/{stream}/erasures`.
 
 use axum::body::Body;
 use axum::http::StatusCode;
 use serde_json::json;
-use streamcast_auth::Action;
+use streamcast_auth::AuthAction;
 
-use super::answer::Answer;
-use super::call::Call;
-use super::entries::collect_large;
-use super::query::Query;
+use super::answer::HandlerResult;
+use super::call::BatchRequest;
+use super::entries::read_large_body;
+use super::query::QueryParams;
 use super::streams::{find, find_managed};
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::view_erasure;
 use crate::http::errors;
-use crate::http::lookout::Lookout;
+use crate::http::lookout::CredentialRevalidator;
 
-/// Erases entries.
-pub async fn erase(call: Call, body: Body) -> Answer {
-    let stream = find_managed(&call)?;
-    let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
-    let (_room, body) = collect_large(&call, body).await?;
-    lookout.look(&stream.served.name)?;
-    let marker = call.service.erase(&stream, body, || lookout.look(&stream.served.name)).await?;
+/// Handles `POST /v1/streams/{stream}/erasures`.
+pub async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+    let stream = find_managed(&request)?;
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
+    let (_permit, body) = read_large_body(&request, body).await?;
+    recheck.check(&stream.served.name)?;
+    let marker = request.service.erase(&stream, body, || recheck.check(&stream.served.name)).await?;
     Ok(errors::json(StatusCode::OK, view_erasure(&stream, &marker).to_string()))
 }
 
-/// The latest erasures.
-pub async fn list(call: Call) -> Answer {
-    let stream = find(&call, Action::DataRead)?;
-    let query = Query::read(call.query.as_deref(), &["limit"])?;
-    let erasures = call.service.erasures(&stream, query.count("limit", 100, MAX_LISTED)?).await?;
+/// Handles `GET /v1/streams/{stream}/erasures`, which lists the most recent erasures.
+pub async fn list(request: BatchRequest) -> HandlerResult {
+    let stream = find(&request, AuthAction::DataRead)?;
+    let query = QueryParams::parse(request.query.as_deref(), &["limit"])?;
+    let erasures = request.service.erasures(&stream, query.count("limit", 100, MAX_LISTED)?).await?;
     Ok(errors::json(StatusCode::OK, json!({ "erasures": erasures }).to_string()))
 }

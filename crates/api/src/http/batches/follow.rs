@@ -1,4 +1,5 @@
-//! Answers that are written while they are read: events for as long as the reader stays, and lines up to the head.
+//! Streaming read responses: server-sent events until the client disconnects, and NDJSON or Arrow downloads up to the
+//! head.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,170 +10,177 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use streamcast_auth::Action;
+use streamcast_auth::AuthAction;
 
-use super::answer::Answer;
-use super::call::Call;
-use super::held::held_piece;
-use crate::batches::follow::Follower;
+use super::answer::HandlerResult;
+use super::call::BatchRequest;
+use super::held::with_reservation;
+use crate::batches::follow::StreamingRead;
 use crate::batches::limits::MAX_PAGE_ROWS;
-use crate::batches::read::Wanted;
-use crate::batches::shared::Shared;
-use crate::batches::table::Table;
-use crate::batches::{ApiError, Stream, render};
-use crate::http::activity::Activity;
-use crate::http::connection::Endless;
-use crate::http::errors::{typed, with_header};
-use crate::http::lookout::Lookout;
+use crate::batches::read::ReadRequest;
+use crate::batches::shared::SharedPage;
+use crate::batches::table::ArrowResponseEncoder;
+use crate::batches::{BatchApiError, BatchStream, render};
+use crate::http::activity::ConnectionActivity;
+use crate::http::connection::LongLivedResponse;
+use crate::http::errors::{with_content_type, with_header};
+use crate::http::lookout::CredentialRevalidator;
 use crate::http::routes::no_store;
 
-/// Lines of JSON.
-pub const LINES: &str = "application/x-ndjson";
+/// Media type of newline-delimited JSON.
+pub const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
 
-/// Says where to go on after an answer whose rows do not say it themselves.
-const CURSOR_FIELD: HeaderName = HeaderName::from_static("streamcast-cursor");
+/// Response header with the cursor to continue from after an NDJSON or Arrow response.
+const CURSOR_HEADER: HeaderName = HeaderName::from_static("streamcast-cursor");
 
-/// An Arrow IPC stream.
-pub const RECORD_BATCHES: &str = "application/vnd.apache.arrow.stream";
+/// Media type of an Arrow IPC stream.
+pub const ARROW_MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 
-const EVENTS: &str = "text/event-stream";
+const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
 
-/// How long there may be silence on an event stream.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Interval of keep-alive comments on an idle event stream.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A download that has had nothing to write for so long ends when its reader shuts its side.
-const SILENCE: Duration = Duration::from_secs(5);
+/// A download that has had nothing to send for this long is cancelled when the client closes its side.
+const IDLE_BEFORE_CLOSE_CHECK: Duration = Duration::from_secs(5);
 
-/// A read whose reader may lose the right to it on the way.
-struct Reader {
-    follower: Follower,
-    lookout: Lookout,
-    activity: Option<Arc<Activity>>,
-    /// How long it has looked for rows since it last found some.
-    silence: Duration,
+/// A streaming read that re-checks the caller's authorization before each chunk.
+struct AuthorizedRead {
+    read: StreamingRead,
+    recheck: CredentialRevalidator,
+    activity: Option<Arc<ConnectionActivity>>,
+    /// Time spent scanning since the last non-empty chunk.
+    idle: Duration,
 }
 
-impl Reader {
-    fn new(call: &Call, follower: Follower) -> Self {
+impl AuthorizedRead {
+    fn new(request: &BatchRequest, read: StreamingRead) -> Self {
         Self {
-            follower,
-            lookout: Lookout::new(&call.caller, Action::DataRead),
-            activity: call.activity.clone(),
-            silence: Duration::ZERO,
+            read,
+            recheck: CredentialRevalidator::new(&request.caller, AuthAction::DataRead),
+            activity: request.activity.clone(),
+            idle: Duration::ZERO,
         }
     }
 
-    /// The next piece, as [`Follower::next`] has it, for a reader who may still have it.
-    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<Shared>>, ApiError> {
-        let begun = Instant::now();
-        let found = self.follower.next(deadline).await?;
-        self.lookout.look(&self.follower.stream().served.name)?;
+    /// Returns the next chunk like [`StreamingRead::next`], failing with 401 if the caller has lost access.
+    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
+        let started = Instant::now();
+        let page = self.read.next(deadline).await?;
+        self.recheck.check(&self.read.stream().served.name)?;
         if let Some(activity) = &self.activity {
-            // A filter may let nothing through for minutes; the reader is not idle meanwhile.
+            // A selective filter can match nothing for minutes, which must not trigger the idle timeout.
             let now = Instant::now();
-            activity.sent(now);
-            let is_silent = found.as_ref().is_some_and(|found| found.rows == 0);
-            self.silence = if is_silent { self.silence + (now - begun) } else { Duration::ZERO };
-            // Nothing is written then, nor while it waits for room, so only the end of its side tells that the reader has left.
-            activity.becomes_endless(self.follower.lacks_room() || self.silence > SILENCE);
+            activity.on_bytes_sent(now);
+            let is_empty = page.as_ref().is_some_and(|page| page.rows == 0);
+            self.idle = if is_empty { self.idle + (now - started) } else { Duration::ZERO };
+            // With nothing being written, only the client closing its side reveals that it has gone.
+            activity.set_long_lived(self.read.is_out_of_memory() || self.idle > IDLE_BEFORE_CLOSE_CHECK);
         }
-        Ok(found)
+        Ok(page)
     }
 }
 
-/// Follows the stream with server-sent events whose ids are cursors. Who has asked for the head, `is_at_head`, is told where that was:
-/// after a connection that is lost before the first event it would be another.
-pub async fn events(call: &Call, stream: Arc<Stream>, wanted: Wanted, is_at_head: bool) -> Answer {
-    // Said at once, so that whoever connects knows that it is. An id without data makes no event.
-    let place = is_at_head.then(|| stream.tokens.cursor(wanted.after.unwrap_or(stream.served.first_offset)));
-    let hello = format!(": follows\n{}\n", place.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
-    let wanted = Wanted { limit: MAX_PAGE_ROWS, ..wanted };
-    let follower = Follower::for_ever(Arc::clone(&call.service), stream, wanted).await?;
-    let hello = stream::once(async { Ok(Bytes::from(hello)) });
-    // What it takes is seen by what is sent.
-    let reader = Reader { activity: None, ..Reader::new(call, follower) };
+/// Follows the stream as server-sent events with cursors as event ids. If `is_at_head`, the start cursor is sent first,
+/// so that a reconnect before the first event does not skip to a newer head.
+pub async fn events(
+    request: &BatchRequest,
+    stream: Arc<BatchStream>,
+    read_request: ReadRequest,
+    is_at_head: bool,
+) -> HandlerResult {
+    // Sent immediately so that the client sees the connection is open. An `id` without `data` dispatches no event.
+    let start_cursor =
+        is_at_head.then(|| stream.tokens.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
+    let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
+    let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
+    // Keep-alive comments already reset the idle timeout, so no activity tracking is needed.
+    let reader = AuthorizedRead { activity: None, ..AuthorizedRead::new(request, read) };
     let rows = stream::unfold(Some(reader), |reader| async move {
         let mut reader = reader?;
-        match reader.next(Instant::now() + KEEP_ALIVE).await {
+        match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
             Ok(None) => None,
-            Ok(Some(found)) if found.rows == 0 => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
-            Ok(Some(found)) => {
-                let tokens = &reader.follower.stream().tokens;
-                let events = found.events(|found| {
+            Ok(Some(page)) if page.rows == 0 => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
+            Ok(Some(page)) => {
+                let tokens = &reader.read.stream().tokens;
+                let events = page.events(|page| {
                     let mut out = Vec::new();
-                    found.frames.iter().for_each(|frames| render::events(&mut out, tokens, frames));
+                    page.frames.iter().for_each(|frames| render::sse_events(&mut out, tokens, frames));
                     out
                 });
-                Some((Ok(held_piece(events, &found.room)), Some(reader)))
+                Some((Ok(with_reservation(events, &page.reservation)), Some(reader)))
             }
             Err(error) => Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
         }
     });
-    let body = Body::from_stream(hello.chain(rows).map(|piece: Result<Bytes, Infallible>| piece));
-    // nginx would collect events until it has a buffer full.
+    let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
+    // Stops nginx from buffering the events.
     let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
-    let mut response = with_header(no_store(typed(StatusCode::OK, EVENTS, body)), buffering, no);
-    response.extensions_mut().insert(Endless);
+    let mut response =
+        with_header(no_store(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body)), buffering, no);
+    response.extensions_mut().insert(LongLivedResponse);
     Ok(response)
 }
 
-/// Everything up to the present head, one entry a line.
-pub async fn lines(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer {
-    let wanted = Wanted { limit: MAX_PAGE_ROWS, ..wanted };
-    let follower = Follower::to_head(Arc::clone(&call.service), stream, wanted).await?;
-    let head = follower.until().map(|head| follower.stream().tokens.cursor(head));
-    let pieces = stream::unfold(Some(Reader::new(call, follower)), |reader| async move {
+/// Streams all entries up to the current head as newline-delimited JSON.
+pub async fn ndjson(request: &BatchRequest, stream: Arc<BatchStream>, read_request: ReadRequest) -> HandlerResult {
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let chunks = stream::unfold(Some(AuthorizedRead::new(request, read)), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now()).await {
             Ok(None) => None,
-            Ok(Some(found)) => {
+            Ok(Some(page)) => {
                 let mut out = Vec::new();
-                let tokens = &reader.follower.stream().tokens;
-                found.frames.iter().for_each(|frames| render::lines(&mut out, tokens, frames));
-                Some((Ok(held_piece(out, &found.room)), Some(reader)))
+                let tokens = &reader.read.stream().tokens;
+                page.frames.iter().for_each(|frames| render::ndjson(&mut out, tokens, frames));
+                Some((Ok(with_reservation(out, &page.reservation)), Some(reader)))
             }
-            // The answer ends without its end, which the reader sees.
+            // Abort the response, so that the client sees it is truncated.
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
     });
-    Ok(with_cursor(no_store(typed(StatusCode::OK, LINES, Body::from_stream(pieces))), head))
+    Ok(with_cursor(no_store(with_content_type(StatusCode::OK, NDJSON_MEDIA_TYPE, Body::from_stream(chunks))), head))
 }
 
-/// Everything up to the present head as an Arrow IPC stream.
-pub async fn record_batches(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer {
-    let wanted = Wanted { limit: MAX_PAGE_ROWS, ..wanted };
-    let mut table = Table::new(&stream)?;
+/// Streams all entries up to the current head as an Arrow IPC stream.
+pub async fn arrow(request: &BatchRequest, stream: Arc<BatchStream>, read_request: ReadRequest) -> HandlerResult {
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let mut encoder = ArrowResponseEncoder::new(&stream)?;
     // The schema is sent even if no row follows.
-    let schema = Bytes::from(table.page(&[])?.0);
-    let follower = Follower::to_head(Arc::clone(&call.service), stream, wanted).await?;
-    let head = follower.until().map(|head| follower.stream().tokens.cursor(head));
-    let batches = stream::unfold(Some((Reader::new(call, follower), table, None)), |state| async move {
-        let (mut reader, mut table, left) = state?;
-        let found = match left {
-            Some(found) => Ok(Some(found)),
+    let schema = Bytes::from(encoder.encode(&[])?.0);
+    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let batches = stream::unfold(Some((AuthorizedRead::new(request, read), encoder, None)), |state| async move {
+        let (mut reader, mut encoder, unfinished) = state?;
+        let page = match unfinished {
+            Some(page) => Ok(Some(page)),
             None => reader.next(Instant::now()).await,
         };
-        let piece = match found {
-            Ok(None) => return Some((table.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-            Ok(Some(found)) => table
-                .page(&found.frames)
-                .map(|(bytes, is_cut)| (held_piece(bytes, &found.room), is_cut.then_some(found))),
+        let chunk = match page {
+            Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
+            Ok(Some(page)) => encoder
+                .encode(&page.frames)
+                .map(|(bytes, is_partial)| (with_reservation(bytes, &page.reservation), is_partial.then_some(page))),
             Err(error) => Err(error),
         };
-        match piece {
-            Ok((bytes, left)) => Some((Ok(bytes), Some((reader, table, left)))),
-            // The answer ends without its end, which the reader sees.
+        match chunk {
+            Ok((bytes, unfinished)) => Some((Ok(bytes), Some((reader, encoder, unfinished)))),
+            // Abort the response, so that the client sees it is truncated.
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
     });
     let body = Body::from_stream(stream::once(async { Ok(schema) }).chain(batches));
-    Ok(with_cursor(no_store(typed(StatusCode::OK, RECORD_BATCHES, body)), head))
+    Ok(with_cursor(no_store(with_content_type(StatusCode::OK, ARROW_MEDIA_TYPE, body)), head))
 }
 
-/// The response with the cursor after its rows.
+/// Adds the `Streamcast-Cursor` header to a response if there is a cursor.
 pub fn with_cursor(response: Response<Body>, cursor: Option<String>) -> Response<Body> {
     match cursor.and_then(|cursor| HeaderValue::from_str(&cursor).ok()) {
-        Some(cursor) => with_header(response, CURSOR_FIELD, cursor),
+        Some(cursor) => with_header(response, CURSOR_HEADER, cursor),
         None => response,
     }
 }

@@ -1,39 +1,44 @@
-//! Bodies of long answers: written already, or while they are taken.
+//! Response bodies that are produced and sent in chunks.
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 
-use crate::batches::ApiError;
-use crate::batches::room::Taken;
+use crate::batches::BatchApiError;
+use crate::batches::room::MemoryReservation;
 
-/// A piece of an answer that goes on, with the room that it has until it is taken.
-pub fn held_piece(piece: impl Into<Bytes>, room: &Taken) -> Bytes {
-    struct Held {
-        piece: Bytes,
-        _room: Taken,
+/// Ties a memory reservation to a response chunk, so that the reservation is held until the chunk has been sent.
+pub fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryReservation) -> Bytes {
+    struct ReservedChunk {
+        chunk: Bytes,
+        _reservation: MemoryReservation,
     }
-    impl AsRef<[u8]> for Held {
+    impl AsRef<[u8]> for ReservedChunk {
         fn as_ref(&self) -> &[u8] {
-            &self.piece
+            &self.chunk
         }
     }
-    if room.is_none() { piece.into() } else { Bytes::from_owner(Held { piece: piece.into(), _room: room.clone() }) }
+    if reservation.is_none() {
+        chunk.into()
+    } else {
+        Bytes::from_owner(ReservedChunk { chunk: chunk.into(), _reservation: reservation.clone() })
+    }
 }
 
-/// An answer that is written while it is taken. One that goes wrong ends without its end, which the reader sees; what is wrong
-/// with its first piece is said.
+/// Builds a body that renders `chunks` as the client reads them. An error after the first chunk aborts the response.
 ///
 /// # Errors
-/// That of the first piece.
-pub fn written(mut pieces: impl Iterator<Item = Result<Vec<u8>, ApiError>> + Send + 'static) -> Result<Body, ApiError> {
-    let Some(first) = pieces.next().transpose()? else { return Ok(Body::empty()) };
-    match pieces.next() {
+/// The error of the first chunk, which can still be sent as a status.
+pub fn chunked_body(
+    mut chunks: impl Iterator<Item = Result<Vec<u8>, BatchApiError>> + Send + 'static,
+) -> Result<Body, BatchApiError> {
+    let Some(first) = chunks.next().transpose()? else { return Ok(Body::empty()) };
+    match chunks.next() {
         None => Ok(Body::from(first)),
         Some(second) => {
-            let pieces = [Ok(first), second].into_iter().chain(pieces);
-            let pieces = pieces.map(|piece| piece.map(Bytes::from).map_err(std::io::Error::other));
-            Ok(Body::from_stream(stream::iter(pieces)))
+            let chunks = [Ok(first), second].into_iter().chain(chunks);
+            let chunks = chunks.map(|chunk| chunk.map(Bytes::from).map_err(std::io::Error::other));
+            Ok(Body::from_stream(stream::iter(chunks)))
         }
     }
 }

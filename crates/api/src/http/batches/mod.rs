@@ -1,4 +1,4 @@
-//! The batch API over HTTP (docs/batches.md): `/v1/streams` and below.
+//! HTTP routes of the batch API under `/v1/streams` (`docs/reference/http-api.md`).
 
 mod answer;
 mod call;
@@ -13,5 +13,5 @@ mod retention;
 mod routes;
 mod streams;
 
-pub use openapi::BatchesApi;
-pub use routes::{PREFIX, router};
+pub use openapi::BatchApiDoc;
+pub use routes::{BATCH_API_PREFIX, router};

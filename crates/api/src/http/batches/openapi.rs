@@ -1,4 +1,5 @@
-//! The batch API for machines. The types here are only described, never made: answers are written as text.
+//! OpenAPI schemas of the batch API. These types are never constructed, because responses are rendered directly as
+//! text.
 #![expect(dead_code, reason = "they are shapes of documents that others write")]
 
 use serde::Deserialize;
@@ -7,7 +8,7 @@ use utoipa::{OpenApi, ToSchema};
 
 use super::routes;
 
-/// The description of every call of the batch API.
+/// OpenAPI description of the batch API's routes.
 #[derive(OpenApi)]
 #[openapi(
     paths(
@@ -25,12 +26,12 @@ use super::routes;
     ),
     components(schemas(BatchError))
 )]
-pub struct BatchesApi;
+pub struct BatchApiDoc;
 
-/// A stream. The document has the control API's view of one as well.
+/// A stream as the batch API returns it. The control API has its own stream schema.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase", as = BatchStreamView)]
-pub struct StreamView {
+pub struct BatchStreamSchema {
     id: String,
     name: String,
     state: String,
@@ -43,44 +44,49 @@ pub struct StreamView {
     schema: Option<Map<String, Value>>,
 }
 
-/// A page of streams.
+/// One page of streams, sorted by name.
 #[derive(ToSchema)]
-pub struct StreamList {
-    streams: Vec<StreamView>,
+#[schema(as = StreamList)]
+pub struct StreamListSchema {
+    streams: Vec<BatchStreamSchema>,
     next: Option<String>,
 }
 
-/// A stream to be created.
+/// Request to create a stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct NewStream {
+#[schema(as = NewStream)]
+pub struct CreateStreamSchema {
     #[schema(pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$")]
     name: String,
     validator: Option<String>,
     schema: Option<Map<String, Value>>,
 }
 
-/// What is to change about a stream.
+/// Request to replace or remove a stream's validator.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct StreamChange {
+#[schema(as = StreamChange)]
+pub struct UpdateStreamSchema {
     #[schema(required = true)]
     validator: Option<String>,
 }
 
-/// A stream that is being deleted.
+/// A stream whose deletion has been accepted.
 #[derive(ToSchema)]
-pub struct DeletedStream {
+#[schema(as = DeletedStream)]
+pub struct DeletedStreamSchema {
     id: String,
     name: String,
     state: String,
 }
 
-/// Entries to be inserted.
+/// Request to insert a batch of entries.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
-pub struct NewBatch {
+#[schema(as = NewBatch)]
+pub struct InsertRequestSchema {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(min_items = 1, max_items = 100_000)]
@@ -89,10 +95,11 @@ pub struct NewBatch {
     return_entry_ids: Option<bool>,
 }
 
-/// A batch that is committed.
+/// A committed batch of entries.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
-pub struct BatchView {
+#[schema(as = BatchView)]
+pub struct InsertResponseSchema {
     batch_id: String,
     committed_at: String,
     inserted: u32,
@@ -101,28 +108,31 @@ pub struct BatchView {
     committed_cursor: String,
     offset: i64,
     #[schema(nullable = false)]
-    entries: Option<Vec<EntryId>>,
+    entries: Option<Vec<EntryIdSchema>>,
 }
 
-/// An entry of a committed batch.
+/// Id, cursor and offset of an entry in a committed batch.
 #[derive(ToSchema)]
-pub struct EntryId {
+#[schema(as = EntryId)]
+pub struct EntryIdSchema {
     id: String,
     cursor: String,
     offset: i64,
 }
 
-/// A page of entries.
+/// One page of entries, with the cursor to continue from and the stream's head.
 #[derive(ToSchema)]
-pub struct EntryPage {
-    entries: Vec<EntryView>,
+#[schema(as = EntryPage)]
+pub struct EntryPageSchema {
+    entries: Vec<EntrySchema>,
     cursor: Option<String>,
     head: Option<String>,
 }
 
-/// An entry.
+/// An entry with its id, cursor, offset and commit time in microseconds since the Unix epoch.
 #[derive(ToSchema)]
-pub struct EntryView {
+#[schema(as = EntryView)]
+pub struct EntrySchema {
     id: String,
     cursor: String,
     offset: i64,
@@ -130,16 +140,17 @@ pub struct EntryView {
     entry: Map<String, Value>,
 }
 
-/// Record batches, as an Arrow IPC stream.
+/// Entries as record batches in an Arrow IPC stream.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 pub struct ArrowStream(Vec<u8>);
 
-/// What is to be erased: either entries or whatever matches.
+/// Request to erase entries, selected either by `entryIds` or by a `where` filter.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
-pub struct NewErasure {
+#[schema(as = NewErasure)]
+pub struct ErasureRequestSchema {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(nullable = false, min_items = 1, max_items = 100_000)]
@@ -148,10 +159,11 @@ pub struct NewErasure {
     r#where: Option<Map<String, Value>>,
 }
 
-/// An erasure.
+/// A committed erasure. `purgedAt` is set once the erased bytes are gone from storage.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
-pub struct ErasureView {
+#[schema(as = ErasureView)]
+pub struct ErasureSchema {
     batch_id: String,
     committed_at: String,
     erased: u32,
@@ -160,19 +172,20 @@ pub struct ErasureView {
     purged_at: Option<String>,
 }
 
-/// The latest erasures.
+/// A stream's most recent erasures, newest first.
 #[derive(ToSchema)]
-pub struct ErasureList {
-    erasures: Vec<ErasureView>,
+#[schema(as = ErasureList)]
+pub struct ErasureListSchema {
+    erasures: Vec<ErasureSchema>,
 }
 
-/// A refusal.
+/// Error response of the batch API.
 #[derive(ToSchema)]
 pub struct BatchError {
     error: BatchErrorBody,
 }
 
-/// What is refused, and why.
+/// Stable code, message and optional details of a batch API error.
 #[derive(ToSchema)]
 pub struct BatchErrorBody {
     code: String,

@@ -1,4 +1,4 @@
-//! How long the rows of a stream are kept: `/v1/streams/{stream}/retention`.
+//! Handlers for `/v1/streams/{stream}/retention`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,57 +9,57 @@ use axum::http::{Response, StatusCode};
 use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Number, Value, json};
-use streamcast_auth::Action;
+use streamcast_auth::AuthAction;
 use utoipa::ToSchema;
 
-use super::answer::Answer;
-use super::call::Call;
-use super::entries::collect;
-use super::streams::{find, find_managed, refuse_rest};
-use crate::batches::body::object;
-use crate::batches::retention::Retention;
-use crate::batches::time::iso_millis;
-use crate::batches::{ApiError, Service};
+use super::answer::HandlerResult;
+use super::call::BatchRequest;
+use super::entries::read_small_body;
+use super::streams::{find, find_managed, reject_unknown_members};
+use crate::batches::body::parse_json_object;
+use crate::batches::retention::RetentionStatus;
+use crate::batches::time::rfc3339_millis;
+use crate::batches::{BatchApiError, BatchService};
 use crate::http::errors::{json, method_not_allowed};
-use crate::http::lookout::Lookout;
+use crate::http::lookout::CredentialRevalidator;
 
-/// Bytes of a body that says how long rows are kept.
-const MAX_BYTES: usize = 4_096;
+/// Maximum size of a retention request body in bytes.
+const MAX_RETENTION_BODY_BYTES: usize = 4_096;
 
-/// The longest time, in seconds: a hundred years. Whoever wants more wants rows to be kept for ever.
+/// Maximum retention period in seconds: 100 years. Use null to keep rows longer.
 const MAX_AGE_S: u64 = 3_155_760_000;
 
-/// How long rows are kept.
+/// A stream's retention period and progress.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "only its shape is of use")]
 pub struct RetentionView {
-    /// Seconds since a row came; null keeps rows for ever.
+    /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true)]
     max_age_s: Option<f64>,
-    /// The first offset that is kept.
+    /// First offset that is still retained.
     first_offset: i64,
-    /// Files below this offset are going to be deleted.
+    /// Files below this offset are scheduled for deletion.
     #[schema(required = true)]
     pending_floor: Option<i64>,
-    /// Since when.
+    /// Time at which `pendingFloor` was set (RFC 3339).
     #[schema(required = true)]
     pending_since: Option<String>,
 }
 
-/// How long rows shall be kept.
+/// Request to set a stream's retention period.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "only its shape is of use")]
 pub struct RetentionChange {
-    /// Seconds since a row came; null keeps rows for ever.
+    /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true, minimum = 1, maximum = 3_155_760_000_u64)]
     max_age_s: Option<u64>,
 }
 
-/// The routes.
-pub fn router() -> Router<Arc<Service>> {
+/// Builds the router for the retention routes.
+pub fn router() -> Router<Arc<BatchService>> {
     let routes = get(show).put(set).fallback(|| async { method_not_allowed("GET, HEAD, PUT") });
     Router::new().route("/v1/streams/{stream}/retention", routes)
 }
@@ -67,55 +67,56 @@ pub fn router() -> Router<Arc<Service>> {
 #[utoipa::path(get, path = "/v1/streams/{stream}/retention", operation_id = "get_retention", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
     responses((status = 200, description = "How long rows are kept", body = RetentionView), super::refusals::Retention))]
-pub async fn show(call: Call) -> Answer {
-    let stream = find(&call, Action::DataRead)?;
-    Ok(view(&call.service.retention(&stream).await?))
+pub async fn show(request: BatchRequest) -> HandlerResult {
+    let stream = find(&request, AuthAction::DataRead)?;
+    Ok(retention_response(&request.service.retention(&stream).await?))
 }
 
 #[utoipa::path(put, path = "/v1/streams/{stream}/retention", operation_id = "set_retention", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")), request_body = RetentionChange,
     responses((status = 200, description = "How long rows are kept", body = RetentionView), super::refusals::Retain))]
-pub async fn set(call: Call, body: Body) -> Answer {
-    change(&call, body).await
+pub async fn set(request: BatchRequest, body: Body) -> HandlerResult {
+    change(&request, body).await
 }
 
-async fn change(call: &Call, body: Body) -> Answer {
-    let stream = find_managed(call)?;
-    let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
-    let body = collect(call, body, MAX_BYTES).await?;
-    lookout.look(&stream.served.name)?;
-    let mut members = object(&body)?;
+async fn change(request: &BatchRequest, body: Body) -> HandlerResult {
+    let stream = find_managed(request)?;
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
+    let body = read_small_body(request, body, MAX_RETENTION_BODY_BYTES).await?;
+    recheck.check(&stream.served.name)?;
+    let mut members = parse_json_object(&body)?;
     let max_age = match members.shift_remove("maxAgeS") {
         Some(Value::Null) => None,
         Some(seconds) => {
-            let seconds = seconds.as_number().and_then(whole).filter(|seconds| (1..=MAX_AGE_S).contains(seconds));
-            let wrong =
-                || ApiError::invalid(format!("maxAgeS has to be a whole number from 1 to {MAX_AGE_S}, or null"));
-            Some(Duration::from_secs(seconds.ok_or_else(wrong)?))
+            let seconds = seconds.as_number().and_then(as_integer).filter(|seconds| (1..=MAX_AGE_S).contains(seconds));
+            let invalid =
+                || BatchApiError::invalid(format!("maxAgeS has to be a whole number from 1 to {MAX_AGE_S}, or null"));
+            Some(Duration::from_secs(seconds.ok_or_else(invalid)?))
         }
-        None => return Err(ApiError::invalid("maxAgeS is missing: give seconds, or null to keep rows for ever")),
+        None => return Err(BatchApiError::invalid("maxAgeS is missing: give seconds, or null to keep rows for ever")),
     };
-    refuse_rest(&members)?;
-    Ok(view(&call.service.retain(&stream, max_age).await?))
+    reject_unknown_members(&members)?;
+    Ok(retention_response(&request.service.retain(&stream, max_age).await?))
 }
 
-/// A number without a fraction; JSON Schema counts 60.0 among the integers.
-fn whole(number: &Number) -> Option<u64> {
-    let written = || number.as_f64().filter(|real| real.fract() == 0.0 && *real >= 0.0 && *real < 2_f64.powi(53));
-    number.as_u64().or_else(|| written().map(|real| real as u64))
+/// Converts a JSON number without a fractional part to an integer. JSON Schema counts `60.0` as an integer.
+fn as_integer(number: &Number) -> Option<u64> {
+    let from_float =
+        || number.as_f64().filter(|float| float.fract() == 0.0 && *float >= 0.0 && *float < 2_f64.powi(53));
+    number.as_u64().or_else(|| from_float().map(|float| float as u64))
 }
 
-/// Microseconds in seconds: a whole number where it is one, as it was given.
+/// Converts microseconds to JSON seconds, as an integer if there is no fraction.
 fn seconds(us: i64) -> Value {
     if us % 1_000_000 == 0 { json!(us / 1_000_000) } else { json!(us as f64 / 1e6) }
 }
 
-fn view(retention: &Retention) -> Response<Body> {
+fn retention_response(retention: &RetentionStatus) -> Response<Body> {
     let text = json!({
         "maxAgeS": retention.max_age_us.map(seconds),
         "firstOffset": retention.first_offset,
         "pendingFloor": retention.pending.map(|(floor, _)| floor),
-        "pendingSince": retention.pending.map(|(_, at_us)| iso_millis(at_us)),
+        "pendingSince": retention.pending.map(|(_, at_us)| rfc3339_millis(at_us)),
     });
     json(StatusCode::OK, text.to_string())
 }

@@ -1,4 +1,4 @@
-//! Which request of the batch API goes where.
+//! Routing table and OpenAPI annotations of the batch API.
 
 use std::sync::Arc;
 
@@ -8,23 +8,24 @@ use axum::http::header::CONNECTION;
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 
-use super::answer::Answer;
-use super::call::Call;
+use super::answer::HandlerResult;
+use super::call::BatchRequest;
 use super::openapi::{
-    ArrowStream, BatchView, DeletedStream, EntryPage, ErasureList, ErasureView, NewBatch, NewErasure, NewStream,
-    StreamChange, StreamList, StreamView,
+    ArrowStream, BatchStreamSchema, CreateStreamSchema, DeletedStreamSchema, EntryPageSchema, ErasureListSchema,
+    ErasureRequestSchema, ErasureSchema, InsertRequestSchema, InsertResponseSchema, StreamListSchema,
+    UpdateStreamSchema,
 };
 use super::{entries, erasures, refusals, streams};
-use crate::batches::Service;
+use crate::batches::BatchService;
 use crate::http::errors::method_not_allowed;
 
-/// Where the batch API is.
-pub const PREFIX: &str = "/v1/streams";
+/// Path prefix of all batch API routes.
+pub const BATCH_API_PREFIX: &str = "/v1/streams";
 
-/// The routes of the batch API.
-pub fn router<S: Clone + Send + Sync + 'static>(service: Arc<Service>) -> Router<S> {
+/// Builds the router for the batch API.
+pub fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService>) -> Router<S> {
     Router::new()
-        .route(PREFIX, get(list).post(create).fallback(|| async { method_not_allowed("GET, HEAD, POST") }))
+        .route(BATCH_API_PREFIX, get(list).post(create).fallback(|| async { method_not_allowed("GET, HEAD, POST") }))
         .route(
             "/v1/streams/{stream}",
             get(one).patch(change).delete(delete).fallback(|| async { method_not_allowed("GET, HEAD, PATCH, DELETE") }),
@@ -44,59 +45,59 @@ pub fn router<S: Clone + Send + Sync + 'static>(service: Arc<Service>) -> Router
 #[utoipa::path(get, path = "/v1/streams", operation_id = "list_streams", tag = "batches",
     params(("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000),
         ("after" = Option<String>, Query, description = "a name")),
-    responses((status = 200, description = "Streams by name", body = StreamList), refusals::List))]
-pub async fn list(call: Call) -> Answer {
-    streams::list(call)
+    responses((status = 200, description = "Streams by name", body = StreamListSchema), refusals::List))]
+pub async fn list(request: BatchRequest) -> HandlerResult {
+    streams::list(request)
 }
 
 #[utoipa::path(post, path = "/v1/streams", operation_id = "create_stream", tag = "batches",
-    request_body = NewStream,
-    responses((status = 201, description = "The stream", body = StreamView), refusals::Create))]
-pub async fn create(call: Call, body: Body) -> Answer {
-    streams::create(call, body).await
+    request_body = CreateStreamSchema,
+    responses((status = 201, description = "The stream", body = BatchStreamSchema), refusals::Create))]
+pub async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+    streams::create(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}", operation_id = "get_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 200, description = "The stream", body = StreamView), refusals::One))]
-pub async fn one(call: Call) -> Answer {
-    streams::one(call)
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), refusals::One))]
+pub async fn one(request: BatchRequest) -> HandlerResult {
+    streams::get(request)
 }
 
 #[utoipa::path(patch, path = "/v1/streams/{stream}", operation_id = "change_stream", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = StreamChange,
-    responses((status = 200, description = "The stream", body = StreamView), refusals::Change))]
-pub async fn change(call: Call, body: Body) -> Answer {
-    streams::change(call, body).await
+    params(("stream" = String, Path, description = "A name or an id")), request_body = UpdateStreamSchema,
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), refusals::Change))]
+pub async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+    streams::change(request, body).await
 }
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 202, description = "It is being deleted", body = DeletedStream), refusals::Delete))]
-pub async fn delete(call: Call, body: Body) -> Answer {
-    streams::delete(call, body).await
+    responses((status = 202, description = "It is being deleted", body = DeletedStreamSchema), refusals::Delete))]
+pub async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+    streams::delete(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id"),
         ("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The latest erasures", body = ErasureList), refusals::Erasures))]
-pub async fn erasures(call: Call) -> Answer {
-    erasures::list(call).await
+    responses((status = 200, description = "The latest erasures", body = ErasureListSchema), refusals::Erasures))]
+pub async fn erasures(request: BatchRequest) -> HandlerResult {
+    erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = NewErasure,
-    responses((status = 200, description = "The marker", body = ErasureView), refusals::Erase))]
-pub async fn erase(call: Call, body: Body) -> Answer {
-    erasures::erase(call, body).await
+    params(("stream" = String, Path, description = "A name or an id")), request_body = ErasureRequestSchema,
+    responses((status = 200, description = "The marker", body = ErasureSchema), refusals::Erase))]
+pub async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+    erasures::erase(request, body).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = NewBatch,
-    responses((status = 200, description = "The batch", body = BatchView), refusals::Insert))]
-pub async fn insert(call: Call, body: Body) -> Answer {
-    entries::insert(call, body).await
+    params(("stream" = String, Path, description = "A name or an id")), request_body = InsertRequestSchema,
+    responses((status = 200, description = "The batch", body = InsertResponseSchema), refusals::Insert))]
+pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+    entries::insert(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/entries", operation_id = "read_entries", tag = "batches",
@@ -107,14 +108,15 @@ pub async fn insert(call: Call, body: Body) -> Answer {
         ("where" = Option<String>, Query, description = "A filter as JSON"),
         ("wait" = Option<f64>, Query, description = "Seconds, 0 to 30", minimum = 0, maximum = 30)),
     responses((status = 200, description = "A page, or the form that was asked for", content(
-        (EntryPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
+        (EntryPageSchema = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
         headers(("Streamcast-Cursor" = String, description = "Where to go on after lines or record batches"))),
         refusals::Read))]
-pub async fn read(call: Call) -> Answer {
-    match entries::read(call).await {
-        // Readers who are too many are not to keep the places that are left for others.
+pub async fn read(request: BatchRequest) -> HandlerResult {
+    match entries::read(request).await {
+        // Close the connection on 429, so that rejected readers do not occupy the connections reserved for other
+        // requests.
         Err(error) if error.status == 429 => Ok(([(CONNECTION, "close")], error).into_response()),
-        answer => answer,
+        result => result,
     }
 }

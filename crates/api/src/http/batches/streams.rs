@@ -1,4 +1,4 @@
-//! Streams: listing them and telling what they are.
+//! Handlers for `/v1/streams` and `/v1/streams/{stream}`: list, create, get, update and delete.
 
 use std::sync::Arc;
 
@@ -6,41 +6,41 @@ use axum::body::Body;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
-use streamcast_auth::{Action, Resource};
+use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::schema::json::parse_unique;
 
-use super::answer::{Answer, allow, allow_managing};
-use super::call::Call;
-use super::entries::collect;
-use super::query::Query;
-use super::routes::PREFIX;
-use crate::batches::body::object;
+use super::answer::{HandlerResult, authorize, authorize_management};
+use super::call::BatchRequest;
+use super::entries::read_small_body;
+use super::query::QueryParams;
+use super::routes::BATCH_API_PREFIX;
+use crate::batches::body::parse_json_object;
 use crate::batches::limits::MAX_LISTED;
-use crate::batches::time::iso_millis;
-use crate::batches::{ApiError, Stream};
-use crate::http::audit::Created;
-use crate::http::body::read_all;
+use crate::batches::time::rfc3339_millis;
+use crate::batches::{BatchApiError, BatchStream};
+use crate::http::audit::CreatedStreamName;
+use crate::http::body::read_body;
 use crate::http::errors;
-use crate::http::lookout::Lookout;
+use crate::http::lookout::CredentialRevalidator;
 
-/// Bytes of a body that declares or changes a stream.
-const MAX_SMALL_BYTES: usize = 1 << 20;
+/// Maximum size in bytes of a body that creates or updates a stream.
+const MAX_STREAM_BODY_BYTES: usize = 1 << 20;
 
-/// Streams on a page of the list that does not say how many.
+/// Number of streams per page if the request has no `limit`.
 const DEFAULT_LISTED: usize = 100;
 
-/// A page of the list ends with the stream that brings its schemas to so many bytes: everybody waits while it is written.
+/// A page of streams ends once its schemas total this many bytes, because rendering it blocks the HTTP thread.
 const MAX_LISTED_SCHEMA_BYTES: usize = 1 << 20;
 
-/// A page of the list of streams, by name.
-pub fn list(call: Call) -> Answer {
-    let query = Query::read(call.query.as_deref(), &["limit", "after"])?;
+/// Handles `GET /v1/streams`: one page of the streams that the caller may read, sorted by name.
+pub fn list(request: BatchRequest) -> HandlerResult {
+    let query = QueryParams::parse(request.query.as_deref(), &["limit", "after"])?;
     let limit = query.count("limit", DEFAULT_LISTED, MAX_LISTED)?;
     let after = query.get("after").unwrap_or_default();
-    let streams = call.service.list();
+    let streams = request.service.list();
     let mut visible = streams.iter().filter(|stream| {
         let name = stream.served.name.as_str();
-        name > after && call.caller.allows(Action::DataRead, Resource::Stream(name))
+        name > after && request.caller.allows(AuthAction::DataRead, AuthResource::Stream(name))
     });
     let (mut page, mut schema_bytes) = (Vec::new(), 0);
     while page.len() < limit
@@ -50,28 +50,29 @@ pub fn list(call: Call) -> Answer {
         schema_bytes += stream.served.schema.as_ref().map_or(0, |schema| schema.canonical().len());
         page.push(view(stream));
     }
-    // The name to go on after, if there is more.
+    // `next` is the page's last name if more streams follow.
     let next = visible.next().and_then(|_| page.last()).map_or(Value::Null, |last| last["name"].clone());
     Ok(errors::json(StatusCode::OK, json!({"streams": page, "next": next}).to_string()))
 }
 
-/// Creates a stream.
-pub async fn create(call: Call, body: Body) -> Answer {
-    let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
-    let body = collect(&call, body, MAX_SMALL_BYTES).await?;
-    let mut members = object(&body)?;
-    // Of two columns with one name, the first would be dropped without a word.
-    parse_unique(&body).map_err(|error| ApiError::invalid(error.to_string()))?;
+/// Handles `POST /v1/streams`.
+pub async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
+    let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
+    let mut members = parse_json_object(&body)?;
+    // Reject duplicate keys at any depth; otherwise the first of two columns with the same name would be dropped
+    // silently.
+    parse_unique(&body).map_err(|error| BatchApiError::invalid(error.to_string()))?;
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {
-            refuse_rest_but(&members, &["validator", "schema"])?;
-            return Err(ApiError::invalid("name is missing"));
+            reject_members_except(&members, &["validator", "schema"])?;
+            return Err(BatchApiError::invalid("name is missing"));
         }
-        Some(_) => return Err(ApiError::invalid("name has to be a string")),
+        Some(_) => return Err(BatchApiError::invalid("name has to be a string")),
     };
-    allow_managing(&call.service, &call.caller, &name)?;
-    lookout.look(&name)?;
+    authorize_management(&request.service, &request.caller, &name)?;
+    recheck.check(&name)?;
     let validator = match members.shift_remove("validator") {
         None => None,
         Some(value) => validator(value)?,
@@ -79,120 +80,125 @@ pub async fn create(call: Call, body: Body) -> Answer {
     let schema = match members.shift_remove("schema") {
         None | Some(Value::Null) => None,
         Some(schema @ Value::Object(_)) => Some(schema),
-        Some(_) => return Err(ApiError::new(422, "invalid_schema", "schema has to be a JSON Schema object or null")),
+        Some(_) => {
+            return Err(BatchApiError::new(422, "invalid_schema", "schema has to be a JSON Schema object or null"));
+        }
     };
-    refuse_rest(&members)?;
-    let stream = call.service.create(&name, validator.clone(), schema).await?;
-    let location = HeaderValue::from_str(&format!("{PREFIX}/{}", stream.id));
+    reject_unknown_members(&members)?;
+    let stream = request.service.create(&name, validator.clone(), schema).await?;
+    let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
     let mut response = errors::json(StatusCode::CREATED, view.to_string());
-    response.extensions_mut().insert(Created(name));
+    response.extensions_mut().insert(CreatedStreamName(name));
     Ok(match location {
         Ok(location) => errors::with_header(response, LOCATION, location),
         Err(_) => response,
     })
 }
 
-/// Gives a stream another validator.
-pub async fn change(call: Call, body: Body) -> Answer {
-    let stream = find_managed(&call)?;
-    let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
-    let body = collect(&call, body, MAX_SMALL_BYTES).await?;
-    lookout.look(&stream.served.name)?;
-    let mut members = object(&body)?;
+/// Handles `PATCH /v1/streams/{stream}`, which replaces or removes the validator.
+pub async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+    let stream = find_managed(&request)?;
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
+    let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
+    recheck.check(&stream.served.name)?;
+    let mut members = parse_json_object(&body)?;
     let Some(value) = members.shift_remove("validator") else {
-        return Err(ApiError::invalid("validator is missing: give an expression, or null for none"));
+        return Err(BatchApiError::invalid("validator is missing: give an expression, or null for none"));
     };
-    refuse_rest(&members)?;
-    let check = call.service.set_validator(&stream, validator(value)?).await?;
-    Ok(errors::json(StatusCode::OK, view_with(&stream, check.source.as_deref(), check.version).to_string()))
+    reject_unknown_members(&members)?;
+    let stored = request.service.set_validator(&stream, validator(value)?).await?;
+    Ok(errors::json(StatusCode::OK, view_with(&stream, stored.source.as_deref(), stored.version).to_string()))
 }
 
-/// Deletes a stream.
-pub async fn delete(call: Call, body: Body) -> Answer {
-    let stream = find_managed(&call)?;
-    let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
-    let body = read_all(body, MAX_SMALL_BYTES).await;
-    lookout.look(&stream.served.name)?;
-    // Some clients always send one.
+/// Handles `DELETE /v1/streams/{stream}`.
+pub async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+    let stream = find_managed(&request)?;
+    let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
+    let body = read_body(body, MAX_STREAM_BODY_BYTES).await;
+    recheck.check(&stream.served.name)?;
+    // Some clients always send a body, so `{}` and `null` are accepted.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
-        return Err(ApiError::invalid(
+        return Err(BatchApiError::invalid(
             "a deletion takes no body, and has done nothing; to erase some entries, POST to /erasures",
         ));
     }
-    call.service.delete(&stream).await?;
-    let answer = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
-    Ok(errors::json(StatusCode::ACCEPTED, answer.to_string()))
+    request.service.delete(&stream).await?;
+    let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
+    Ok(errors::json(StatusCode::ACCEPTED, response.to_string()))
 }
 
-fn validator(value: Value) -> Result<Option<String>, ApiError> {
+fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
     match value {
         Value::Null => Ok(None),
         Value::String(source) => Ok(Some(source)),
-        _ => Err(ApiError::new(400, "invalid_validator", "validator has to be a string or null")),
+        _ => Err(BatchApiError::new(400, "invalid_validator", "validator has to be a string or null")),
     }
 }
 
-/// Refuses members that mean nothing.
-pub fn refuse_rest(members: &Map<String, Value>) -> Result<(), ApiError> {
-    refuse_rest_but(members, &[])
+/// Fails with 400 if `members` still holds any key after the known ones were removed.
+pub fn reject_unknown_members(members: &Map<String, Value>) -> Result<(), BatchApiError> {
+    reject_members_except(members, &[])
 }
 
-fn refuse_rest_but(members: &Map<String, Value>, known: &[&str]) -> Result<(), ApiError> {
+fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result<(), BatchApiError> {
     match members.keys().find(|key| !known.contains(&key.as_str())) {
         None => Ok(()),
-        Some(key) => Err(ApiError::invalid(format!("unknown member {key:?}"))),
+        Some(key) => Err(BatchApiError::invalid(format!("unknown member {key:?}"))),
     }
 }
 
-/// The stream of a name or id, if the caller may manage it.
-pub fn find_managed(call: &Call) -> Result<Arc<Stream>, ApiError> {
-    find_if(call, Action::ControlMutate, |name| allow_managing(&call.service, &call.caller, name))
+/// Looks up the request's stream after checking that the caller may manage it.
+pub fn find_managed(request: &BatchRequest) -> Result<Arc<BatchStream>, BatchApiError> {
+    find_authorized(request, AuthAction::ControlMutate, |name| {
+        authorize_management(&request.service, &request.caller, name)
+    })
 }
 
-/// One stream.
-pub fn one(call: Call) -> Answer {
-    let stream = find(&call, Action::DataRead)?;
+/// Handles `GET /v1/streams/{stream}`.
+pub fn get(request: BatchRequest) -> HandlerResult {
+    let stream = find(&request, AuthAction::DataRead)?;
     Ok(errors::json(StatusCode::OK, view(&stream).to_string()))
 }
 
-/// The stream of a name or id, if the caller may do this to it. Who may not is told so before it is looked for.
-pub fn find(call: &Call, action: Action) -> Result<Arc<Stream>, ApiError> {
-    find_if(call, action, |name| allow(&call.caller, action, name))
+/// Looks up the request's stream after checking that the caller may perform `action` on it.
+pub fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchStream>, BatchApiError> {
+    find_authorized(request, action, |name| authorize(&request.caller, action, name))
 }
 
-/// An id stands for a name, which decides. One that the caller may not have is as unknown as one that nobody has.
-fn find_if(
-    call: &Call,
-    action: Action,
-    allowed: impl Fn(&str) -> Result<(), ApiError>,
-) -> Result<Arc<Stream>, ApiError> {
-    let name = call.stream.as_str();
-    if crate::batches::name::uuid_of(name).is_none() {
-        allowed(name)?;
-    } else if call.service.name_of(name).is_none_or(|name| allowed(&name).is_err()) {
-        if !call.caller.allows(action, Resource::Collection) {
-            allowed(name)?;
+/// Authorizes and looks up a stream. Grants apply to names, so an id is resolved first; a forbidden id gets the same
+/// response as an unknown one.
+fn find_authorized(
+    request: &BatchRequest,
+    action: AuthAction,
+    check_access: impl Fn(&str) -> Result<(), BatchApiError>,
+) -> Result<Arc<BatchStream>, BatchApiError> {
+    let name = request.stream.as_str();
+    if crate::batches::name::uuid_from_id(name).is_none() {
+        check_access(name)?;
+    } else if request.service.name_for_id(name).is_none_or(|name| check_access(&name).is_err()) {
+        if !request.caller.allows(action, AuthResource::Collection) {
+            check_access(name)?;
         }
-        return Err(ApiError::no_stream(name));
+        return Err(BatchApiError::stream_not_found(name));
     }
-    call.service.find(name)
+    request.service.find(name)
 }
 
-/// A stream as it is shown.
-pub fn view(stream: &Stream) -> Value {
-    let check = stream.check();
-    view_with(stream, check.source.as_deref(), check.version)
+/// Renders a stream as the JSON object that the API returns.
+pub fn view(stream: &BatchStream) -> Value {
+    let stored = stream.validator();
+    view_with(stream, stored.source.as_deref(), stored.version)
 }
 
-/// A stream as it is shown to whoever gave it this validator.
-fn view_with(stream: &Stream, validator: Option<&str>, version: u64) -> Value {
+/// Renders a stream with the given validator, so that a response shows the version its own request stored.
+fn view_with(stream: &BatchStream, validator: Option<&str>, version: u64) -> Value {
     let served = &stream.served;
     json!({
         "id": stream.id,
         "name": served.name,
         "state": if served.retired.is_some() { "retired" } else { "active" },
-        "createdAt": iso_millis(served.created_us),
+        "createdAt": rfc3339_millis(served.created_us),
         "cursor": stream.head().map(|head| stream.tokens.cursor(head)),
         "endOffset": stream.end(),
         "entryCount": stream.entry_count(),

@@ -1,31 +1,31 @@
-//! Percentiles of what a histogram counted between two looks.
+//! Percentiles of the values that a histogram recorded between two snapshots.
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::telemetry::{FineBuckets, Histogram};
+use streamcast_sys::telemetry::{FineHistogramBuckets, Log2Histogram};
 
-/// Counts per fine bucket.
-pub struct Counts([u64; 128]);
+/// Snapshot of the counts in a histogram's fine buckets.
+pub struct BucketCounts([u64; 128]);
 
-impl Default for Counts {
+impl Default for BucketCounts {
     fn default() -> Self {
         Self([0; 128])
     }
 }
 
-/// The counts of a histogram now.
-pub fn counts(histogram: &Histogram) -> Counts {
-    Counts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
+/// Takes a snapshot of a histogram's bucket counts.
+pub fn counts(histogram: &Log2Histogram) -> BucketCounts {
+    BucketCounts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
 }
 
-/// What was counted between two looks.
-pub fn between(before: &Counts, after: &Counts) -> Counts {
-    Counts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
+/// Returns the bucket counts added between two snapshots.
+pub fn difference(before: &BucketCounts, after: &BucketCounts) -> BucketCounts {
+    BucketCounts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
 }
 
-/// The value below which the share `q` of the counts lies, between the bounds of its bucket in proportion to its rank: at
-/// most a quarter off. `None` if nothing was counted.
-pub fn percentile(counts: &Counts, q: f64) -> Option<f64> {
+/// Estimates the quantile `q` (0 to 1) by linear interpolation within its bucket, with an error of at most 25 %.
+/// Returns `None` if there are no values.
+pub fn percentile(counts: &BucketCounts, q: f64) -> Option<f64> {
     let total: u64 = counts.0.iter().sum();
     if total == 0 {
         return None;
@@ -35,7 +35,7 @@ pub fn percentile(counts: &Counts, q: f64) -> Option<f64> {
     for (bucket, &count) in counts.0.iter().enumerate() {
         let count = count as f64;
         if count > 0.0 && below + count >= rank {
-            let (low, high) = FineBuckets::bounds(bucket);
+            let (low, high) = FineHistogramBuckets::bounds(bucket);
             return Some(low + (high - low) * ((rank - below) / count).clamp(0.0, 1.0));
         }
         below += count;
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn a_percentile_is_inside_the_bucket_of_its_rank() {
-        let histogram = Histogram::default();
+        let histogram = Log2Histogram::default();
         assert_eq!(percentile(&counts(&histogram), 0.5), None);
         for value in [300, 310, 400, 450, 5_000] {
             histogram.record(value);
@@ -60,7 +60,7 @@ mod tests {
         let p99 = percentile(&seen, 0.99).expect("a value");
         assert!((4_096.0..=5_120.0).contains(&p99), "{p99}");
         histogram.record(2);
-        let only_new = between(&seen, &counts(&histogram));
+        let only_new = difference(&seen, &counts(&histogram));
         assert_eq!(percentile(&only_new, 0.99).map(|value| value <= 4.0), Some(true));
     }
 }

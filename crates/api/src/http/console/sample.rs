@@ -1,49 +1,49 @@
-//! One sample: levels as they are, totals as rates since the sample before.
+//! Builds one console sample: gauges as they are, and counters as rates since the previous sample.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
-use streamcast_sys::telemetry::{CloseCause, ShardCounters, StreamCounters, Telemetry, WriterCounters};
+use streamcast_sys::telemetry::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters, WriterCounters};
 
-use super::is_internal;
-use super::percentile::{Counts, between, counts, percentile};
-use crate::http::process::{self, ProcessReading, ThreadReading};
+use super::is_internal_stream;
+use super::percentile::{BucketCounts, counts, difference, percentile};
+use crate::http::process::{self, ProcessStats, ThreadStats};
 use crate::http::stats::unix_s;
 
-/// Streams described in one sample; the busiest if there are more.
+/// Maximum number of streams in a sample. The busiest are chosen if there are more.
 pub const MAX_LISTED_STREAMS: usize = 256;
 
-/// The totals of the sample before.
+/// Counter values at the previous sample, from which rates are computed.
 #[derive(Default)]
-pub struct PrevSample {
+pub struct PreviousSample {
     at: Option<Instant>,
     streams: HashMap<String, [u64; 2]>,
     shards: Vec<[u64; 4]>,
     writer: [u64; 3],
-    commit_us: Counts,
+    commit_us: BucketCounts,
     cpu_s: Option<f64>,
 }
 
-/// A sample of everything, now. Rates are 0 in the first.
+/// Samples all telemetry now. Rates are 0 in the first sample.
 ///
-/// An object of `at` (seconds since 1970), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums over the streams that
-/// are left out), `shards`, `writer`, `closed` (totals by cause) and `process`.
-/// Rates end in `_per_s`, `busy` is the part of a core; what is not known is null.
-pub fn sample(telemetry: &Telemetry, previous: &mut PrevSample) -> Value {
+/// Returns an object with `at` (seconds since the Unix epoch), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums
+/// over the omitted streams), `shards`, `writer`, `closed` (totals by cause) and `process`. Rates end in `_per_s`,
+/// `busy` is a fraction of one core, and unknown values are null.
+pub fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousSample) -> Value {
     sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
 
 fn sample_at(
-    telemetry: &Telemetry,
-    previous: &mut PrevSample,
+    telemetry: &BrokerTelemetry,
+    previous: &mut PreviousSample,
     (wall, now): (SystemTime, Instant),
-    own: ProcessReading,
-    threads: &[ThreadReading],
+    process_reading: ProcessStats,
+    threads: &[ThreadStats],
 ) -> Value {
     let elapsed_s = previous.at.map(|before| now.saturating_duration_since(before).as_secs_f64());
-    let clock = Clock { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
+    let clock = SampleClock { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
     let (listed, stream_count, unlisted) = streams(telemetry, &mut previous.streams, clock);
     previous.shards.resize(telemetry.shards.len(), [0; 4]);
     let shards: Vec<Value> = telemetry
@@ -57,9 +57,10 @@ fn sample_at(
         })
         .collect();
     let writer = describe_writer(&telemetry.writer, &mut previous.writer, &mut previous.commit_us, clock);
-    let cpu_cores = previous.at.and_then(|before| process::cpu_cores((before, previous.cpu_s), (now, own.cpu_s)));
+    let cpu_cores =
+        previous.at.and_then(|before| process::cpu_cores((before, previous.cpu_s), (now, process_reading.cpu_s)));
     previous.at = Some(now);
-    previous.cpu_s = own.cpu_s;
+    previous.cpu_s = process_reading.cpu_s;
     json!({
         "at": unix_s(wall),
         "elapsed_s": clock.elapsed_s,
@@ -70,43 +71,43 @@ fn sample_at(
         "writer": writer,
         "closed": closed(telemetry),
         "process": {
-            "resident_bytes": own.resident_bytes,
+            "resident_bytes": process_reading.resident_bytes,
             "cpu_cores": cpu_cores,
-            "open_fds": own.open_fds,
-            "max_fds": own.max_fds,
-            "started": own.started_s,
+            "open_fds": process_reading.open_fds,
+            "max_fds": process_reading.max_fds,
+            "started": process_reading.started_s,
         },
     })
 }
 
 #[derive(Clone, Copy)]
-struct Clock {
+struct SampleClock {
     now: Instant,
     elapsed_s: Option<f64>,
 }
 
-impl Clock {
-    /// The rate of a total since `before`, which becomes the total.
+impl SampleClock {
+    /// Returns the per-second rate of a counter since `before`, and stores `total` in `before`.
     fn rate(self, before: &mut u64, total: u64) -> f64 {
-        let grown = total.saturating_sub(std::mem::replace(before, total));
-        self.elapsed_s.map_or(0.0, |elapsed_s| (grown as f64 / elapsed_s * 10.0).round() / 10.0)
+        let delta = total.saturating_sub(std::mem::replace(before, total));
+        self.elapsed_s.map_or(0.0, |elapsed_s| (delta as f64 / elapsed_s * 10.0).round() / 10.0)
     }
 }
 
 fn streams(
-    telemetry: &Telemetry,
+    telemetry: &BrokerTelemetry,
     previous: &mut HashMap<String, [u64; 2]>,
-    clock: Clock,
+    clock: SampleClock,
 ) -> (Vec<Value>, usize, Value) {
     let mut present = telemetry.streams();
-    present.retain(|stream| !is_internal(&stream.name));
+    present.retain(|stream| !is_internal_stream(&stream.name));
     let mut before = std::mem::take(previous);
     let mut described = Vec::with_capacity(present.len());
     for stream in &present {
         let totals = [stream.rows_total.load(Relaxed), stream.frame_bytes_total.load(Relaxed)];
-        // A stream that was not there has no rate yet; one of a former life with larger totals has none either.
-        let mut then = before.remove(&stream.name).unwrap_or(totals);
-        let rates = [0, 1].map(|index| clock.rate(&mut then[index], totals[index]));
+        // A new stream has a rate of 0, and so does a reopened stream whose counters restarted.
+        let mut previous_totals = before.remove(&stream.name).unwrap_or(totals);
+        let rates = [0, 1].map(|index| clock.rate(&mut previous_totals[index], totals[index]));
         previous.insert(stream.name.clone(), totals);
         described.push((rates, totals[0], stream));
     }
@@ -156,7 +157,12 @@ fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Ins
     })
 }
 
-fn describe_shard(shard: &ShardCounters, thread: Option<&ThreadReading>, before: &mut [u64; 4], clock: Clock) -> Value {
+fn describe_shard(
+    shard: &ShardCounters,
+    thread: Option<&ThreadStats>,
+    before: &mut [u64; 4],
+    clock: SampleClock,
+) -> Value {
     let core = shard.core_plus_one.load(Relaxed).checked_sub(1);
     let running_us = thread.map(|thread| (thread.running_s * 1e6) as u64);
     json!({
@@ -170,13 +176,18 @@ fn describe_shard(shard: &ShardCounters, thread: Option<&ThreadReading>, before:
         "feed_bytes": shard.feed_bytes.load(Relaxed),
         "lag_frames": shard.max_lag_frames.load(Relaxed),
         "stalls": shard.stalls_total.load(Relaxed),
-        "longest_turn_us": shard.longest_turn_us.load(Relaxed),
+        "longest_turn_us": shard.loop_iteration_max_us.load(Relaxed),
     })
 }
 
-fn describe_writer(writer: &WriterCounters, before: &mut [u64; 3], commit_us: &mut Counts, clock: Clock) -> Value {
+fn describe_writer(
+    writer: &WriterCounters,
+    before: &mut [u64; 3],
+    commit_us: &mut BucketCounts,
+    clock: SampleClock,
+) -> Value {
     let seen = counts(&writer.commit_us);
-    let new = between(commit_us, &seen);
+    let new = difference(commit_us, &seen);
     *commit_us = seen;
     let at = |q: f64| percentile(&new, q).map(f64::round);
     json!({
@@ -192,7 +203,7 @@ fn describe_writer(writer: &WriterCounters, before: &mut [u64; 3], commit_us: &m
     })
 }
 
-fn closed(telemetry: &Telemetry) -> Map<String, Value> {
+fn closed(telemetry: &BrokerTelemetry) -> Map<String, Value> {
     let total = |cause: CloseCause| -> u64 {
         telemetry.shards.iter().map(|shard| shard.closed_total[cause as usize].load(Relaxed)).sum()
     };
@@ -206,19 +217,19 @@ mod tests {
 
     use super::*;
 
-    fn take(telemetry: &Telemetry, previous: &mut PrevSample, now: Instant, cpu_s: f64) -> Value {
-        let own = ProcessReading { cpu_s: Some(cpu_s), ..ProcessReading::default() };
-        let thread = ThreadReading { name: "shard-0".to_owned(), running_s: cpu_s, waiting_s: 0.0 };
-        sample_at(telemetry, previous, (SystemTime::now(), now), own, &[thread])
+    fn take(telemetry: &BrokerTelemetry, previous: &mut PreviousSample, now: Instant, cpu_s: f64) -> Value {
+        let process_reading = ProcessStats { cpu_s: Some(cpu_s), ..ProcessStats::default() };
+        let thread = ThreadStats { name: "shard-0".to_owned(), running_s: cpu_s, waiting_s: 0.0 };
+        sample_at(telemetry, previous, (SystemTime::now(), now), process_reading, &[thread])
     }
 
     #[test]
     fn totals_become_rates_over_the_time_that_passed() {
-        let telemetry = Telemetry::new(1);
+        let telemetry = BrokerTelemetry::new(1);
         let stream = Arc::new(StreamCounters::new("r", true, Some(1)));
         stream.rows_total.store(1_000, Relaxed);
         telemetry.add_stream(stream.clone());
-        let (mut previous, began) = (PrevSample::default(), Instant::now());
+        let (mut previous, began) = (PreviousSample::default(), Instant::now());
         let first = take(&telemetry, &mut previous, began, 1.0);
         assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "nothing is known of the time before");
         assert_eq!(first["elapsed_s"], Value::Null);
@@ -245,15 +256,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_busiest_of_very_many_streams_are_told_and_our_own_never() {
-        let telemetry = Telemetry::new(1);
-        telemetry.add_stream(Arc::new(StreamCounters::new(super::super::STREAM, false, None)));
+    fn only_the_busiest_streams_are_listed_and_internal_ones_never() {
+        let telemetry = BrokerTelemetry::new(1);
+        telemetry.add_stream(Arc::new(StreamCounters::new(super::super::CONSOLE_STREAM, false, None)));
         let busy = Arc::new(StreamCounters::new("busy", false, None));
         for number in 0..MAX_LISTED_STREAMS + 10 {
             telemetry.add_stream(Arc::new(StreamCounters::new(&format!("s{number}"), false, None)));
         }
         telemetry.add_stream(busy.clone());
-        let (mut previous, began) = (PrevSample::default(), Instant::now());
+        let (mut previous, began) = (PreviousSample::default(), Instant::now());
         take(&telemetry, &mut previous, began, 0.0);
         busy.rows_total.store(10, Relaxed);
         let seen = take(&telemetry, &mut previous, began + Duration::from_secs(1), 0.0);

@@ -1,4 +1,5 @@
-//! The control API, `/control/v1` (wire.md section 11): requests in, the registry's answers out.
+//! HTTP routes of the control API under `/control/v1`, a thin layer over the registry (`docs/reference/http-api.md`,
+//! "Control API").
 
 mod openapi;
 mod request;
@@ -6,6 +7,6 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-pub use openapi::{Asked, ControlApi, Overseen};
-pub(super) use request::pairs;
-pub use routes::{PREFIX, router};
+pub use openapi::{Asked, ControlApiDoc, Overseen};
+pub(super) use request::query_pairs;
+pub use routes::{CONTROL_API_PREFIX, router};

@@ -1,4 +1,4 @@
-//! How the control API is described to machines: the shapes of bodies, and every status with its codes.
+//! OpenAPI schemas and error responses of the control API.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Type}
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, Response, ResponseBuilder, Schema as ApiSchema};
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
-use crate::http::openapi::{AT_THE_GATE, refusals};
-use crate::registry::Fault;
+use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
+use crate::registry::ControlApiError;
 
-/// The control API's part of the document.
+/// OpenAPI description of the control API's routes.
 #[derive(OpenApi)]
 #[openapi(
     paths(
@@ -25,195 +25,205 @@ use crate::registry::Fault;
         super::routes::migrate,
         super::routes::operation
     ),
-    components(schemas(ErrorEnvelope, Receipt)),
+    components(schemas(ErrorEnvelope, ReceiptSchema)),
     tags((name = "control", description = "Streams that are declared, served, stopped, migrated and retired at run time"))
 )]
-pub struct ControlApi;
+pub struct ControlApiDoc;
 
-/// What a stream's rows are and how it is kept (wire.md section 11.6).
+/// Declaration of a stream: its schema, storage and limits.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct Declaration {
-    /// The columns: a JSON Schema without keywords that would have no effect (wire.md sections 12 and 12.5).
+#[schema(as = Declaration)]
+pub struct DeclarationSchema {
+    /// The stream's columns as a JSON Schema. Keywords that would have no effect are rejected.
     #[schema(schema_with = row_schema)]
     schema: Value,
-    /// One of the broker's storage profiles.
+    /// Name of one of the broker's storage profiles.
     storage_profile: String,
-    /// Columns that the tables are sorted by: distinct, and declared.
+    /// Columns by which the Iceberg tables are sorted. They must be distinct and declared in the schema.
     #[schema(required = false)]
     sort_by: Vec<String>,
-    /// Whether serving it may create it.
+    /// Whether serving the stream may create it.
     #[schema(required = false, default = "open_existing", schema_with = initialization)]
     initialization: String,
-    /// Whether publishers may number their rows.
+    /// Whether publishers may use sequence numbers for exactly-once delivery.
     #[schema(required = false, default = false)]
     exactly_once: bool,
-    /// Whether a replay may read published tables.
+    /// Whether replays may read from the Iceberg table.
     #[schema(required = false, default = false)]
     replay_published: bool,
     /// Whether frames of several publishers may share a transaction.
     #[schema(required = false, default = true)]
     group_commit: bool,
-    /// The most rows a replay may reach back; null for any number.
+    /// Maximum number of rows that a replay may reach back; null for no limit.
     #[schema(required = false, default = 100_000, minimum = 0, nullable)]
     max_replay: Option<i64>,
-    /// Bounds.
+    /// Backlog and size limits of the stream.
     #[schema(required = false, inline)]
-    limits: Limits,
+    limits: StreamLimitsSchema,
 }
 
-/// Bounds of one stream.
+/// Backlog and size limits of one stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct Limits {
-    /// Frames a subscriber may be behind.
+#[schema(as = Limits)]
+pub struct StreamLimitsSchema {
+    /// Maximum number of frames that a subscriber may lag behind.
     #[schema(required = false, default = 8_192, minimum = 1)]
     max_backlog: i64,
-    /// Rows of all publishers that may wait for the writer.
+    /// Maximum number of rows from all publishers waiting for the writer.
     #[schema(required = false, default = 65_536, minimum = 1)]
     max_inbound: i64,
-    /// Replies one publisher may be owed.
+    /// Maximum number of unacknowledged frames per publisher.
     #[schema(required = false, default = 64, minimum = 1)]
     max_in_flight: i64,
-    /// Bytes of a publish frame; at most, and unless given, the broker's `transport_max_bytes`.
+    /// Maximum size of a publish frame in bytes. Defaults to, and may not exceed, the broker's `transport_max_bytes`.
     #[schema(required = false, minimum = 1)]
     max_message_bytes: u32,
 }
 
-/// What a stream shall be.
+/// Request to set the desired state of a stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct DesiredState {
+#[schema(as = DesiredState)]
+pub struct DesiredStateSchema {
     #[schema(schema_with = desired)]
     state: String,
 }
 
-/// A new log under another schema or order.
+/// Request to start a new log with a different schema or sort order.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct Migration {
-    /// The UUID of the stream as it is, so that no other one is migrated.
+#[schema(as = Migration)]
+pub struct MigrationSchema {
+    /// Current UUID of the stream, which guards against migrating another stream of the same name.
     stream_id: String,
-    /// The columns from now on.
+    /// The new columns as a JSON Schema.
     #[schema(schema_with = row_schema)]
     schema: Value,
-    /// The order from now on.
+    /// The new sort columns.
     sort_by: Vec<String>,
 }
 
-/// The answer to an accepted change.
+/// Response to an accepted mutation.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct Receipt {
-    /// 202, or 200 if the stream is what was asked for already.
+#[schema(as = Receipt)]
+pub struct ReceiptSchema {
+    /// 202, or 200 if the stream is already in the requested state.
     status: u16,
     operation_id: String,
-    /// The stream's revision with the change.
+    /// Revision of the stream after the mutation.
     revision: u64,
 }
 
-/// An accepted change.
+/// An accepted mutation and its progress.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct OperationView {
+#[schema(as = OperationView)]
+pub struct OperationSchema {
     id: String,
-    /// The stream.
+    /// Name of the stream.
     name: String,
     /// `definition`, `desired` or `migration`.
     kind: String,
-    /// The stream's revision with the change.
+    /// Revision of the stream after the mutation.
     revision: u64,
-    /// The body of the call.
+    /// Body of the request that started the operation.
     target: Map<String, Value>,
     /// `accepted`, `running`, `succeeded` or `failed`.
     status: String,
-    /// `transition_failed`, if it failed.
+    /// `transition_failed` if the operation failed, otherwise null.
     #[schema(required = true)]
     error: Option<String>,
 }
 
-/// A declared stream.
+/// A declared stream with its desired and observed state.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct StreamView {
+#[schema(as = StreamView)]
+pub struct DeclaredStreamSchema {
     name: String,
-    /// The declaration with its defaults filled in; the schema as it was submitted.
+    /// The declaration with defaults filled in, and the schema exactly as submitted.
     definition: Map<String, Value>,
     /// `serving`, `stopped` or `retired`.
     desired: String,
-    /// The ETag for `If-Match`, without its quotes.
+    /// Revision of the stream. In double quotes, it is the ETag for `If-Match`.
     revision: u64,
-    /// Its UUID, from the first time it was served.
+    /// UUID of the stream; null until it is first served.
     #[schema(required = true)]
     stream_id: Option<String>,
-    /// The operation that is under way, or failed and waits for the same call again.
+    /// Id of the operation that is in progress, or that failed and must be retried.
     #[schema(required = true)]
     pending: Option<String>,
-    /// The profile's revision when the declaration was accepted.
+    /// Revision of the storage profile when the declaration was accepted.
     profile_revision: String,
     profile: Map<String, Value>,
-    /// What was last seen of it.
+    /// Last observed state of the stream.
     #[schema(inline)]
-    observed: ObservedView,
+    observed: ObservedStateSchema,
 }
 
-/// What was last seen of a stream.
+/// Last observed state of a stream.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct ObservedView {
+#[schema(as = ObservedView)]
+pub struct ObservedStateSchema {
     /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
     state: String,
-    /// The process that looked.
+    /// Id of the broker process that made the observation.
     boot_id: String,
-    /// The count of streams that came into service, up to this one; null while it is not in service.
+    /// Number of stream starts in this process up to and including this one; null while the stream is not served.
     #[schema(required = true)]
     generation: Option<u64>,
     revision: u64,
-    /// Seconds since 1970.
+    /// Time of the observation in seconds since the Unix epoch.
     at: f64,
     read_admission: bool,
     write_admission: bool,
     children_ready: bool,
-    /// With the state `error`: `transition_failed` or `recovery_failed`.
+    /// `transition_failed` or `recovery_failed`; present only in the state `error`.
     #[schema(required = false)]
     error: String,
 }
 
-/// A page of declared streams.
+/// One page of declared streams.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct StreamPage {
-    /// The number of the last accepted change of any stream.
+#[schema(as = StreamPage)]
+pub struct StreamPageSchema {
+    /// Revision of the collection, incremented by every accepted change to any stream.
     revision: u64,
-    streams: Vec<StreamView>,
-    /// For the next page; null on the last one.
+    streams: Vec<DeclaredStreamSchema>,
+    /// Cursor for the next page; null on the last page.
     #[schema(required = true)]
     next_cursor: Option<String>,
 }
 
-/// What a broker is and can do.
+/// Identity, limits and storage profiles of a broker.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct Capabilities {
+#[schema(as = Capabilities)]
+pub struct CapabilitiesSchema {
     version: u32,
     broker_id: String,
     boot_id: String,
-    /// Bytes of the largest message of any connection.
+    /// Maximum size of a WebSocket message in bytes.
     transport_max_bytes: u64,
-    /// Bytes of the largest body of a control call.
+    /// Maximum size of a control request body in bytes.
     control_max_bytes: u64,
     max_pending: u64,
     storage_profiles: Map<String, Value>,
-    /// Streams that can be neither begun anew nor migrated nor retired.
+    /// Streams with a history guard, which cannot be recreated, migrated or retired.
     history_prefix_protected: Vec<String>,
     wire_versions: Map<String, Value>,
 }
 
-/// Why a call was refused.
+/// Error response of the control API.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 pub struct ErrorEnvelope {
@@ -221,51 +231,51 @@ pub struct ErrorEnvelope {
     error: ErrorBody,
 }
 
-/// The inside of the envelope.
+/// Code, message and retry hint of a control API error.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 pub struct ErrorBody {
     code: String,
-    /// The code with spaces.
+    /// The error code with spaces in place of underscores.
     message: String,
-    /// Whether the same call may succeed later.
+    /// Whether the same request may succeed later.
     retryable: bool,
     #[schema(required = true)]
     operation_id: Option<String>,
 }
 
-fn words(list: &[&str]) -> Object {
+fn string_enum(list: &[&str]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(list.iter().copied())).build()
 }
 
 fn initialization() -> Object {
-    words(&["open_existing", "create_if_absent"])
+    string_enum(&["open_existing", "create_if_absent"])
 }
 
 fn desired() -> Object {
-    words(&["serving", "stopped", "retired"])
+    string_enum(&["serving", "stopped", "retired"])
 }
 
-/// A JSON Schema is told only in outline: its rules depend on each other in ways that no schema of it could say.
+/// Describes a stream schema in outline only, as its rules are too interdependent to express in JSON Schema.
 fn row_schema() -> ApiSchema {
-    // Unless other members are allowed in so many words, some generators of clients allow none.
+    // Some client generators reject additional properties unless they are allowed explicitly.
     let open = || {
         ObjectBuilder::new().schema_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)))
     };
     let properties = open().description(Some("The columns in their order, each with the JSON Schema of its values"));
     let required = utoipa::openapi::ArrayBuilder::new().items(Object::with_type(Type::String));
     open()
-        .property("type", words(&["object"]))
+        .property("type", string_enum(&["object"]))
         .property("properties", properties)
         .property("required", required)
         .required("properties")
         .into()
 }
 
-/// The header field that makes a change repeatable.
-pub struct IdempotencyKey;
+/// OpenAPI parameter for the `Idempotency-Key` header.
+pub struct IdempotencyKeyHeader;
 
-impl IntoParams for IdempotencyKey {
+impl IntoParams for IdempotencyKeyHeader {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let text = ObjectBuilder::new()
             .schema_type(Type::String)
@@ -282,12 +292,12 @@ impl IntoParams for IdempotencyKey {
     }
 }
 
-/// The header fields that say which state a change is meant for.
-pub struct Preconditions;
+/// OpenAPI parameters for the `If-Match` and `If-None-Match` headers.
+pub struct PreconditionHeaders;
 
-impl IntoParams for Preconditions {
+impl IntoParams for PreconditionHeaders {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let about = [
+        let described = [
             ("If-Match", "The ETag of the stream as it is to be changed"),
             ("If-None-Match", "`*`, for a stream that is to be declared for the first time"),
         ];
@@ -296,26 +306,26 @@ impl IntoParams for Preconditions {
             let field = field.required(Required::False).description(Some(description));
             field.schema(Some(Object::with_type(Type::String))).build()
         };
-        about.map(field).into()
+        described.map(field).into()
     }
 }
 
-/// The two answers to an accepted change.
-pub struct Accepted;
+/// OpenAPI description of the 200 and 202 responses to an accepted mutation.
+pub struct AcceptedResponses;
 
-/// The answer to an accepted migration, which always changes something.
-pub struct AcceptedMigration;
+/// OpenAPI description of the 202 response to a migration, which is never a no-op.
+pub struct AcceptedMigrationResponse;
 
-impl IntoResponses for AcceptedMigration {
+impl IntoResponses for AcceptedMigrationResponse {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        Accepted::responses().into_iter().filter(|(status, _)| status == "202").collect()
+        AcceptedResponses::responses().into_iter().filter(|(status, _)| status == "202").collect()
     }
 }
 
-impl IntoResponses for Accepted {
+impl IntoResponses for AcceptedResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let about = [("200", "It is so already; nothing was changed"), ("202", "Kept, and being done")];
-        let answer = |(status, description): (&str, &str)| {
+        let described = [("200", "It is so already; nothing was changed"), ("202", "Kept, and being done")];
+        let describe = |(status, description): (&str, &str)| {
             let header = || HeaderBuilder::new().schema(Object::with_type(Type::String)).build();
             let response = ResponseBuilder::new()
                 .description(description)
@@ -324,7 +334,7 @@ impl IntoResponses for Accepted {
                 .header("Location", header());
             (status.to_owned(), RefOr::T(response.build()))
         };
-        about.map(answer).into()
+        described.map(describe).into()
     }
 }
 
@@ -335,56 +345,56 @@ macro_rules! refusals {
 
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<Response>> {
-                let lists: &[&[Fault]] = &[$($list,)* &[$(Fault::$fault),+]];
+                let lists: &[&[ControlApiError]] = &[$($list,)* &[$(ControlApiError::$fault),+]];
                 let faults = lists.concat();
-                let codes: Vec<_> = faults.into_iter().map(Fault::answer).collect();
-                refusals("ErrorEnvelope", &[AT_THE_GATE, codes.as_slice()].concat())
+                let codes: Vec<_> = faults.into_iter().map(ControlApiError::status_and_code).collect();
+                error_responses("ErrorEnvelope", &[AUTHENTICATION_ERRORS, codes.as_slice()].concat())
             }
         }
     )+};
 }
 
-/// What every change can be refused with.
-const CHANGE: &[Fault] = &[
-    Fault::QueryNotAllowed,
-    Fault::IdempotencyKeyRequired,
-    Fault::InvalidIdempotencyKey,
-    Fault::JsonRequired,
-    Fault::IdentityEncodingRequired,
-    Fault::BodyTooLarge,
-    Fault::InvalidJson,
-    Fault::ControlBusy,
-    Fault::ControlEnded,
-    Fault::StaticStream,
-    Fault::ManagementDisabled,
-    Fault::IdempotencyMismatch,
-    Fault::BrokerStopping,
-    Fault::InvalidName,
-    Fault::PreconditionRequired,
-    Fault::PreconditionFailed,
-    Fault::TransitionPending,
-    Fault::HistoryPrefixProtected,
-    Fault::OperationQueueFull,
-    Fault::InternalError,
+/// Errors that any control API mutation can return.
+const MUTATION_ERRORS: &[ControlApiError] = &[
+    ControlApiError::QueryNotAllowed,
+    ControlApiError::IdempotencyKeyRequired,
+    ControlApiError::InvalidIdempotencyKey,
+    ControlApiError::JsonRequired,
+    ControlApiError::IdentityEncodingRequired,
+    ControlApiError::BodyTooLarge,
+    ControlApiError::InvalidJson,
+    ControlApiError::ControlBusy,
+    ControlApiError::ControlEnded,
+    ControlApiError::StaticStream,
+    ControlApiError::ManagementDisabled,
+    ControlApiError::IdempotencyMismatch,
+    ControlApiError::BrokerStopping,
+    ControlApiError::InvalidName,
+    ControlApiError::PreconditionRequired,
+    ControlApiError::PreconditionFailed,
+    ControlApiError::TransitionPending,
+    ControlApiError::HistoryPrefixProtected,
+    ControlApiError::OperationQueueFull,
+    ControlApiError::InternalError,
 ];
 
 refusals! {
-    /// Of asking what the broker is, and who the caller is.
+    /// Error responses of getting the broker's capabilities or the caller's access.
     Asked: [], Forbidden, BrokerUnavailable;
-    /// Of listing streams.
+    /// Error responses of listing streams.
     Listed: [], InvalidPagination, CollectionChanged, ProfileRevisionChanged, BrokerUnavailable;
-    /// Of listing principals and keys.
+    /// Error responses of listing principals and keys.
     Overseen: [], InvalidPagination;
-    /// Of asking after a stream.
+    /// Error responses of getting a stream.
     Viewed: [], UnknownStream, ProfileRevisionChanged, BrokerUnavailable;
-    /// Of asking after an operation.
+    /// Error responses of getting an operation.
     Followed: [], UnknownOperation, BrokerUnavailable;
-    /// Of declaring.
-    Defined: [CHANGE], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage;
-    /// Of wishing for a state.
-    Desired: [CHANGE], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
-    /// Of migrating.
-    Migrated: [CHANGE], UnknownStream, InvalidMigration, InvalidDeclaration, IdentityMismatch, MustBeStopped;
+    /// Error responses of declaring a stream.
+    Defined: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage;
+    /// Error responses of setting a stream's desired state.
+    Desired: [MUTATION_ERRORS], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
+    /// Error responses of migrating a stream.
+    Migrated: [MUTATION_ERRORS], UnknownStream, InvalidMigration, InvalidDeclaration, IdentityMismatch, MustBeStopped;
 }
 
 fn json_content(schema: &str) -> utoipa::openapi::Content {

@@ -1,5 +1,5 @@
-//! The routes of `/control/v1`. Each asks in the order of wire.md section 11.4: who may, whether the broker is open,
-//! what was sent; then the registry.
+//! Routes of `/control/v1`. Each handler checks authorization, then broker availability, then the request, and then
+//! calls the registry (`docs/reference/http-api.md`, "Operations").
 
 use std::sync::Arc;
 
@@ -9,55 +9,57 @@ use axum::extract::{FromRef, State};
 use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, LOCATION};
 use axum::http::{HeaderValue, Request, Response, StatusCode, Uri};
 use axum::routing::{get, post, put};
-use streamcast_auth::{Action, Resource};
+use streamcast_auth::{AuthAction, AuthResource};
 use tokio::sync::Semaphore;
 
-use super::super::caller::Caller;
-use super::super::coding::only_plain;
-use super::super::errors::{challenged, envelope, json, method_not_allowed, with_header};
-use super::super::lookout::Lookout;
-use super::request::{field, idempotency_key, json_body, name_in, page_request};
-use crate::batches::with_helper;
-use crate::registry::{Call, Change, Fault, Kind, Receipt, Registry, etag};
+use super::super::caller::HttpCaller;
+use super::super::coding::with_accept_identity;
+use super::super::errors::{error_envelope, json, method_not_allowed, with_challenge, with_header};
+use super::super::lookout::CredentialRevalidator;
+use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
+use crate::batches::try_spawn_blocking;
+use crate::registry::{
+    ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry, revision_etag,
+};
 
-/// Where the control API begins.
-pub const PREFIX: &str = "/control/v1";
+/// Path prefix of all control API routes.
+pub const CONTROL_API_PREFIX: &str = "/control/v1";
 
-/// The registry, and the threads on which calls wait for it.
+/// State of the control API router: the registry and a limit on the threads that block on it.
 #[derive(Clone)]
-pub(super) struct Control {
-    registry: Registry,
+pub(super) struct ControlRouterState {
+    registry: StreamRegistry,
     threads: Arc<Semaphore>,
 }
 
-impl FromRef<Control> for Registry {
-    fn from_ref(control: &Control) -> Self {
+impl FromRef<ControlRouterState> for StreamRegistry {
+    fn from_ref(control: &ControlRouterState) -> Self {
         control.registry.clone()
     }
 }
 
-impl Control {
-    /// Work that may wait, away from the thread that serves everybody. Once begun it ends, even when the caller goes away.
-    async fn off_thread<T: Send + 'static>(
+impl ControlRouterState {
+    /// Runs a blocking registry call off the HTTP thread. Once started, it completes even if the client disconnects.
+    async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Registry) -> Result<T, Fault> + Send + 'static,
-    ) -> Result<T, Fault> {
-        let thread = Arc::clone(&self.threads).acquire_owned().await.map_err(|_| Fault::ControlEnded)?;
+        work: impl FnOnce(&StreamRegistry) -> Result<T, ControlApiError> + Send + 'static,
+    ) -> Result<T, ControlApiError> {
+        let permit = Arc::clone(&self.threads).acquire_owned().await.map_err(|_| ControlApiError::ControlEnded)?;
         let registry = self.registry.clone();
         let work = move || {
-            let _thread = thread;
+            let _permit = permit;
             work(&registry)
         };
-        with_helper(work).ok_or(Fault::BrokerUnavailable)?.await.unwrap_or_else(|error| {
+        try_spawn_blocking(work).ok_or(ControlApiError::BrokerUnavailable)?.await.unwrap_or_else(|error| {
             tracing::error!(%error, "a control call ended by a panic");
-            Err(Fault::InternalError)
+            Err(ControlApiError::InternalError)
         })
     }
 }
 
-/// The routes, for a router with any state.
-pub fn router<S: Clone + Send + Sync + 'static>(registry: Registry) -> Router<S> {
-    // One more than there may be changes under way: a change that gets it is told that they are too many.
+/// Builds the router for the control API.
+pub fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry) -> Router<S> {
+    // One thread more than `max_pending`, so that an excess mutation reaches the registry and is rejected with 429.
     let threads = Arc::new(Semaphore::new(registry.settings().max_pending + 1));
     Router::new()
         .route("/control/v1", get(capabilities).head(only_get).fallback(only_get))
@@ -66,10 +68,10 @@ pub fn router<S: Clone + Send + Sync + 'static>(registry: Registry) -> Router<S>
         .route("/control/v1/streams/{name}/desired", put(desire).fallback(only_put))
         .route("/control/v1/streams/{name}/migrations", post(migrate).fallback(only_post))
         .route("/control/v1/operations/{id}", get(operation).head(only_get).fallback(only_get))
-        .with_state(Control { registry, threads })
+        .with_state(ControlRouterState { registry, threads })
 }
 
-/// What can be read can be read with GET, and not with HEAD (wire.md section 11.3).
+/// The control API supports GET but, by its contract, not HEAD.
 async fn only_get() -> Response<Body> {
     method_not_allowed("GET")
 }
@@ -92,13 +94,13 @@ async fn only_post() -> Response<Body> {
     tag = "control",
     summary = "What this broker is and can do",
     responses(
-        (status = 200, description = "Names, bounds, storage profiles", body = super::openapi::Capabilities),
+        (status = 200, description = "Names, bounds, storage profiles", body = super::openapi::CapabilitiesSchema),
         super::openapi::Asked,
     )
 )]
-pub(super) async fn capabilities(State(registry): State<Registry>, caller: Caller) -> Response<Body> {
-    answer(async {
-        require(&caller, Action::ControlRead, Resource::Collection)?;
+pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller: HttpCaller) -> Response<Body> {
+    respond(async {
+        require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         registry.check_open()?;
         Ok(json(StatusCode::OK, registry.capabilities().to_text()))
     })
@@ -115,16 +117,16 @@ pub(super) async fn capabilities(State(registry): State<Registry>, caller: Calle
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the page before"),
     ),
     responses(
-        (status = 200, description = "A page", body = super::openapi::StreamPage),
+        (status = 200, description = "A page", body = super::openapi::StreamPageSchema),
         super::openapi::Listed,
     )
 )]
-pub(super) async fn list(State(registry): State<Registry>, caller: Caller, uri: Uri) -> Response<Body> {
-    answer(async {
-        require(&caller, Action::ControlRead, Resource::Collection)?;
+pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
+    respond(async {
+        require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         registry.check_open()?;
-        let page = page_request(uri.query())?;
-        let visible = |name: &str| caller.allows(Action::ControlRead, Resource::Stream(name));
+        let page = parse_list_params(uri.query())?;
+        let visible = |name: &str| caller.allows(AuthAction::ControlRead, AuthResource::Stream(name));
         let listed = registry.list(page.limit, page.cursor.as_ref(), visible)?;
         Ok(json(StatusCode::OK, listed.to_text()))
     })
@@ -138,18 +140,18 @@ pub(super) async fn list(State(registry): State<Registry>, caller: Caller, uri: 
     summary = "A declared stream: what it shall be and what it is",
     params(("name" = String, Path, description = "The stream")),
     responses(
-        (status = 200, description = "The stream", body = super::openapi::StreamView,
+        (status = 200, description = "The stream", body = super::openapi::DeclaredStreamSchema,
             headers(("ETag" = String, description = "The revision in quotes"))),
         super::openapi::Viewed,
     )
 )]
-pub(super) async fn view(State(registry): State<Registry>, caller: Caller, uri: Uri) -> Response<Body> {
-    answer(async {
-        let name = name_in(uri.path());
-        require(&caller, Action::ControlRead, Resource::Stream(&name))?;
+pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
+    respond(async {
+        let name = resource_name(uri.path());
+        require(&caller, AuthAction::ControlRead, AuthResource::Stream(&name))?;
         registry.check_open()?;
         let (view, revision) = registry.view(&name)?;
-        Ok(tagged(json(StatusCode::OK, view.to_text()), revision))
+        Ok(with_etag(json(StatusCode::OK, view.to_text()), revision))
     })
     .await
 }
@@ -161,17 +163,21 @@ pub(super) async fn view(State(registry): State<Registry>, caller: Caller, uri: 
     summary = "An accepted change and how far it is",
     params(("id" = String, Path, description = "The operation, as the answer to the change names it")),
     responses(
-        (status = 200, description = "The operation", body = super::openapi::OperationView),
+        (status = 200, description = "The operation", body = super::openapi::OperationSchema),
         super::openapi::Followed,
     )
 )]
-pub(super) async fn operation(State(control): State<Control>, caller: Caller, uri: Uri) -> Response<Body> {
-    answer(async {
-        require(&caller, Action::ControlRead, Resource::Collection)?;
+pub(super) async fn operation(
+    State(control): State<ControlRouterState>,
+    caller: HttpCaller,
+    uri: Uri,
+) -> Response<Body> {
+    respond(async {
+        require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         control.registry.check_open()?;
-        let id = name_in(uri.path());
-        let (name, operation) = control.off_thread(move |registry| registry.operation(&id)).await?;
-        require(&caller, Action::ControlRead, Resource::Stream(&name))?;
+        let id = resource_name(uri.path());
+        let (name, operation) = control.run_blocking(move |registry| registry.operation(&id)).await?;
+        require(&caller, AuthAction::ControlRead, AuthResource::Stream(&name))?;
         Ok(json(StatusCode::OK, operation.to_text()))
     })
     .await
@@ -184,14 +190,18 @@ pub(super) async fn operation(State(control): State<Control>, caller: Caller, ur
     summary = "Declare a stream, or change a stopped one's declaration",
     params(
         ("name" = String, Path, description = "Letters, digits, `_`, `.`, `-`; 128 at most, not beginning with a sign"),
-        super::openapi::IdempotencyKey,
-        super::openapi::Preconditions,
+        super::openapi::IdempotencyKeyHeader,
+        super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::Declaration,
-    responses(super::openapi::Accepted, super::openapi::Defined)
+    request_body = super::openapi::DeclarationSchema,
+    responses(super::openapi::AcceptedResponses, super::openapi::Defined)
 )]
-pub(super) async fn define(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
-    mutate(control, &caller, request, Kind::Definition).await
+pub(super) async fn define(
+    State(control): State<ControlRouterState>,
+    caller: HttpCaller,
+    request: Request<Body>,
+) -> Response<Body> {
+    mutate(control, &caller, request, OperationKind::Definition).await
 }
 
 #[utoipa::path(
@@ -201,14 +211,18 @@ pub(super) async fn define(State(control): State<Control>, caller: Caller, reque
     summary = "Serve, stop or retire a stream",
     params(
         ("name" = String, Path, description = "The stream"),
-        super::openapi::IdempotencyKey,
-        super::openapi::Preconditions,
+        super::openapi::IdempotencyKeyHeader,
+        super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::DesiredState,
-    responses(super::openapi::Accepted, super::openapi::Desired)
+    request_body = super::openapi::DesiredStateSchema,
+    responses(super::openapi::AcceptedResponses, super::openapi::Desired)
 )]
-pub(super) async fn desire(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
-    mutate(control, &caller, request, Kind::Desired).await
+pub(super) async fn desire(
+    State(control): State<ControlRouterState>,
+    caller: HttpCaller,
+    request: Request<Body>,
+) -> Response<Body> {
+    mutate(control, &caller, request, OperationKind::DesiredStreamState).await
 }
 
 #[utoipa::path(
@@ -218,45 +232,60 @@ pub(super) async fn desire(State(control): State<Control>, caller: Caller, reque
     summary = "Begin a new log for a stopped stream, with another schema or order",
     params(
         ("name" = String, Path, description = "The stream"),
-        super::openapi::IdempotencyKey,
-        super::openapi::Preconditions,
+        super::openapi::IdempotencyKeyHeader,
+        super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::Migration,
-    responses(super::openapi::AcceptedMigration, super::openapi::Migrated)
+    request_body = super::openapi::MigrationSchema,
+    responses(super::openapi::AcceptedMigrationResponse, super::openapi::Migrated)
 )]
-pub(super) async fn migrate(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
-    mutate(control, &caller, request, Kind::Migration).await
+pub(super) async fn migrate(
+    State(control): State<ControlRouterState>,
+    caller: HttpCaller,
+    request: Request<Body>,
+) -> Response<Body> {
+    mutate(control, &caller, request, OperationKind::Migration).await
 }
 
-async fn mutate(control: Control, caller: &Caller, request: Request<Body>, kind: Kind) -> Response<Body> {
-    answer(async {
-        let name = name_in(request.uri().path());
-        let action = if kind == Kind::Migration { Action::ControlMigrate } else { Action::ControlMutate };
-        require(caller, action, Resource::Stream(&name))?;
+async fn mutate(
+    control: ControlRouterState,
+    caller: &HttpCaller,
+    request: Request<Body>,
+    kind: OperationKind,
+) -> Response<Body> {
+    respond(async {
+        let name = resource_name(request.uri().path());
+        let action =
+            if kind == OperationKind::Migration { AuthAction::ControlMigrate } else { AuthAction::ControlMutate };
+        require(caller, action, AuthResource::Stream(&name))?;
         control.registry.check_open()?;
         if request.uri().query().is_some_and(|query| !query.is_empty()) {
-            return Err(Fault::QueryNotAllowed);
+            return Err(ControlApiError::QueryNotAllowed);
         }
         let key = idempotency_key(request.headers())?;
-        let if_match = field(request.headers(), IF_MATCH);
-        let if_none_match = field(request.headers(), IF_NONE_MATCH);
+        let if_match = joined_header(request.headers(), IF_MATCH);
+        let if_none_match = joined_header(request.headers(), IF_NONE_MATCH);
         let method = request.method().clone();
-        let mut lookout = Lookout::new(caller, action);
+        let mut recheck = CredentialRevalidator::new(caller, action);
         let body = json_body(request, control.registry.settings().control_max_bytes).await?;
-        if !lookout.holds(&name) {
-            return Err(Fault::AuthenticationRequired);
+        if !recheck.is_still_allowed(&name) {
+            return Err(ControlApiError::AuthenticationRequired);
         }
         let principal = caller.name().to_owned();
         let receipt = control
-            .off_thread(move |registry| {
-                let change = Change {
+            .run_blocking(move |registry| {
+                let change = StreamMutation {
                     name: &name,
                     kind,
                     body: &body,
                     if_match: if_match.as_deref(),
                     if_none_match: if_none_match.as_deref(),
                 };
-                registry.mutate(Call { principal: &principal, key: &key, method: method.as_str(), change })
+                registry.mutate(MutationRequest {
+                    principal: &principal,
+                    key: &key,
+                    method: method.as_str(),
+                    mutation: change,
+                })
             })
             .await?;
         Ok(accepted(&receipt))
@@ -264,44 +293,44 @@ async fn mutate(control: Control, caller: &Caller, request: Request<Body>, kind:
     .await
 }
 
-fn accepted(receipt: &Receipt) -> Response<Body> {
+fn accepted(receipt: &MutationReceipt) -> Response<Body> {
     let status = if receipt.no_op { StatusCode::OK } else { StatusCode::ACCEPTED };
     let (id, revision) = (&receipt.operation_id, receipt.revision);
     let body = format!(r#"{{"status":{},"operation_id":"{id}","revision":{revision}}}"#, status.as_u16());
-    let response = tagged(json(status, body), revision);
-    match HeaderValue::from_str(&format!("{PREFIX}/operations/{id}")) {
+    let response = with_etag(json(status, body), revision);
+    match HeaderValue::from_str(&format!("{CONTROL_API_PREFIX}/operations/{id}")) {
         Ok(location) => with_header(response, LOCATION, location),
         Err(_) => response,
     }
 }
 
-fn tagged(response: Response<Body>, revision: u64) -> Response<Body> {
-    match HeaderValue::from_str(&etag(revision)) {
+fn with_etag(response: Response<Body>, revision: u64) -> Response<Body> {
+    match HeaderValue::from_str(&revision_etag(revision)) {
         Ok(tag) => with_header(response, ETAG, tag),
         Err(_) => response,
     }
 }
 
-fn require(caller: &Caller, action: Action, resource: Resource<'_>) -> Result<(), Fault> {
+fn require(caller: &HttpCaller, action: AuthAction, resource: AuthResource<'_>) -> Result<(), ControlApiError> {
     match caller.allows(action, resource) {
         true => Ok(()),
-        // It has shown nothing yet, and could.
-        false if caller.principal().is_anonymous() => Err(Fault::AuthenticationRequired),
-        false => Err(Fault::Forbidden),
+        // An anonymous caller might succeed with credentials, so ask for them.
+        false if caller.principal().is_anonymous() => Err(ControlApiError::AuthenticationRequired),
+        false => Err(ControlApiError::Forbidden),
     }
 }
 
-async fn answer(work: impl Future<Output = Result<Response<Body>, Fault>>) -> Response<Body> {
-    work.await.unwrap_or_else(refusal)
+async fn respond(work: impl Future<Output = Result<Response<Body>, ControlApiError>>) -> Response<Body> {
+    work.await.unwrap_or_else(error_response)
 }
 
-/// The envelope of a refusal.
-fn refusal(fault: Fault) -> Response<Body> {
-    let status = StatusCode::from_u16(fault.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let response = envelope(status, fault.code());
-    match fault {
-        Fault::AuthenticationRequired => challenged(response),
-        Fault::IdentityEncodingRequired => only_plain(response),
+/// Converts a control API error into its JSON response.
+fn error_response(error: ControlApiError) -> Response<Body> {
+    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let response = error_envelope(status, error.code());
+    match error {
+        ControlApiError::AuthenticationRequired => with_challenge(response),
+        ControlApiError::IdentityEncodingRequired => with_accept_identity(response),
         _ => response,
     }
 }

@@ -1,5 +1,4 @@
-//! The routes with a registry whose streams are in memory: every status, header field and body form of wire.md section
-//! 11, and what is asked before what.
+//! Tests of the control API routes against an in-memory runtime: statuses, headers, bodies and the order of checks.
 
 use std::sync::Arc;
 
@@ -8,31 +7,31 @@ use axum::body::Body;
 use axum::http::{Request, Response};
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
-use streamcast_auth::{ANONYMOUS, Action, Grants, Pattern};
+use streamcast_auth::{ANONYMOUS_PRINCIPAL, AuthAction, GrantSet, ResourcePattern};
 use tower::ServiceExt as _;
 
-use super::super::caller::Caller;
+use super::super::caller::HttpCaller;
 use super::router;
-use crate::registry::tests::fleet::{Fleet, declaration, settings, stall};
-use crate::registry::{Registry, StreamRuntime};
+use crate::registry::tests::fleet::{FakeRuntime, declaration, settings, stall};
+use crate::registry::{StreamRegistry, StreamRuntime};
 
-struct Api {
+struct ControlApiFixture {
     _root: tempfile::TempDir,
-    registry: Registry,
+    registry: StreamRegistry,
     router: Router,
 }
 
-/// An answer: status, header fields as text, body.
+/// Status, headers and body of a response, as text.
 #[derive(Debug)]
-struct Answer {
+struct TestResponse {
     status: u16,
-    fields: Vec<(String, String)>,
+    headers: Vec<(String, String)>,
     body: String,
 }
 
-impl Answer {
-    fn field(&self, name: &str) -> &str {
-        self.fields.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
+impl TestResponse {
+    fn header(&self, name: &str) -> &str {
+        self.headers.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
     }
 
     fn code(&self) -> (u16, String) {
@@ -41,31 +40,36 @@ impl Answer {
     }
 }
 
-fn api() -> Api {
+fn api() -> ControlApiFixture {
     let root = tempfile::tempdir().expect("a directory");
     let mut settings = settings();
     settings.control_max_bytes = 1_000;
-    let registry = Registry::open(root.path(), settings).expect("a registry");
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(Fleet::default());
+    let registry = StreamRegistry::open(root.path(), settings).expect("a registry");
+    let runtime: Arc<dyn StreamRuntime> = Arc::new(FakeRuntime::default());
     registry.recover(runtime, || {}).expect("a worker");
-    Api { _root: root, router: router(registry.clone()), registry }
+    ControlApiFixture { _root: root, router: router(registry.clone()), registry }
 }
 
-impl Api {
-    async fn send(&self, caller: &Caller, request: axum::http::request::Builder, body: impl Into<Body>) -> Answer {
+impl ControlApiFixture {
+    async fn send(
+        &self,
+        caller: &HttpCaller,
+        request: axum::http::request::Builder,
+        body: impl Into<Body>,
+    ) -> TestResponse {
         let request: Request<Body> = request.extension(caller.clone()).body(body.into()).expect("a request");
         let Ok(response) = self.router.clone().oneshot(request).await;
         read(response).await
     }
 
-    async fn get(&self, caller: &Caller, path: &str) -> Answer {
+    async fn get(&self, caller: &HttpCaller, path: &str) -> TestResponse {
         self.send(caller, Request::get(path), Body::empty()).await
     }
 
-    /// Waits until the operation of an accepted call has ended; how it ended.
-    async fn finish(&self, answer: &Answer) -> String {
+    /// Polls an accepted operation until it ends and returns its final status.
+    async fn finish(&self, response: &TestResponse) -> String {
         for _ in 0..5_000 {
-            let found = self.get(&admin(), answer.field("location")).await.body;
+            let found = self.get(&admin(), response.header("location")).await.body;
             let found: serde_json::Value = serde_json::from_str(&found).expect("an operation");
             if let Some(status @ ("succeeded" | "failed")) = found["status"].as_str() {
                 return status.to_owned();
@@ -76,16 +80,16 @@ impl Api {
     }
 }
 
-async fn read(response: Response<Body>) -> Answer {
+async fn read(response: Response<Body>) -> TestResponse {
     let status = response.status().as_u16();
     let fields = response.headers().iter();
     let fields = fields.map(|(name, value)| (name.to_string(), value.to_str().expect("text").to_owned())).collect();
     let body = response.into_body().collect().await.expect("a body").to_bytes();
-    Answer { status, fields, body: String::from_utf8(body.to_vec()).expect("text") }
+    TestResponse { status, headers: fields, body: String::from_utf8(body.to_vec()).expect("text") }
 }
 
-fn admin() -> Caller {
-    Caller::of_test("admin", Grants::all())
+fn admin() -> HttpCaller {
+    HttpCaller::for_test("admin", GrantSet::all())
 }
 
 fn change(method: &str, path: &str, key: &str) -> axum::http::request::Builder {
@@ -103,48 +107,48 @@ fn body() -> String {
 }
 
 #[tokio::test]
-async fn a_stream_goes_its_way() {
+async fn stream_is_declared_served_and_listed() {
     let api = api();
     let admin = admin();
     let created = api.send(&admin, change("PUT", A, "1").header("if-none-match", "*"), body()).await;
-    assert_eq!((created.status, created.field("etag")), (202, "\"1\""));
-    let id = created.field("location").strip_prefix("/control/v1/operations/").expect("a location");
+    assert_eq!((created.status, created.header("etag")), (202, "\"1\""));
+    let id = created.header("location").strip_prefix("/control/v1/operations/").expect("a location");
     assert_eq!(created.body, format!(r#"{{"status":202,"operation_id":"{id}","revision":1}}"#));
-    assert_eq!(created.field("content-type"), "application/json");
+    assert_eq!(created.header("content-type"), "application/json");
     assert_eq!(api.finish(&created).await, "succeeded");
     let view = api.get(&admin, A).await;
-    assert_eq!((view.status, view.field("etag")), (200, "\"1\""));
+    assert_eq!((view.status, view.header("etag")), (200, "\"1\""));
     let serving = r#"{"state":"serving"}"#;
     let path = format!("{A}/desired");
     let served = api.send(&admin, change("PUT", &path, "2").header("if-match", "\"1\""), serving).await;
     assert_eq!((served.status, api.finish(&served).await.as_str()), (202, "succeeded"));
     let again = api.send(&admin, change("PUT", &path, "3").header("if-match", "\"2\""), serving).await;
-    assert_eq!((again.status, again.field("etag")), (200, "\"2\""));
+    assert_eq!((again.status, again.header("etag")), (200, "\"2\""));
     assert!(again.body.starts_with(r#"{"status":200,"#), "{}", again.body);
     assert_eq!(api.finish(&again).await, "succeeded");
     let repeated = api.send(&admin, change("PUT", &path, "2").header("if-match", "\"1\""), serving).await;
     assert_eq!((repeated.status, &repeated.body), (202, &served.body));
     let path = format!("{A}/migrations");
-    let refused = api.send(&admin, change("POST", &path, "4").header("if-match", "\"2\""), "{}").await;
-    assert_eq!(refused.code(), (422, "invalid_migration".to_owned()));
+    let rejected = api.send(&admin, change("POST", &path, "4").header("if-match", "\"2\""), "{}").await;
+    assert_eq!(rejected.code(), (422, "invalid_migration".to_owned()));
     let stats = api.get(&admin, "/control/v1/streams?limit=5").await;
     assert!(stats.body.starts_with(r#"{"revision":2,"streams":[{"name":"a","#), "{}", stats.body);
     assert!(stats.body.ends_with(r#"],"next_cursor":null}"#), "{}", stats.body);
 }
 
 #[tokio::test]
-async fn what_a_call_lacks_is_told_in_order() {
+async fn request_checks_run_in_the_documented_order() {
     let api = api();
-    let writer = |grants: &[(Action, &str)]| {
-        let mut all = Grants::default();
+    let writer = |grants: &[(AuthAction, &str)]| {
+        let mut all = GrantSet::default();
         for (action, pattern) in grants {
-            all.add(*action, Pattern::parse(pattern));
+            all.add(*action, ResourcePattern::parse(pattern));
         }
-        Caller::of_test("writer", all)
+        HttpCaller::for_test("writer", all)
     };
-    // Everything is wrong with it; one thing after the other is put right.
+    // Start with a request that fails every check, then fix one problem at a time.
     let none = writer(&[]);
-    let writer = writer(&[(Action::ControlMutate, "a"), (Action::ControlMigrate, "a")]);
+    let writer = writer(&[(AuthAction::ControlMutate, "a"), (AuthAction::ControlMigrate, "a")]);
     let bare = || Request::put(A).header("content-type", "text/plain").header("content-length", "5000");
     let big = "x".repeat(5_000);
     assert_eq!(api.send(&none, bare(), big.clone()).await.code(), (403, "forbidden".to_owned()));
@@ -154,12 +158,12 @@ async fn what_a_call_lacks_is_told_in_order() {
     let keyed = || bare().header("idempotency-key", "k");
     assert_eq!(api.send(&writer, keyed(), big.clone()).await.code(), (415, "json_required".to_owned()));
     let coded = || change("PUT", A, "k").header("content-encoding", "gzip").header("content-length", "5000");
-    let refused = api.send(&writer, coded(), big.clone()).await;
-    assert_eq!(refused.code(), (415, "identity_encoding_required".to_owned()));
-    assert_eq!(refused.field("accept-encoding"), "identity");
+    let rejected = api.send(&writer, coded(), big.clone()).await;
+    assert_eq!(rejected.code(), (415, "identity_encoding_required".to_owned()));
+    assert_eq!(rejected.header("accept-encoding"), "identity");
     let typed = || change("PUT", A, "k").header("content-length", "5000");
     assert_eq!(api.send(&writer, typed(), big.clone()).await.code(), (413, "body_too_large".to_owned()));
-    // As long, but nobody said so before.
+    // The same oversized body without `Content-Length`.
     let typed = || change("PUT", A, "k");
     assert_eq!(api.send(&writer, typed(), big).await.code(), (413, "body_too_large".to_owned()));
     for bad in
@@ -179,7 +183,7 @@ async fn what_a_call_lacks_is_told_in_order() {
 }
 
 #[tokio::test]
-async fn reads_show_what_may_be_seen() {
+async fn reads_are_filtered_by_grants() {
     let api = api();
     let admin = admin();
     for name in ["other", "readable"] {
@@ -187,10 +191,10 @@ async fn reads_show_what_may_be_seen() {
         let created = api.send(&admin, change("PUT", &path, name).header("if-none-match", "*"), body()).await;
         assert_eq!(api.finish(&created).await, "succeeded");
     }
-    let mut grants = Grants::default();
-    grants.add(Action::ControlRead, Pattern::Collection);
-    grants.add(Action::ControlRead, Pattern::parse("readable"));
-    let reader = Caller::of_test("reader", grants);
+    let mut grants = GrantSet::default();
+    grants.add(AuthAction::ControlRead, ResourcePattern::Collection);
+    grants.add(AuthAction::ControlRead, ResourcePattern::parse("readable"));
+    let reader = HttpCaller::for_test("reader", grants);
     let listed = api.get(&reader, "/control/v1/streams").await.body;
     assert!(listed.contains("\"readable\"") && !listed.contains("\"other\""), "{listed}");
     for (path, code) in [
@@ -203,14 +207,14 @@ async fn reads_show_what_may_be_seen() {
     }
     assert_eq!(api.get(&admin, "/control/v1/streams/nope").await.code(), (404, "unknown_stream".to_owned()));
     assert_eq!(api.get(&admin, "/control/v1/streams/static1").await.code(), (404, "unknown_stream".to_owned()));
-    // Of an operation on a stream that it may not see, somebody learns no more than of one that is not there.
+    // An operation on a stream that the caller may not read is forbidden.
     let created =
         api.send(&admin, change("PUT", "/control/v1/streams/x", "x").header("if-none-match", "*"), body()).await;
-    assert_eq!(api.get(&reader, created.field("location")).await.code(), (403, "forbidden".to_owned()));
-    assert_eq!(api.get(&Caller::nobody(), "/control/v1").await.code(), (403, "forbidden".to_owned()));
-    let anonymous = api.get(&Caller::of_test(ANONYMOUS, Grants::default()), "/control/v1").await;
+    assert_eq!(api.get(&reader, created.header("location")).await.code(), (403, "forbidden".to_owned()));
+    assert_eq!(api.get(&HttpCaller::unauthenticated(), "/control/v1").await.code(), (403, "forbidden".to_owned()));
+    let anonymous = api.get(&HttpCaller::for_test(ANONYMOUS_PRINCIPAL, GrantSet::default()), "/control/v1").await;
     assert_eq!(anonymous.code(), (401, "authentication_required".to_owned()));
-    assert!(anonymous.field("www-authenticate").starts_with("Basic"));
+    assert!(anonymous.header("www-authenticate").starts_with("Basic"));
     let known = api.get(&admin, "/control/v1").await.body;
     assert!(known.starts_with(r#"{"version":1,"broker_id":"primary","boot_id":""#), "{known}");
     assert!(
@@ -220,25 +224,25 @@ async fn reads_show_what_may_be_seen() {
 }
 
 #[tokio::test]
-async fn a_broker_that_ends_takes_no_calls() {
+async fn closing_registry_rejects_requests() {
     let api = api();
-    api.registry.refuse_calls();
+    api.registry.begin_close();
     for path in ["/control/v1", "/control/v1/streams", A, "/control/v1/operations/x"] {
-        let answer = api.get(&admin(), path).await;
+        let response = api.get(&admin(), path).await;
         assert_eq!(
-            (answer.code(), answer.field("retry-after")),
+            (response.code(), response.header("retry-after")),
             ((503, "broker_unavailable".to_owned()), "1"),
             "{path}"
         );
     }
-    // Who may not is told that first.
-    assert_eq!(api.get(&Caller::nobody(), "/control/v1").await.status, 403);
+    // Authorization is checked before availability.
+    assert_eq!(api.get(&HttpCaller::unauthenticated(), "/control/v1").await.status, 403);
     let put = change("PUT", A, "k").header("if-none-match", "*");
     assert_eq!(api.send(&admin(), put, body()).await.code(), (503, "broker_unavailable".to_owned()));
 }
 
 #[tokio::test]
-async fn other_methods_are_told_what_is_allowed() {
+async fn unsupported_methods_get_405_with_allow() {
     let api = api();
     for (method, path, allow) in [
         ("POST", "/control/v1", "GET"),
@@ -252,15 +256,15 @@ async fn other_methods_are_told_what_is_allowed() {
         ("PATCH", "/control/v1/operations/x", "GET"),
         ("HEAD", "/control/v1/operations/x", "GET"),
     ] {
-        let answer = api.send(&admin(), Request::builder().method(method).uri(path), Body::empty()).await;
-        assert_eq!((answer.status, answer.field("allow")), (405, allow), "{method} {path}");
+        let response = api.send(&admin(), Request::builder().method(method).uri(path), Body::empty()).await;
+        assert_eq!((response.status, response.header("allow")), (405, allow), "{method} {path}");
         let body = if method == "HEAD" { "" } else { r#"{"detail":"Method Not Allowed"}"# };
-        assert_eq!(answer.body, body, "{method} {path}");
+        assert_eq!(response.body, body, "{method} {path}");
     }
 }
 
 #[tokio::test]
-async fn names_are_taken_as_they_are_decoded() {
+async fn names_are_validated_after_decoding() {
     let api = api();
     for (path, code) in [
         ("bad%20name", "invalid_name"),
@@ -271,13 +275,14 @@ async fn names_are_taken_as_they_are_decoded() {
         ("guarded", "history_prefix_protected"),
     ] {
         let path = format!("/control/v1/streams/{path}");
-        let answer = api.send(&admin(), change("PUT", &path, path.as_str()).header("if-none-match", "*"), body()).await;
-        assert_eq!(answer.code().1, code, "{path}");
+        let response =
+            api.send(&admin(), change("PUT", &path, path.as_str()).header("if-none-match", "*"), body()).await;
+        assert_eq!(response.code().1, code, "{path}");
     }
 }
 
 #[test]
-fn calls_that_wait_for_the_database_leave_threads_for_others() {
+fn stalled_database_does_not_exhaust_blocking_threads() {
     let (api, admin) = (api(), admin());
     let most = api.registry.settings().max_pending + 1;
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(most + 1).build();

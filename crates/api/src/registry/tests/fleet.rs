@@ -1,20 +1,20 @@
-//! Streams in memory that do what the broker would: they outlive a registry that is dropped, can be made to fail, and
-//! can end the caller's thread before or after they have done something.
+//! An in-memory [`StreamRuntime`] whose streams outlive the registry. Its calls can be made to fail, or to simulate a
+//! crash before or after their effect.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::json::JsonValue;
 
 use super::super::{
-    Admission, Definition, HistoryGuard, Profile, Registry, RegistrySettings, RuntimeError, Serve, Started,
-    StreamRuntime,
+    DeclaredStreamSpec, HistoryGuard, RegistrySettings, StartedStream, StorageProfile, StreamAdmission,
+    StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
 };
 
-/// One stream as it lies on the disk.
+/// The simulated on-disk state of one stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Stored {
+pub struct FakeStoredStream {
     pub stream_id: String,
     pub schema: String,
     pub logs: u32,
@@ -22,51 +22,51 @@ pub struct Stored {
 }
 
 #[derive(Default)]
-pub struct State {
-    pub stored: BTreeMap<String, Stored>,
+pub struct FakeRuntimeState {
+    pub stored: BTreeMap<String, FakeStoredStream>,
     pub running: BTreeMap<String, u64>,
     pub held: Vec<String>,
-    /// What was asked, in order.
-    pub asked: Vec<String>,
-    /// What was asked about a name that was not held.
+    /// Log of all transition calls, in order.
+    pub calls: Vec<String>,
+    /// Transition calls made for a name that was not held.
     pub unheld: Vec<String>,
-    /// The names whose calls fail.
+    /// Names whose transition calls fail.
     pub failing: Vec<String>,
-    /// The names whose tables are in a bucket.
-    pub far: Vec<String>,
-    /// Calls that may still be made before the caller's thread ends, and whether the last one is done before.
-    pub dies: Option<(usize, bool)>,
+    /// Names whose tables are in a bucket.
+    pub in_bucket: Vec<String>,
+    /// Number of calls before a simulated crash, and whether the crashing call takes effect first.
+    pub crash_after: Option<(usize, bool)>,
     generation: u64,
     created: u64,
 }
 
-/// The fleet; clones are the same one.
+/// In-memory stand-in for the broker. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Fleet(Arc<Mutex<State>>);
+pub struct FakeRuntime(Arc<Mutex<FakeRuntimeState>>);
 
-impl Fleet {
-    pub fn state(&self) -> MutexGuard<'_, State> {
+impl FakeRuntime {
+    pub(crate) fn state(&self) -> MutexGuard<'_, FakeRuntimeState> {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// What a new process finds: nothing runs.
-    pub fn reboot(&self) {
+    /// Simulates a process restart: stored streams remain, but none is running.
+    pub(crate) fn reboot(&self) {
         let mut state = self.state();
         state.running.clear();
         state.held.clear();
         state.generation = 0;
-        state.dies = None;
+        state.crash_after = None;
     }
 
-    /// Does one call, or ends the thread in its place or right behind it.
+    /// Runs one transition call, applying the configured failure or crash.
     fn call<T>(
         &self,
-        what: &str,
+        method: &str,
         name: &str,
-        work: impl FnOnce(&mut State) -> Result<T, RuntimeError>,
-    ) -> Result<T, RuntimeError> {
+        work: impl FnOnce(&mut FakeRuntimeState) -> Result<T, TransitionError>,
+    ) -> Result<T, TransitionError> {
         let mut state = self.state();
-        let dies = match &mut state.dies {
+        let crash = match &mut state.crash_after {
             Some((0, after)) => Some(*after),
             Some((left, _)) => {
                 *left -= 1;
@@ -74,39 +74,39 @@ impl Fleet {
             }
             None => None,
         };
-        if dies == Some(false) {
+        if crash == Some(false) {
             drop(state);
             std::panic::resume_unwind(Box::new("the process ends here"));
         }
-        state.asked.push(format!("{what} {name}"));
+        state.calls.push(format!("{method} {name}"));
         if !state.held.iter().any(|held| held == name) {
-            state.unheld.push(format!("{what} {name}"));
+            state.unheld.push(format!("{method} {name}"));
         }
         let outcome = match state.failing.iter().any(|failing| failing == name) {
             true => {
-                // A stream whose stop fails is out of service nevertheless.
-                state.running.retain(|running, _| what != "stop" || running != name);
-                Err(RuntimeError(format!("{what} {name} was made to fail")))
+                // A stream is no longer served even if its stop fails.
+                state.running.retain(|running, _| method != "stop" || running != name);
+                Err(TransitionError(format!("{method} {name} was made to fail")))
             }
             false => work(&mut state),
         };
         drop(state);
-        if dies == Some(true) {
+        if crash == Some(true) {
             std::panic::resume_unwind(Box::new("the process ends here"));
         }
         outcome
     }
 }
 
-fn same_stream(state: &State, stream: &Serve) -> Result<(), RuntimeError> {
-    let stored = state.stored.get(&stream.name).ok_or_else(|| RuntimeError("it is not there".to_owned()))?;
+fn same_stream(state: &FakeRuntimeState, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    let stored = state.stored.get(&stream.name).ok_or_else(|| TransitionError("it is not there".to_owned()))?;
     match &stream.stream_id {
-        Some(bound) if *bound != stored.stream_id => Err(RuntimeError("it is another one".to_owned())),
+        Some(bound) if *bound != stored.stream_id => Err(TransitionError("it is another one".to_owned())),
         _ => Ok(()),
     }
 }
 
-impl StreamRuntime for Fleet {
+impl StreamRuntime for FakeRuntime {
     fn hold(&self, names: &[String]) {
         self.state().held.extend_from_slice(names);
     }
@@ -115,11 +115,11 @@ impl StreamRuntime for Fleet {
         self.state().held.retain(|held| held != name);
     }
 
-    fn start(&self, stream: &Serve) -> Result<Started, RuntimeError> {
+    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
         self.call("start", &stream.name, |state| {
             if stream.create && !state.stored.contains_key(&stream.name) {
                 state.created += 1;
-                let stored = Stored {
+                let stored = FakeStoredStream {
                     stream_id: format!("id-{}", state.created),
                     schema: stream.definition.schema.to_text(),
                     logs: 1,
@@ -130,33 +130,33 @@ impl StreamRuntime for Fleet {
             same_stream(state, stream)?;
             let stored = state.stored[&stream.name].clone();
             if stored.schema != stream.definition.schema.to_text() || stored.retired != stream.retired {
-                return Err(RuntimeError("it does not fit".to_owned()));
+                return Err(TransitionError("it does not fit".to_owned()));
             }
             if let Some(HistoryGuard { stream_id, .. }) = &stream.guard
                 && *stream_id != stored.stream_id
             {
-                return Err(RuntimeError("its history is another one".to_owned()));
+                return Err(TransitionError("its history is another one".to_owned()));
             }
             state.generation += 1;
             let generation = state.generation;
             state.running.insert(stream.name.clone(), generation);
             state.held.retain(|held| *held != stream.name);
-            Ok(Started { stream_id: stored.stream_id, generation })
+            Ok(StartedStream { stream_id: stored.stream_id, generation })
         })
     }
 
-    fn stop(&self, name: &str) -> Result<(), RuntimeError> {
+    fn stop(&self, name: &str) -> Result<(), TransitionError> {
         self.call("stop", name, |state| {
             state.running.remove(name);
             Ok(())
         })
     }
 
-    fn verify(&self, stream: &Serve) -> Result<(), RuntimeError> {
+    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         self.call("verify", &stream.name, |state| same_stream(state, stream))
     }
 
-    fn retire(&self, stream: &Serve) -> Result<(), RuntimeError> {
+    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         self.call("retire", &stream.name, |state| {
             same_stream(state, stream)?;
             if let Some(stored) = state.stored.get_mut(&stream.name) {
@@ -166,7 +166,7 @@ impl StreamRuntime for Fleet {
         })
     }
 
-    fn migrate(&self, stream: &Serve, target: &Definition) -> Result<(), RuntimeError> {
+    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
         self.call("migrate", &stream.name, |state| {
             same_stream(state, stream)?;
             let schema = target.schema.to_text();
@@ -186,13 +186,13 @@ impl StreamRuntime for Fleet {
     }
 
     fn has_bucket(&self, name: &str) -> bool {
-        self.state().far.iter().any(|far| far == name)
+        self.state().in_bucket.iter().any(|in_bucket| in_bucket == name)
     }
 
-    fn admission(&self, name: &str) -> Option<Admission> {
+    fn admission(&self, name: &str) -> Option<StreamAdmission> {
         let state = self.state();
         let retired = state.stored.get(name).is_some_and(|stored| stored.retired);
-        state.running.get(name).map(|_| Admission { read: true, write: !retired })
+        state.running.get(name).map(|_| StreamAdmission { read: true, write: !retired })
     }
 
     fn maintenance_ready(&self) -> bool {
@@ -200,13 +200,13 @@ impl StreamRuntime for Fleet {
     }
 }
 
-/// The usual host: two profiles, a static stream, a guarded name.
+/// Returns test settings with two profiles, one configured stream and one history guard.
 pub fn settings() -> RegistrySettings {
     let mut settings = RegistrySettings::new(1 << 20);
     settings.broker_id = "primary".to_owned();
     settings.max_pending = 3;
     for (name, revision) in [("local", "1"), ("other", "7")] {
-        settings.rules.profiles.insert(name.to_owned(), Profile::new(revision));
+        settings.rules.profiles.insert(name.to_owned(), StorageProfile::new(revision));
     }
     settings.static_names.insert("static1".to_owned());
     let guard = HistoryGuard { stream_id: "id-1".to_owned(), known_offset: 1, known_row: json(r#"{"id":1}"#) };
@@ -214,32 +214,32 @@ pub fn settings() -> RegistrySettings {
     settings
 }
 
-/// Keeps everybody waiting who needs the database, as a disk does that stalls, until what is returned is dropped.
-pub fn stall(registry: &Registry) -> impl Sized {
+/// Blocks all access to the registry database, like a stalled disk, until the result is dropped.
+pub fn stall(registry: &StreamRegistry) -> impl Sized {
     registry.0.store()
 }
 
-/// A registry on `root` whose streams are brought back; its worker is not started.
-pub fn open(root: &std::path::Path, fleet: &Fleet) -> Registry {
-    fleet.reboot();
-    let registry = Registry::open(root, settings()).expect("a registry");
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(fleet.clone());
+/// Opens and recovers a registry in `root` without starting its worker thread.
+pub fn open(root: &std::path::Path, fake: &FakeRuntime) -> StreamRegistry {
+    fake.reboot();
+    let registry = StreamRegistry::open(root, settings()).expect("a registry");
+    let runtime: Arc<dyn StreamRuntime> = Arc::new(fake.clone());
     super::super::worker::recover(&registry.0, &runtime);
     registry
 }
 
-/// Does everything that was accepted.
-pub fn work(registry: &Registry, fleet: &Fleet) {
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(fleet.clone());
-    super::super::worker::work_off(&registry.0, &*runtime);
+/// Runs all queued operations on the current thread.
+pub fn run_queued(registry: &StreamRegistry, fake: &FakeRuntime) {
+    let runtime: Arc<dyn StreamRuntime> = Arc::new(fake.clone());
+    super::super::worker::run_queued(&registry.0, &*runtime);
 }
 
-pub fn json(text: &str) -> Json {
+pub fn json(text: &str) -> JsonValue {
     json::parse(text.as_bytes()).expect("json")
 }
 
-/// A declaration, with more members.
-pub fn declaration(more: &str) -> Json {
+/// Returns a valid declaration with the JSON text `more` appended to its members.
+pub fn declaration(more: &str) -> JsonValue {
     json(&format!(
         r#"{{"schema":{{"type":"object","properties":{{"id":{{"type":"integer"}}}},"required":["id"]}},"storage_profile":"local","initialization":"create_if_absent"{more}}}"#
     ))

@@ -1,4 +1,4 @@
-//! The registry against a fleet of streams in memory.
+//! Tests of the registry against an in-memory stream runtime.
 
 mod calls;
 pub(crate) mod fleet;

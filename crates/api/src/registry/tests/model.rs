@@ -1,35 +1,35 @@
-//! Random calls against a model that knows only what the contract says.
+//! Model-based test: random requests are compared with a model of the documented control API.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, FileFailurePersistence};
 
-use super::super::{Kind, Receipt};
+use super::super::{MutationReceipt, OperationKind};
 use super::fleet::{declaration, json};
-use super::judged::Rig;
+use super::judged::RegistryFixture;
 
-/// What is done to one of three streams.
+/// One random action on a registry with three streams.
 #[derive(Debug, Clone)]
-enum Step {
-    /// Declares it, with `max_replay` and the tag as given.
-    Declare { name: usize, max_replay: u8, tag: Tag },
-    /// Wishes it a state.
-    Desire { name: usize, state: &'static str, tag: Tag },
-    /// Moves it to a schema.
-    Migrate { name: usize, schema: u8, right_id: bool, tag: Tag },
-    /// Sends the last accepted call again under its key.
-    Again,
-    /// Does what waits.
+enum ModelStep {
+    /// Declares a stream with the given `max_replay` and precondition.
+    Declare { name: usize, max_replay: u8, tag: PreconditionChoice },
+    /// Sets a stream's desired state.
+    Desire { name: usize, state: &'static str, tag: PreconditionChoice },
+    /// Migrates a stream to one of three schemas.
+    Migrate { name: usize, schema: u8, right_id: bool, tag: PreconditionChoice },
+    /// Repeats the last accepted request with the same idempotency key.
+    Retry,
+    /// Runs all queued operations.
     Work,
-    /// Makes the stream's calls fail from now on, or no longer.
+    /// Turns failure injection for a stream on or off.
     Fail { name: usize, fails: bool },
-    /// Ends the process and starts it again.
+    /// Simulates a broker restart.
     Restart,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Tag {
+enum PreconditionChoice {
     None,
     Star,
     Right,
@@ -38,48 +38,50 @@ enum Tag {
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-fn tag() -> impl Strategy<Value = Tag> {
-    prop_oneof![1 => Just(Tag::None), 3 => Just(Tag::Star), 8 => Just(Tag::Right), 1 => Just(Tag::Wrong)]
+fn tag() -> impl Strategy<Value = PreconditionChoice> {
+    prop_oneof![1 => Just(PreconditionChoice::None), 3 => Just(PreconditionChoice::Star), 8 => Just(PreconditionChoice::Right), 1 => Just(PreconditionChoice::Wrong)]
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ModelStep> {
     let name = 0..NAMES.len();
     let state = prop_oneof![5 => Just("serving"), 4 => Just("stopped"), 1 => Just("retired"), 1 => Just("running")];
     prop_oneof![
-        5 => (name.clone(), 0..3u8, tag()).prop_map(|(name, max_replay, tag)| Step::Declare { name, max_replay, tag }),
-        9 => (name.clone(), state, tag()).prop_map(|(name, state, tag)| Step::Desire { name, state, tag }),
+        5 => (name.clone(), 0..3u8, tag()).prop_map(|(name, max_replay, tag)| ModelStep::Declare { name, max_replay, tag }),
+        9 => (name.clone(), state, tag()).prop_map(|(name, state, tag)| ModelStep::Desire { name, state, tag }),
         4 => (name.clone(), 0..3u8, prop::bool::weighted(0.9), tag())
-            .prop_map(|(name, schema, right_id, tag)| Step::Migrate { name, schema, right_id, tag }),
-        2 => Just(Step::Again),
-        8 => Just(Step::Work),
-        1 => (name, any::<bool>()).prop_map(|(name, fails)| Step::Fail { name, fails }),
-        1 => Just(Step::Restart),
+            .prop_map(|(name, schema, right_id, tag)| ModelStep::Migrate { name, schema, right_id, tag }),
+        2 => Just(ModelStep::Retry),
+        8 => Just(ModelStep::Work),
+        1 => (name, any::<bool>()).prop_map(|(name, fails)| ModelStep::Fail { name, fails }),
+        1 => Just(ModelStep::Restart),
     ]
 }
 
-/// Makes so many streams that were served and are stopped. Only those can be migrated, and chance seldom gets there.
-fn opening(streams: usize) -> Vec<Step> {
-    let mut steps: Vec<Step> = (0..streams).map(|name| Step::Declare { name, max_replay: 0, tag: Tag::Star }).collect();
+/// Returns steps that serve and then stop `streams` streams. Only such streams can be migrated, and random steps rarely
+/// produce them.
+fn setup_steps(streams: usize) -> Vec<ModelStep> {
+    let mut steps: Vec<ModelStep> =
+        (0..streams).map(|name| ModelStep::Declare { name, max_replay: 0, tag: PreconditionChoice::Star }).collect();
     for state in ["serving", "stopped"] {
-        steps.push(Step::Work);
-        steps.extend((0..streams).map(|name| Step::Desire { name, state, tag: Tag::Right }));
+        steps.push(ModelStep::Work);
+        steps.extend((0..streams).map(|name| ModelStep::Desire { name, state, tag: PreconditionChoice::Right }));
     }
-    steps.push(Step::Work);
+    steps.push(ModelStep::Work);
     steps
 }
 
-/// A stream as the model has it.
+/// The model's state of one declared stream.
 #[derive(Debug, Clone, Default)]
-struct Stream {
+struct ModelStream {
     revision: u64,
     max_replay: u8,
     schema: u8,
     desired: &'static str,
-    /// What it is; changes when work is done.
+    /// Observed state, which changes when queued operations run.
     observed: &'static str,
     bound: bool,
-    /// The call that waits or failed: kind, body, whether it failed.
-    pending: Option<(Kind, String, bool)>,
+    /// Kind and body of the pending operation, and whether it has failed.
+    pending: Option<(OperationKind, String, bool)>,
     fails: bool,
 }
 
@@ -89,30 +91,37 @@ fn schema(number: u8) -> String {
     )
 }
 
-struct Model {
-    streams: BTreeMap<&'static str, Stream>,
+struct RegistryModel {
+    streams: BTreeMap<&'static str, ModelStream>,
     collection: u64,
     failing: [bool; 3],
 }
 
-impl Model {
-    /// The status of a call, and what it changes if that is 202.
-    fn judge(&mut self, name: &'static str, kind: Kind, body: &str, tag: Tag, change: Change) -> u16 {
+impl RegistryModel {
+    /// Returns the expected status of a request, and applies the request to the model if that is 202.
+    fn expected_status(
+        &mut self,
+        name: &'static str,
+        kind: OperationKind,
+        body: &str,
+        tag: PreconditionChoice,
+        change: ModelMutation,
+    ) -> u16 {
         let others = self.streams.iter().filter(|(other, stream)| **other != name && stream.pending.is_some()).count();
         let Some(stream) = self.streams.get(name) else {
             return match (kind, tag) {
-                (Kind::Desired | Kind::Migration, _) => 404,
-                (_, Tag::None | Tag::Right | Tag::Wrong) => 428,
+                (OperationKind::DesiredStreamState | OperationKind::Migration, _) => 404,
+                (_, PreconditionChoice::None | PreconditionChoice::Right | PreconditionChoice::Wrong) => 428,
                 _ if others >= 3 => 429,
                 _ => {
-                    let Change::Declare(max_replay) = change else { return 500 };
-                    let stream = Stream {
+                    let ModelMutation::Declare(max_replay) = change else { return 500 };
+                    let stream = ModelStream {
                         revision: 1,
                         max_replay,
                         desired: "stopped",
                         observed: "unknown",
                         pending: Some((kind, body.to_owned(), false)),
-                        ..Stream::default()
+                        ..ModelStream::default()
                     };
                     self.streams.insert(name, stream);
                     self.collection += 1;
@@ -121,9 +130,9 @@ impl Model {
             };
         };
         match tag {
-            Tag::None | Tag::Star => return 428,
-            Tag::Wrong => return 412,
-            Tag::Right => {}
+            PreconditionChoice::None | PreconditionChoice::Star => return 428,
+            PreconditionChoice::Wrong => return 412,
+            PreconditionChoice::Right => {}
         }
         if let Some((pending_kind, pending_body, failed)) = &stream.pending
             && (!failed || *pending_kind != kind || pending_body != body)
@@ -132,8 +141,8 @@ impl Model {
         }
         let mut next = stream.clone();
         match change {
-            Change::Declare(max_replay) => {
-                // A stream keeps its schema; the declaration always has the first one.
+            ModelMutation::Declare(max_replay) => {
+                // Redeclarations always use schema 0, so they conflict with a migrated stream.
                 if max_replay != stream.max_replay || stream.schema != 0 {
                     if stream.observed != "stopped" {
                         return 409;
@@ -144,7 +153,7 @@ impl Model {
                 }
                 next.max_replay = max_replay;
             }
-            Change::Desire(state) => {
+            ModelMutation::Desire(state) => {
                 if state == "running" {
                     return 422;
                 }
@@ -153,7 +162,7 @@ impl Model {
                 }
                 next.desired = state;
             }
-            Change::Migrate { right_id, .. } => {
+            ModelMutation::Migrate { right_id, .. } => {
                 if !right_id || !stream.bound {
                     return 409;
                 }
@@ -166,7 +175,7 @@ impl Model {
             return 429;
         }
         let same = next.desired == stream.desired && next.max_replay == stream.max_replay;
-        if kind != Kind::Migration && same && stream.observed == stream.desired {
+        if kind != OperationKind::Migration && same && stream.observed == stream.desired {
             return 200;
         }
         next.revision += 1;
@@ -176,24 +185,24 @@ impl Model {
         202
     }
 
-    /// Does what waits; failed calls wait for their repetition unless the broker starts.
+    /// Runs the pending operations in the model. Failed ones are retried only when `booting`.
     fn work(&mut self, booting: bool) {
-        for (place, name) in NAMES.into_iter().enumerate() {
+        for (index, name) in NAMES.into_iter().enumerate() {
             let Some(stream) = self.streams.get_mut(name) else { continue };
-            stream.fails = self.failing[place];
+            stream.fails = self.failing[index];
             let due = match &stream.pending {
                 Some((_, _, failed)) => !failed || booting,
                 None => false,
             };
             if due {
                 let Some((kind, body, _)) = stream.pending.take() else { continue };
-                // Every operation begins by taking the stream offline, which fails for a failing one.
+                // Every operation first stops the stream, which fails under failure injection.
                 if stream.fails {
                     stream.observed = "error";
                     stream.pending = Some((kind, body, true));
                     continue;
                 }
-                if kind == Kind::Migration {
+                if kind == OperationKind::Migration {
                     stream.schema = (0..3).find(|number| body.contains(&schema(*number))).unwrap_or(0);
                 }
                 stream.observed = stream.desired;
@@ -206,84 +215,88 @@ impl Model {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Change {
+enum ModelMutation {
     Declare(u8),
     Desire(&'static str),
     Migrate { right_id: bool },
 }
 
-/// A call that was accepted.
-struct Sent {
+/// An accepted request, saved so that it can be retried.
+struct AcceptedRequest {
     key: String,
-    kind: Kind,
+    kind: OperationKind,
     name: &'static str,
     body: String,
     if_match: Option<String>,
     if_none_match: Option<&'static str>,
-    receipt: Receipt,
+    receipt: MutationReceipt,
 }
 
-fn run(steps: &[Step]) {
-    let mut rig = Rig::new();
-    let mut model = Model { streams: BTreeMap::new(), collection: 0, failing: [false; 3] };
+fn run(steps: &[ModelStep]) {
+    let mut fixture = RegistryFixture::new();
+    let mut model = RegistryModel { streams: BTreeMap::new(), collection: 0, failing: [false; 3] };
     let mut ids: BTreeMap<&str, String> = BTreeMap::new();
-    let mut last: Option<Sent> = None;
+    let mut last: Option<AcceptedRequest> = None;
     for (number, step) in steps.iter().enumerate() {
         let (name, kind, body, tag, change) = match step {
-            Step::Declare { name, max_replay, tag } => {
+            ModelStep::Declare { name, max_replay, tag } => {
                 let text = declaration(&format!(r#","max_replay":{max_replay}"#)).to_text();
                 let plain = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
                 let text = text.replace(plain, &schema(0));
-                (NAMES[*name], Kind::Definition, text, *tag, Change::Declare(*max_replay))
+                (NAMES[*name], OperationKind::Definition, text, *tag, ModelMutation::Declare(*max_replay))
             }
-            Step::Desire { name, state, tag } => {
-                (NAMES[*name], Kind::Desired, format!(r#"{{"state":"{state}"}}"#), *tag, Change::Desire(state))
-            }
-            Step::Migrate { name, schema: number, right_id, tag } => {
+            ModelStep::Desire { name, state, tag } => (
+                NAMES[*name],
+                OperationKind::DesiredStreamState,
+                format!(r#"{{"state":"{state}"}}"#),
+                *tag,
+                ModelMutation::Desire(state),
+            ),
+            ModelStep::Migrate { name, schema: number, right_id, tag } => {
                 let id = ids.get(NAMES[*name]).filter(|_| *right_id).cloned().unwrap_or_else(|| "x".to_owned());
                 let text = format!(r#"{{"stream_id":"{id}","schema":{},"sort_by":[]}}"#, schema(*number));
-                (NAMES[*name], Kind::Migration, text, *tag, Change::Migrate { right_id: *right_id })
+                (NAMES[*name], OperationKind::Migration, text, *tag, ModelMutation::Migrate { right_id: *right_id })
             }
-            Step::Again => {
+            ModelStep::Retry => {
                 if let Some(sent) = &last {
                     let tags = (sent.if_match.as_deref(), sent.if_none_match);
-                    let again = rig.send_as("p", &sent.key, sent.kind, sent.name, &json(&sent.body), tags);
+                    let again = fixture.send_as("p", &sent.key, sent.kind, sent.name, &json(&sent.body), tags);
                     assert_eq!(again.as_ref(), Ok(&sent.receipt), "step {number}");
                 }
                 continue;
             }
-            Step::Work => {
-                rig.work();
+            ModelStep::Work => {
+                fixture.work();
                 model.work(false);
-                check(&rig, &model, &mut ids, number);
+                check(&fixture, &model, &mut ids, number);
                 continue;
             }
-            Step::Fail { name, fails } => {
+            ModelStep::Fail { name, fails } => {
                 model.failing[*name] = *fails;
-                let mut state = rig.fleet.state();
+                let mut state = fixture.fake.state();
                 state.failing.retain(|failing| failing != NAMES[*name]);
                 if *fails {
                     state.failing.push(NAMES[*name].to_owned());
                 }
                 continue;
             }
-            Step::Restart => {
-                rig.again();
+            ModelStep::Restart => {
+                fixture.restart();
                 model.work(true);
-                check(&rig, &model, &mut ids, number);
+                check(&fixture, &model, &mut ids, number);
                 continue;
             }
         };
         let revision = model.streams.get(name).map_or(0, |stream| stream.revision);
         let (if_match, none) = match tag {
-            Tag::None => (None, None),
-            Tag::Star => (None, Some("*")),
-            Tag::Right => (Some(format!("\"{revision}\"")), None),
-            Tag::Wrong => (Some(format!("\"{}\"", revision + 1)), None),
+            PreconditionChoice::None => (None, None),
+            PreconditionChoice::Star => (None, Some("*")),
+            PreconditionChoice::Right => (Some(format!("\"{revision}\"")), None),
+            PreconditionChoice::Wrong => (Some(format!("\"{}\"", revision + 1)), None),
         };
-        let expected = model.judge(name, kind, &body, tag, change);
+        let expected = model.expected_status(name, kind, &body, tag, change);
         let key = format!("step-{number}");
-        let sent = rig.send_as("p", &key, kind, name, &json(&body), (if_match.as_deref(), none));
+        let sent = fixture.send_as("p", &key, kind, name, &json(&body), (if_match.as_deref(), none));
         let status = match &sent {
             Ok(receipt) if receipt.no_op => 200,
             Ok(_) => 202,
@@ -293,17 +306,17 @@ fn run(steps: &[Step]) {
         if let Ok(receipt) = sent {
             let revision = model.streams[name].revision;
             assert_eq!(receipt.revision, revision, "step {number}");
-            last = Some(Sent { key, kind, name, body, if_match, if_none_match: none, receipt });
+            last = Some(AcceptedRequest { key, kind, name, body, if_match, if_none_match: none, receipt });
         }
     }
 }
 
-fn check(rig: &Rig, model: &Model, ids: &mut BTreeMap<&'static str, String>, number: usize) {
-    assert_eq!(rig.registry.names().len(), model.streams.len());
-    let listed = rig.registry.list(10, None, |_| true).expect("a list").to_text();
+fn check(fixture: &RegistryFixture, model: &RegistryModel, ids: &mut BTreeMap<&'static str, String>, number: usize) {
+    assert_eq!(fixture.registry.names().len(), model.streams.len());
+    let listed = fixture.registry.list(10, None, |_| true).expect("a list").to_text();
     assert!(listed.starts_with(&format!(r#"{{"revision":{},"#, model.collection)), "step {number}: {listed}");
     for (name, stream) in &model.streams {
-        let view: serde_json::Value = serde_json::from_str(&rig.view(name)).expect("a view");
+        let view: serde_json::Value = serde_json::from_str(&fixture.view(name)).expect("a view");
         let found = (&view["desired"], &view["observed"]["state"], &view["revision"], view["pending"].is_null());
         let expected = (
             &serde_json::json!(stream.desired),
@@ -313,11 +326,11 @@ fn check(rig: &Rig, model: &Model, ids: &mut BTreeMap<&'static str, String>, num
         );
         assert_eq!(found, expected, "step {number}, {name}");
         assert_eq!(view["definition"]["max_replay"], stream.max_replay, "step {number}, {name}");
-        let running = rig.fleet.state().running.contains_key(*name);
+        let running = fixture.fake.state().running.contains_key(*name);
         assert_eq!(running, matches!(stream.observed, "serving" | "retired"), "step {number}, {name}");
         assert_eq!(view["stream_id"].is_string(), stream.bound, "step {number}, {name}");
         if let Some(id) = view["stream_id"].as_str() {
-            // Once bound, for ever the same.
+            // A stream's id never changes once it is bound.
             assert_eq!(ids.entry(name).or_insert_with(|| id.to_owned()), id, "step {number}, {name}");
         }
     }
@@ -331,7 +344,7 @@ proptest! {
     })]
 
     #[test]
-    fn random_calls_do_what_the_contract_says(streams in 0..=NAMES.len(), steps in prop::collection::vec(step(), 1..60)) {
-        run(&[opening(streams), steps].concat());
+    fn random_requests_match_the_model(streams in 0..=NAMES.len(), steps in prop::collection::vec(step(), 1..60)) {
+        run(&[setup_steps(streams), steps].concat());
     }
 }

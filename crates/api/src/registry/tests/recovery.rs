@@ -1,35 +1,37 @@
-//! The process may end between any two steps of an operation. After the next start the operation is done, or failed
-//! for a reason, and the stream is what its declaration says.
+//! Crash recovery tests: after a crash at any step, the next start completes the operation or marks it failed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::record::Status;
-use super::super::{Profile, Registry, StreamRuntime, worker};
-use super::fleet::{settings, work};
-use super::judged::Rig;
+use super::super::record::OperationStatus;
+use super::super::{StorageProfile, StreamRegistry, StreamRuntime, worker};
+use super::fleet::{run_queued, settings};
+use super::judged::RegistryFixture;
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
 
-/// Sends a change of a stream with the given revision.
-type Send = Box<dyn Fn(&Rig, u64)>;
+/// Sends one mutation for a stream that has the given revision.
+type SendMutation = Box<dyn Fn(&RegistryFixture, u64)>;
 
-/// A sequence of changes, with what the stream is after each.
-fn changes() -> Vec<(Send, &'static str)> {
-    let desire = |state: &'static str| -> Send {
-        Box::new(move |rig, revision| drop(rig.desire("a", state, revision).expect("accepted")))
+/// Returns a sequence of mutations, each with the stream state expected after it.
+fn changes() -> Vec<(SendMutation, &'static str)> {
+    let desire = |state: &'static str| -> SendMutation {
+        Box::new(move |fixture, revision| drop(fixture.desire("a", state, revision).expect("accepted")))
     };
     vec![
-        (Box::new(|rig, _| drop(rig.create("a", "").expect("accepted"))), "stopped"),
+        (Box::new(|fixture, _| drop(fixture.create("a", "").expect("accepted"))), "stopped"),
         (desire("serving"), "serving"),
         (desire("stopped"), "stopped"),
-        (Box::new(|rig, revision| drop(rig.change("a", r#","max_replay":5"#, revision).expect("accepted"))), "stopped"),
         (
-            Box::new(|rig, revision| {
-                let id = rig.fleet.state().stored["a"].stream_id.clone();
+            Box::new(|fixture, revision| drop(fixture.change("a", r#","max_replay":5"#, revision).expect("accepted"))),
+            "stopped",
+        ),
+        (
+            Box::new(|fixture, revision| {
+                let id = fixture.fake.state().stored["a"].stream_id.clone();
                 let body = format!(r#"{{"stream_id":"{id}","schema":{NEW_SCHEMA},"sort_by":[]}}"#);
-                rig.migrate("a", &body, revision).expect("accepted");
+                fixture.migrate("a", &body, revision).expect("accepted");
             }),
             "stopped",
         ),
@@ -39,26 +41,26 @@ fn changes() -> Vec<(Send, &'static str)> {
 }
 
 #[test]
-fn an_operation_ends_well_wherever_the_process_ends() {
-    for ends_after in [false, true] {
+fn operations_complete_after_a_crash_at_any_step() {
+    for crash_after_call in [false, true] {
         for calls in 0..4 {
-            let mut rig = Rig::new();
+            let mut fixture = RegistryFixture::new();
             for (revision, (change, state)) in changes().into_iter().enumerate() {
-                change(&rig, revision as u64);
-                rig.fleet.state().dies = Some((calls, ends_after));
-                let died = catch_unwind(AssertUnwindSafe(|| rig.work())).is_err();
-                if died {
-                    rig.again();
+                change(&fixture, revision as u64);
+                fixture.fake.state().crash_after = Some((calls, crash_after_call));
+                let crashed = catch_unwind(AssertUnwindSafe(|| fixture.work())).is_err();
+                if crashed {
+                    fixture.restart();
                 } else {
-                    rig.fleet.state().dies = None;
+                    fixture.fake.state().crash_after = None;
                 }
-                let (_, observed) = rig.settled("a");
-                assert_eq!(observed, state, "change {revision}, {calls} calls, after {ends_after}");
-                let view = rig.view("a");
+                let (_, observed) = fixture.settled("a");
+                assert_eq!(observed, state, "change {revision}, {calls} calls, after {crash_after_call}");
+                let view = fixture.view("a");
                 assert!(view.contains(&format!(r#""revision":{},"#, revision + 1)), "{view}");
                 assert!(view.contains(r#""pending":null"#), "{view}");
             }
-            let state = rig.fleet.state();
+            let state = fixture.fake.state();
             let stored = &state.stored["a"];
             assert_eq!((stored.logs, stored.retired, state.stored.len()), (2, true, 1));
         }
@@ -66,105 +68,105 @@ fn an_operation_ends_well_wherever_the_process_ends() {
 }
 
 #[test]
-fn what_cannot_be_brought_back_says_so_and_does_not_stop_the_others() {
-    let mut rig = Rig::new();
+fn failed_recovery_is_reported_and_isolated() {
+    let mut fixture = RegistryFixture::new();
     for name in ["a", "b"] {
-        rig.create(name, "").expect("accepted");
-        rig.work();
-        rig.desire(name, "serving", 1).expect("accepted");
-        rig.work();
+        fixture.create(name, "").expect("accepted");
+        fixture.work();
+        fixture.desire(name, "serving", 1).expect("accepted");
+        fixture.work();
     }
-    assert_eq!(rig.registry.failed(), 0);
-    rig.fleet.state().stored.remove("a");
-    rig.again();
-    assert_eq!(rig.registry.failed(), 1);
-    assert_eq!(rig.settled("a"), ("serving".to_owned(), "error".to_owned()));
-    assert!(rig.view("a").ends_with(r#""error":"recovery_failed"}}"#), "{}", rig.view("a"));
-    assert_eq!(rig.settled("b"), ("serving".to_owned(), "serving".to_owned()));
-    assert!(!rig.fleet.state().stored.contains_key("a"), "what was bound is never made anew");
-    assert!(rig.fleet.state().held.is_empty());
+    assert_eq!(fixture.registry.failed_count(), 0);
+    fixture.fake.state().stored.remove("a");
+    fixture.restart();
+    assert_eq!(fixture.registry.failed_count(), 1);
+    assert_eq!(fixture.settled("a"), ("serving".to_owned(), "error".to_owned()));
+    assert!(fixture.view("a").ends_with(r#""error":"recovery_failed"}}"#), "{}", fixture.view("a"));
+    assert_eq!(fixture.settled("b"), ("serving".to_owned(), "serving".to_owned()));
+    assert!(!fixture.fake.state().stored.contains_key("a"), "what was bound is never made anew");
+    assert!(fixture.fake.state().held.is_empty());
 }
 
 #[test]
-fn a_start_does_not_wait_for_operations_that_need_a_bucket() {
-    let mut rig = Rig::new();
+fn startup_defers_operations_that_need_a_bucket() {
+    let mut fixture = RegistryFixture::new();
     for name in ["failed", "retired", "settled", "waiting"] {
-        rig.create(name, "").expect("accepted");
-        rig.work();
+        fixture.create(name, "").expect("accepted");
+        fixture.work();
     }
-    rig.fleet.state().failing.push("failed".to_owned());
+    fixture.fake.state().failing.push("failed".to_owned());
     for name in ["failed", "retired", "settled"] {
-        rig.desire(name, "serving", 1).expect("accepted");
-        rig.work();
+        fixture.desire(name, "serving", 1).expect("accepted");
+        fixture.work();
     }
-    rig.fleet.state().failing.clear();
-    rig.desire("waiting", "serving", 1).expect("accepted");
-    // The data root has it so already.
-    rig.desire("retired", "retired", 2).expect("accepted");
-    rig.fleet.state().stored.get_mut("retired").expect("there").retired = true;
-    rig.fleet.reboot();
-    let mut far = settings();
-    let profile = Profile { published: Some("s3://bucket/prefix".to_owned()), ..Profile::new("1") };
-    far.rules.profiles.insert("local".to_owned(), profile);
-    rig.registry = Registry::open(rig.root.path(), far).expect("a registry");
-    worker::recover(&rig.registry.0, &(Arc::new(rig.fleet.clone()) as Arc<dyn StreamRuntime>));
-    assert_eq!(rig.fleet.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
-    assert_eq!(rig.fleet.state().held, ["failed", "waiting"], "their clients are to come back");
-    assert!(rig.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", rig.view("failed"));
+    fixture.fake.state().failing.clear();
+    fixture.desire("waiting", "serving", 1).expect("accepted");
+    // The stream is already retired in the data root.
+    fixture.desire("retired", "retired", 2).expect("accepted");
+    fixture.fake.state().stored.get_mut("retired").expect("there").retired = true;
+    fixture.fake.reboot();
+    let mut bucket_settings = settings();
+    let profile = StorageProfile { published: Some("s3://bucket/prefix".to_owned()), ..StorageProfile::new("1") };
+    bucket_settings.rules.profiles.insert("local".to_owned(), profile);
+    fixture.registry = StreamRegistry::open(fixture.root.path(), bucket_settings).expect("a registry");
+    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamRuntime>));
+    assert_eq!(fixture.fake.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
+    assert_eq!(fixture.fake.state().held, ["failed", "waiting"], "their clients are to come back");
+    assert!(fixture.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", fixture.view("failed"));
     for name in ["failed", "waiting"] {
-        assert_eq!(rig.settled(name), ("serving".to_owned(), "serving".to_owned()));
+        assert_eq!(fixture.settled(name), ("serving".to_owned(), "serving".to_owned()));
     }
 }
 
 #[test]
-fn nor_for_one_whose_tables_are_in_a_bucket_although_its_profile_names_none() {
-    let mut rig = Rig::new();
-    rig.create("a", "").expect("accepted");
-    rig.work();
-    rig.desire("a", "serving", 1).expect("accepted");
-    rig.fleet.state().far.push("a".to_owned());
-    rig.again();
-    assert!(rig.fleet.state().running.is_empty());
-    assert_eq!(rig.settled("a").1, "serving");
+fn startup_defers_adopted_streams_with_tables_in_a_bucket() {
+    let mut fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("accepted");
+    fixture.work();
+    fixture.desire("a", "serving", 1).expect("accepted");
+    fixture.fake.state().in_bucket.push("a".to_owned());
+    fixture.restart();
+    assert!(fixture.fake.state().running.is_empty());
+    assert_eq!(fixture.settled("a").1, "serving");
 }
 
 #[test]
-fn clients_of_a_stream_whose_profile_is_gone_are_to_come_back() {
-    let mut rig = Rig::new();
+fn name_stays_held_while_its_profile_is_missing() {
+    let mut fixture = RegistryFixture::new();
     for name in ["served", "stopped"] {
-        rig.create(name, "").expect("accepted");
-        rig.work();
+        fixture.create(name, "").expect("accepted");
+        fixture.work();
     }
-    rig.desire("served", "serving", 1).expect("accepted");
-    rig.work();
-    rig.fleet.reboot();
+    fixture.desire("served", "serving", 1).expect("accepted");
+    fixture.work();
+    fixture.fake.reboot();
     let mut other = settings();
     other.rules.profiles.remove("local");
-    rig.registry = Registry::open(rig.root.path(), other).expect("a registry");
-    worker::recover(&rig.registry.0, &(Arc::new(rig.fleet.clone()) as Arc<dyn StreamRuntime>));
-    assert_eq!(rig.fleet.state().held, ["served"]);
+    fixture.registry = StreamRegistry::open(fixture.root.path(), other).expect("a registry");
+    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamRuntime>));
+    assert_eq!(fixture.fake.state().held, ["served"]);
 }
 
 #[test]
-fn no_operation_begins_while_a_call_is_judged() {
-    let rig = Rig::new();
-    let id = rig.create("a", "").expect("accepted").operation_id;
-    let (registry, fleet) = (&rig.registry, &rig.fleet);
+fn operations_do_not_start_during_validation() {
+    let fixture = RegistryFixture::new();
+    let id = fixture.create("a", "").expect("accepted").operation_id;
+    let (registry, fake) = (&fixture.registry, &fixture.fake);
     std::thread::scope(|scope| {
-        let _judging = registry.0.store();
-        scope.spawn(|| work(registry, fleet));
+        let _store_lock = registry.0.store();
+        scope.spawn(|| run_queued(registry, fake));
         std::thread::sleep(Duration::from_millis(100));
-        assert_eq!(registry.0.book().pending[&id].status, Status::Accepted);
+        assert_eq!(registry.0.state().pending[&id].status, OperationStatus::Accepted);
     });
-    assert_eq!(rig.settled("a").1, "stopped");
+    assert_eq!(fixture.settled("a").1, "stopped");
 }
 
 #[test]
-fn the_background_work_is_noted_as_it_was_when_a_stream_was_looked_at() {
-    let mut rig = Rig::new();
-    rig.create("a", "").expect("accepted");
-    rig.work();
-    assert!(rig.view("a").contains(r#""children_ready":true"#));
-    rig.again();
-    assert!(rig.view("a").contains(r#""children_ready":false"#), "looked at before anything was served");
+fn children_ready_reflects_the_time_of_observation() {
+    let mut fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("accepted");
+    fixture.work();
+    assert!(fixture.view("a").contains(r#""children_ready":true"#));
+    fixture.restart();
+    assert!(fixture.view("a").contains(r#""children_ready":false"#), "looked at before anything was served");
 }

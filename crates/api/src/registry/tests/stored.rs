@@ -1,22 +1,24 @@
-//! The database: what it refuses, and what it forgets.
+//! Tests of the registry database: rejected files, receipt retention and disk faults.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_faults::Call;
+use streamcast_faults::FaultyCall;
 
-use super::super::store::{KEPT_OPERATIONS, ReceiptKey, Store};
-use super::super::{Desired, Kind, Registry, RegistryError, Status, declared, rebind};
-use super::fleet::{Fleet, open, settings};
-use super::judged::Rig;
+use super::super::store::{RETAINED_OPERATIONS, ReceiptKey, RegistryStore};
+use super::super::{
+    DesiredStreamState, OperationKind, OperationStatus, RegistryError, StreamRegistry, read_declaration, rebind_stream,
+};
+use super::fleet::{FakeRuntime, open, settings};
+use super::judged::RegistryFixture;
 
 #[test]
-fn a_registry_belongs_to_its_broker_and_to_this_program() {
+fn other_brokers_and_foreign_files_are_rejected() {
     let root = tempfile::tempdir().expect("a directory");
-    drop(open(root.path(), &Fleet::default()));
+    drop(open(root.path(), &FakeRuntime::default()));
     let mut renamed = settings();
     renamed.broker_id = "secondary".to_owned();
-    let error = Registry::open(root.path(), renamed).err().expect("refused").to_string();
+    let error = StreamRegistry::open(root.path(), renamed).err().expect("refused").to_string();
     assert!(error.contains("\"primary\"") && error.contains("\"secondary\""), "{error}");
     let path = root.path().join(super::super::REGISTRY_FILE);
     for (what, contents) in [("it is no database; put it back", "x".repeat(5_000)), ("another program", String::new())]
@@ -27,135 +29,144 @@ fn a_registry_belongs_to_its_broker_and_to_this_program() {
             let other = rusqlite::Connection::open(&path).expect("opened");
             other.execute_batch("CREATE TABLE t (x); PRAGMA application_id = 7").expect("made");
         }
-        let error = Registry::open(root.path(), settings()).err().expect("refused").to_string();
+        let error = StreamRegistry::open(root.path(), settings()).err().expect("refused").to_string();
         assert!(error.contains(what), "{error}");
     }
 }
 
 #[test]
-fn a_stream_is_in_one_place_only() {
-    let rig = Rig::new();
-    rig.create("a", "").expect("created");
+fn stream_cannot_be_both_configured_and_declared() {
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
     let mut taken = settings();
     taken.static_names.insert("a".to_owned());
-    assert!(matches!(Registry::open(rig.root.path(), taken), Err(RegistryError::Twice { name }) if name == "a"));
+    assert!(
+        matches!(StreamRegistry::open(fixture.root.path(), taken), Err(RegistryError::DuplicateStream { name }) if name == "a")
+    );
 }
 
 #[test]
-fn whoever_works_on_the_data_root_can_ask_what_is_declared() {
+fn declarations_can_be_read_offline() {
     let empty = tempfile::tempdir().expect("a directory");
-    assert_eq!(declared(empty.path(), "a").expect("nothing there"), None);
+    assert_eq!(read_declaration(empty.path(), "a").expect("nothing there"), None);
     assert!(!empty.path().join(super::super::REGISTRY_FILE).exists());
-    let rig = Rig::new();
-    rig.create("a", "").expect("created");
-    assert_eq!(declared(rig.root.path(), "a").expect("read").map(|record| record.desired), Some(Desired::Stopped));
-    let path = rig.root.path().join(super::super::REGISTRY_FILE);
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    assert_eq!(
+        read_declaration(fixture.root.path(), "a").expect("read").map(|record| record.desired),
+        Some(DesiredStreamState::Stopped)
+    );
+    let path = fixture.root.path().join(super::super::REGISTRY_FILE);
     let connection = rusqlite::Connection::open(path).expect("opened");
     connection.execute("UPDATE streams SET desired = 'retired'", []).expect("retired");
-    assert_eq!(declared(rig.root.path(), "a").expect("read").map(|record| record.desired), Some(Desired::Retired));
-    assert_eq!(declared(rig.root.path(), "b").expect("read"), None);
+    assert_eq!(
+        read_declaration(fixture.root.path(), "a").expect("read").map(|record| record.desired),
+        Some(DesiredStreamState::Retired)
+    );
+    assert_eq!(read_declaration(fixture.root.path(), "b").expect("read"), None);
 }
 
 #[test]
-fn a_restored_stream_is_bound_to_the_id_that_it_has_now() {
+fn rebind_updates_only_bound_streams() {
     let empty = tempfile::tempdir().expect("a directory");
-    rebind(empty.path(), "a", "new").expect("nothing to do");
+    rebind_stream(empty.path(), "a", "new").expect("nothing to do");
     assert!(!empty.path().join(super::super::REGISTRY_FILE).exists());
-    let rig = Rig::new();
+    let fixture = RegistryFixture::new();
     for name in ["a", "b"] {
-        rig.create(name, "").expect("created");
+        fixture.create(name, "").expect("created");
     }
-    let connection = rusqlite::Connection::open(rig.root.path().join(super::super::REGISTRY_FILE)).expect("opened");
+    let connection = rusqlite::Connection::open(fixture.root.path().join(super::super::REGISTRY_FILE)).expect("opened");
     let bound = |name: &str| {
         let sql = "SELECT stream_id FROM streams WHERE name = ?1";
         connection.query_row(sql, [name], |row| row.get::<_, Option<String>>(0)).expect("read")
     };
     connection.execute("UPDATE streams SET stream_id = 'old' WHERE name = 'a'", []).expect("served once");
     for name in ["a", "b"] {
-        rebind(rig.root.path(), name, "new").expect("bound");
+        rebind_stream(fixture.root.path(), name, "new").expect("bound");
     }
     assert_eq!((bound("a").as_deref(), bound("b")), (Some("new"), None));
 }
 
 #[test]
-fn a_damaged_row_is_named() {
+fn corrupt_row_is_named_in_the_error() {
     for (damage, named) in [
         ("UPDATE streams SET definition = '{'", "\"a\""),
         ("UPDATE streams SET desired = 'x'", "\"a\""),
         ("UPDATE operations SET target = ''", "the operation"),
         ("DELETE FROM operations", "not there"),
     ] {
-        let rig = Rig::new();
-        rig.create("a", "").expect("created");
-        let path = rig.root.path().join(super::super::REGISTRY_FILE);
+        let fixture = RegistryFixture::new();
+        fixture.create("a", "").expect("created");
+        let path = fixture.root.path().join(super::super::REGISTRY_FILE);
         rusqlite::Connection::open(path).and_then(|other| other.execute_batch(damage)).expect("damaged");
-        let error = Registry::open(rig.root.path(), settings()).err().expect("refused").to_string();
+        let error = StreamRegistry::open(fixture.root.path(), settings()).err().expect("refused").to_string();
         assert!(error.contains(named) && error.contains("damaged"), "{error}");
     }
 }
 
 #[test]
-fn old_receipts_are_forgotten_and_pending_operations_are_not() {
-    let rig = Rig::new();
-    rig.create("a", "").expect("created");
-    rig.create("b", "").expect("created");
+fn old_receipts_are_dropped_but_pending_operations_kept() {
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    fixture.create("b", "").expect("created");
     let (record, mut operation) = {
-        let book = rig.registry.0.book();
+        let book = fixture.registry.0.state();
         let record = book.records["a"].clone();
         let operation = book.pending_of(&record).expect("pending").clone();
         (record, operation)
     };
     let first = operation.id.clone();
-    let (mut store, _) = Store::open(rig.root.path(), "primary").expect("a store");
+    let (mut store, _) = RegistryStore::open(fixture.root.path(), "primary").expect("a store");
     let key = |key| ReceiptKey { principal: "p", key, digest: [0; 32] };
     let mut last = record.clone();
     last.pending = None;
-    operation.status = Status::Succeeded;
-    // Everything before this one is as far back as is kept.
-    rusqlite::Connection::open(rig.root.path().join(super::super::REGISTRY_FILE))
-        .and_then(|other| other.execute("UPDATE sqlite_sequence SET seq = ?1", [KEPT_OPERATIONS + 1]))
+    operation.status = OperationStatus::Succeeded;
+    // Advance the sequence so that all earlier operations fall outside the retained window.
+    rusqlite::Connection::open(fixture.root.path().join(super::super::REGISTRY_FILE))
+        .and_then(|other| other.execute("UPDATE sqlite_sequence SET seq = ?1", [RETAINED_OPERATIONS + 1]))
         .expect("moved");
     operation.id = "new".to_owned();
     store.accept(&last, &operation, key("another"), true).expect("kept");
     assert!(store.operation(&first).expect("read").is_none(), "no longer pending, and old");
     assert_eq!(store.receipt("p", "key-1").expect("read"), None);
-    let waiting = rig.registry.0.book().records["b"].pending.clone().expect("pending");
-    assert_eq!(store.operation(&waiting).expect("read").map(|kept| kept.kind), Some(Kind::Definition));
+    let waiting = fixture.registry.0.state().records["b"].pending.clone().expect("pending");
+    assert_eq!(store.operation(&waiting).expect("read").map(|kept| kept.kind), Some(OperationKind::Definition));
 }
 
 #[test]
-fn a_change_that_was_refused_is_not_there_after_a_restart() {
-    let rig = Rig::new();
-    let root = &rig.root;
+fn failed_commit_does_not_reappear_after_a_restart() {
+    let fixture = RegistryFixture::new();
+    let root = &fixture.root;
     let is_found_after_a_kill = || {
         let copy = tempfile::tempdir().expect("a directory");
         for name in ["registry.db", "registry.db-wal"] {
             std::fs::copy(root.path().join(name), copy.path().join(name)).expect("copied");
         }
-        !Store::open(copy.path(), "primary").expect("a store").1.records.is_empty()
+        !RegistryStore::open(copy.path(), "primary").expect("a store").1.records.is_empty()
     };
     let wal = root.path().join("registry.db-wal");
-    // Writes fail from the sync on: attempts tell how many come before.
-    let has_stayed = (0..100).any(|spared| {
-        let _writes = streamcast_faults::arm_after(spared, Call::Write, &wal, libc::EIO, usize::MAX);
-        let _syncs = streamcast_faults::arm(Call::Sync, &wal, libc::EIO, usize::MAX);
-        rig.create("a", "").expect_err("the disk refuses");
+    // Writes must fail only from the sync onwards. The number of writes before it is found by trial.
+    let was_recovered = (0..100).any(|allowed_writes| {
+        let _writes =
+            streamcast_faults::inject_fault_after(allowed_writes, FaultyCall::Write, &wal, libc::EIO, usize::MAX);
+        let _syncs = streamcast_faults::inject_fault(FaultyCall::Sync, &wal, libc::EIO, usize::MAX);
+        fixture.create("a", "").expect_err("the disk refuses");
         is_found_after_a_kill()
     });
-    assert!(has_stayed);
-    super::super::worker::start(rig.registry.0.clone(), Arc::new(rig.fleet.clone()), || {}).expect("a worker");
-    assert!(rig.registry.close(Duration::from_secs(60)));
+    assert!(was_recovered);
+    super::super::worker::start(fixture.registry.0.clone(), Arc::new(fixture.fake.clone()), || {}).expect("a worker");
+    assert!(fixture.registry.close(Duration::from_secs(60)));
     assert!(!is_found_after_a_kill());
 }
 
 #[test]
-fn nothing_is_built_on_a_log_that_cannot_be_synced() {
-    let rig = Rig::new();
-    rig.create("a", "").expect("created");
-    let root = rig.root.path();
-    let syncs = streamcast_faults::arm(Call::Sync, &root.join("registry.db-wal"), libc::EIO, usize::MAX);
-    assert!(matches!(Store::open(root, "primary"), Err(RegistryError::Unsynced(_))));
-    assert!(matches!(rebind(root, "a", "another"), Err(RegistryError::Unsynced(_))));
+fn open_fails_if_the_wal_cannot_be_synced() {
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    let root = fixture.root.path();
+    let syncs = streamcast_faults::inject_fault(FaultyCall::Sync, &root.join("registry.db-wal"), libc::EIO, usize::MAX);
+    assert!(matches!(RegistryStore::open(root, "primary"), Err(RegistryError::Unsynced(_))));
+    assert!(matches!(rebind_stream(root, "a", "another"), Err(RegistryError::Unsynced(_))));
     drop(syncs);
-    assert_eq!(Store::open(root, "primary").expect("a store").1.records.len(), 1);
+    assert_eq!(RegistryStore::open(root, "primary").expect("a store").1.records.len(), 1);
 }

@@ -1,214 +1,221 @@
-//! What is done for streams and logs that are over.
+//! Tests for the maintenance of retired streams and finished logs.
 
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_table::table::{Expire, Table};
+use streamcast_table::table::{ExpiryOptions, IcebergTable};
 use tokio::sync::watch;
 
-use super::purge::{data_files, eager, erase, next_log};
+use super::purge::{data_files, erase, next_log, no_snapshot_retention};
 use super::*;
-use crate::documents::Documents;
-use crate::life::{Passed, Root, Wanted, cutting_pass, deletion_pass};
+use crate::documents::MetadataStore;
+use crate::life::{OfflineDataRoot, RestoreOptions, RetentionOutcome, delete_expired_files, expire_rows};
 
-/// When rows 101 to 150 came, as [`append`] stamps them.
+/// Timestamp that [`append`] gives to rows 101 to 150.
 const THIRD_FRAME_US: i64 = 1_700_000_000_000_002;
 
-/// Nothing moves by itself, as for a retired stream.
-fn still() -> MoverSettings {
+/// Settings with `maintain` off, as for a retired stream.
+fn retired_settings() -> MaintenanceSettings {
     let clean_every = Duration::from_millis(5);
-    MoverSettings { maintain: false, clean_every, snapshot_retention: Duration::ZERO, ..settings() }
+    MaintenanceSettings { maintain: false, clean_every, snapshot_retention: Duration::ZERO, ..settings() }
 }
 
-/// Runs the task that every stream has until something has come about.
-fn work_until(here: &Rig, mut done: impl FnMut() -> bool) {
+/// Runs the stream's purge task until `done` returns true.
+fn run_purge_task_until(env: &LakeFixture, mut done: impl FnMut() -> bool) {
     let (stop, stopped) = watch::channel(false);
-    let start = async { [tasks::start_purging(&here.lake.shared(), &here.lake.moved("t"), &stopped)] };
-    let [task] = here.lake.block_on(start);
+    let start = async { [tasks::start_purging(&env.lake.context(), &env.lake.stream_state("t"), &stopped)] };
+    let [task] = env.lake.block_on(start);
     let until = std::time::Instant::now() + Duration::from_secs(60);
     while !done() {
         assert!(std::time::Instant::now() < until, "it does not come about");
         std::thread::sleep(Duration::from_millis(5));
     }
     stop.send_replace(true);
-    here.lake.block_on(task).expect("no panic");
+    env.lake.block_on(task).expect("no panic");
 }
 
 #[test]
-fn rows_that_were_cut_off_before_a_stream_was_retired_are_deleted() {
+fn rows_expired_before_retirement_are_deleted() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    let mut here = rig(dir.path(), &[], None, true);
-    here.flush();
-    drop(here);
-    let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut env = fixture(dir.path(), &[], None, true);
+    env.flush();
+    drop(env);
+    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
     root.retain("t", Some(1)).expect("set");
     drop(root);
-    let here = rig(dir.path(), &[], None, true);
-    let shared = here.lake.shared();
-    let passed = here.lake.block_on(cutting_pass(shared.grounds(), "t", THIRD_FRAME_US)).expect("cut off");
-    assert_eq!(passed, Passed::CutOff { floor: 101, dropped: vec![] });
-    let early = here.lake.block_on(deletion_pass(shared.grounds(), "t", THIRD_FRAME_US + 1)).expect("too early");
-    assert_eq!(early, Passed::Nothing);
-    let later = here.lake.block_on(cutting_pass(shared.grounds(), "t", i64::MAX)).expect("not its work");
-    assert_eq!(later, Passed::Nothing);
-    drop((here, shared));
-    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
-    let here = rig_with(dir.path(), &[], None, true, still());
-    assert_eq!(here.table_rows(), 300);
-    let document = || Documents::read_home(here.lake.root(), "t").expect("read").expect("there").document;
-    work_until(&here, || document().pending.is_none());
-    assert_eq!(here.table_rows(), 200);
+    let env = fixture(dir.path(), &[], None, true);
+    let context = env.lake.context();
+    let outcome = env.lake.block_on(expire_rows(context.storage(), "t", THIRD_FRAME_US)).expect("cut off");
+    assert_eq!(outcome, RetentionOutcome::Expired { floor: 101, dropped: vec![] });
+    let early = env.lake.block_on(delete_expired_files(context.storage(), "t", THIRD_FRAME_US + 1)).expect("too early");
+    assert_eq!(early, RetentionOutcome::Unchanged);
+    let later = env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("not its work");
+    assert_eq!(later, RetentionOutcome::Unchanged);
+    drop((env, context));
+    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+    assert_eq!(env.table_rows(), 300);
+    let metadata = || MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("there").metadata;
+    run_purge_task_until(&env, || metadata().pending.is_none());
+    assert_eq!(env.table_rows(), 200);
 }
 
 #[test]
-fn a_log_that_was_finished_while_the_clock_ran_ahead_is_done_with_all_the_same() {
+fn future_dated_finished_log_is_collected() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    rig(dir.path(), &[], None, true).flush();
-    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
-    let here = rig_with(dir.path(), &[], None, true, still());
-    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-    let open = || here.lake.block_on(Table::open(here.lake.store(), &stream.location)).expect("read").expect("a table");
+    fixture(dir.path(), &[], None, true).flush();
+    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+    let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+    let open =
+        || env.lake.block_on(IcebergTable::open(env.lake.store(), &stream.location)).expect("read").expect("a table");
     let year = Duration::from_secs(365 * 86_400);
-    let ahead = Expire { now_ms: Some(evict::due_us(year) / 1000), ..Expire::default() };
-    here.lake.block_on(open().expire(&ahead)).expect("a version of that time");
+    let ahead = ExpiryOptions { now_ms: Some(evict::deadline_us(year) / 1000), ..ExpiryOptions::default() };
+    env.lake.block_on(open().options(&ahead)).expect("a version of that time");
     let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("there");
     version.set_modified(std::time::SystemTime::now() + year).expect("dated");
-    assert!(here.lake.block_on(open().is_dated_ahead()).expect("looked"));
+    assert!(env.lake.block_on(open().has_future_timestamp()).expect("looked"));
     for _ in 0..2 {
-        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("cleared");
+        env.lake.block_on(remains::collect_all(&context, &stream, Duration::ZERO)).expect("cleared");
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(open().is_cleared());
 }
 
 #[test]
-fn a_finished_log_keeps_only_the_files_of_its_last_state_and_is_done_with_then() {
+fn finished_log_keeps_only_its_last_snapshot() {
     for revived in [false, true] {
         let dir = tempfile::tempdir().expect("a directory");
         for start in (1..801).step_by(100) {
             append(dir.path(), &[], start..start + 100);
-            rig(dir.path(), &[], None, true).flush();
+            fixture(dir.path(), &[], None, true).flush();
         }
-        rig(dir.path(), &[], None, true).lake.compact("t").expect("merged");
-        let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
+        fixture(dir.path(), &[], None, true).lake.compact("t").expect("merged");
+        let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
         match revived {
             true => next_log(&mut root),
             false => drop(root.retire("t").expect("retired")),
         }
         drop(root);
-        let here = rig_with(dir.path(), &[], None, true, still());
-        let place = here.lake.root().join("t/t/published/t");
-        let location = format!("file://{}", place.display());
-        // A part of a file that was gathered right before.
-        let part = place.join("data/sealed/part.parquet");
+        let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+        let table_dir = env.lake.root().join("t/t/published/t");
+        let location = format!("file://{}", table_dir.display());
+        // Simulate an input of a recent pre-publish compaction.
+        let part = table_dir.join("data/sealed/part.parquet");
         std::fs::write(&part, "PAR1").expect("written");
-        let part = Trash { uri: format!("file://{}", part.display()), log: here.lake.moved("t").log };
-        here.lake.catalog().discard(&part, 0).expect("noted");
-        let open = || here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
-        let live = here.lake.block_on(open().files()).expect("read").len();
-        assert!(data_files(&place).len() > live && open().snapshot_count() > 1);
-        work_until(&here, || data_files(&place).len() == live);
+        let part = TrashEntry { uri: format!("file://{}", part.display()), log: env.lake.stream_state("t").log };
+        env.lake.catalog().add_to_trash(&part, 0).expect("noted");
+        let open =
+            || env.lake.block_on(IcebergTable::open(env.lake.store(), &location)).expect("read").expect("a table");
+        let live = env.lake.block_on(open().files()).expect("read").len();
+        assert!(data_files(&table_dir).len() > live && open().snapshot_count() > 1);
+        run_purge_task_until(&env, || data_files(&table_dir).len() == live);
         assert_eq!(open().snapshot_count(), 1);
-        // As after an hour.
+        // A minimum age of zero simulates the passing of an hour.
         let clear = || {
             std::thread::sleep(Duration::from_millis(3));
-            let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-            here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("cleared");
+            let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+            env.lake.block_on(remains::collect_all(&context, &stream, Duration::ZERO)).expect("cleared");
             open()
         };
         let table = clear();
         assert!(table.is_cleared());
         assert_eq!(clear().version_number(), table.version_number());
-        assert!(std::fs::read_dir(place.join("metadata")).expect("listed").count() < 12);
-        drop(here);
-        // What is erased leaves files behind once more.
+        assert!(std::fs::read_dir(table_dir.join("metadata")).expect("listed").count() < 12);
+        drop(env);
+        // A purge creates new garbage in the collected log.
         erase(dir.path(), &[], vec![7]);
-        let here = rig_with(dir.path(), &[], None, true, still());
-        let open = || here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
-        work_until(&here, || !open().is_cleared() && open().snapshot_count() == 1 && data_files(&place).len() == live);
-        assert_eq!(here.lake.block_on(open().row_count()).expect("counted"), 799);
+        let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+        let open =
+            || env.lake.block_on(IcebergTable::open(env.lake.store(), &location)).expect("read").expect("a table");
+        run_purge_task_until(&env, || {
+            !open().is_cleared() && open().snapshot_count() == 1 && data_files(&table_dir).len() == live
+        });
+        assert_eq!(env.lake.block_on(open().row_count()).expect("counted"), 799);
     }
 }
 
 #[test]
-fn the_offset_of_an_erasure_from_a_retired_stream_goes_to_no_row_when_that_is_taken_up_again() {
+fn erasure_offset_in_retired_stream_is_not_reused_after_revival() {
     for is_restored in [false, true] {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let open = |root: &Path| Root::open(root, &LakeSettings::default()).expect("opens");
+        let open = |root: &Path| OfflineDataRoot::open(root, &LakeSettings::default()).expect("opens");
         append(dir.path(), &[], 1..11);
         assert_eq!(open(dir.path()).retire("t").expect("retired").end_offset, 11);
         erase(dir.path(), &[], vec![7]);
-        rig_with(dir.path(), &[], None, true, still()).lake.purge("t").expect("its holes are published");
+        fixture_with(dir.path(), &[], None, true, retired_settings()).lake.purge("t").expect("its holes are published");
         let root = if is_restored {
             let published = format!("file://{}", dir.path().display());
-            let wanted = Wanted { revive: true, ..Wanted::plain("t", &published) };
-            assert_eq!(open(other.path()).restore(&wanted).expect("restored").next_offset, 12);
+            let options = RestoreOptions { revive: true, ..RestoreOptions::with_defaults("t", &published) };
+            assert_eq!(open(other.path()).restore(&options).expect("restored").next_offset, 12);
             other.path()
         } else {
             open(dir.path()).revive("t").expect("revived");
             dir.path()
         };
         append(root, &[], 12..15);
-        let mut here = rig(root, &[], None, true);
-        here.flush();
-        assert_eq!(here.replay(11, 4_096), offsets(12..15), "{is_restored}");
+        let mut env = fixture(root, &[], None, true);
+        env.flush();
+        assert_eq!(env.replay(11, 4_096), offsets(12..15), "{is_restored}");
     }
 }
 
 #[test]
-fn a_merge_that_outlasts_its_task_leaves_no_file() {
+fn cancelled_merge_leaves_no_file() {
     let dir = tempfile::tempdir().expect("a directory");
     for start in [1, 101] {
         append(dir.path(), &[], start..start + 100);
-        rig(dir.path(), &[], None, true).flush();
+        fixture(dir.path(), &[], None, true).flush();
     }
-    let here = rig(dir.path(), &[], None, true);
-    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-    let view = stream.view(&shared.catalog).expect("read");
-    let merged = || std::fs::read_dir(stream.directory(Tier::Compacted)).map_or(0, Iterator::count);
+    let env = fixture(dir.path(), &[], None, true);
+    let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+    let view = stream.view(&context.catalog).expect("read");
+    let merged = || std::fs::read_dir(stream.directory(FileOrigin::Compacted)).map_or(0, Iterator::count);
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
     runtime.block_on(async {
         let (go_on, held) = bounded::<()>(0);
         tokio::task::spawn_blocking(move || held.recv());
-        assert!(compact::write(&shared, &stream, &view, &view.files).now_or_never().is_none());
+        assert!(compact::write_merged(&context, &stream, &view, &view.files).now_or_never().is_none());
         drop(go_on);
         tokio::task::spawn_blocking(|| ()).await.expect("the thread is through with the merge");
         assert_eq!(merged(), 0);
-        compact::write(&shared, &stream, &view, &view.files).await.expect("merged");
+        compact::write_merged(&context, &stream, &view, &view.files).await.expect("merged");
         assert_eq!(merged(), 1);
     });
 }
 
 #[test]
-fn a_purge_that_was_cut_off_long_ago_leaves_no_file_of_a_finished_log() {
+fn interrupted_purge_leaves_no_file_in_finished_log() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
-    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
     erase(dir.path(), &[], (1..11).collect());
-    let here = rig_with(dir.path(), &[], None, true, still());
-    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-    let place = here.lake.root().join("t/t/published/t");
-    let location = format!("file://{}", place.display());
-    let mut table = here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
-    // The catalog does not hear of it.
-    here.lake.block_on(table.purge(1..11, &[], &publish::commit(&shared, &stream))).expect("the table has none");
+    let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+    let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+    let table_dir = env.lake.root().join("t/t/published/t");
+    let location = format!("file://{}", table_dir.display());
+    let mut table = env.lake.block_on(IcebergTable::open(env.lake.store(), &location)).expect("read").expect("a table");
+    // Commit the purge to the table without updating the catalog.
+    env.lake
+        .block_on(table.purge(1..11, &[], &publish::commit_options(&context, &stream)))
+        .expect("the table has none");
     std::thread::sleep(Duration::from_millis(3));
-    here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("cleared");
-    super::purge::purge(&here.lake);
-    assert!(data_files(&place).is_empty());
+    env.lake.block_on(remains::collect_all(&context, &stream, Duration::ZERO)).expect("cleared");
+    super::purge::purge_fully(&env.lake);
+    assert!(data_files(&table_dir).is_empty());
 }
 
 #[test]
-fn a_finished_log_that_a_tag_holds_back_is_swept_once_a_start() {
+fn tagged_finished_log_is_swept_once_per_process() {
     let dir = tempfile::tempdir().expect("a directory");
     for start in [1, 11] {
         append(dir.path(), &[], start..start + 10);
-        rig(dir.path(), &[], None, true).flush();
+        fixture(dir.path(), &[], None, true).flush();
     }
-    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
-    let start = || rig_with(dir.path(), &[], None, true, still());
+    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let start = || fixture_with(dir.path(), &[], None, true, retired_settings());
     let version = start().lake.table("t").expect("read").expect("a table").metadata_uri().replace("file://", "");
     let text = std::fs::read_to_string(&version).expect("read");
     let mut tagged: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -216,40 +223,40 @@ fn a_finished_log_that_a_tag_holds_back_is_swept_once_a_start() {
     tagged["refs"]["audit"] = tag;
     std::fs::write(&version, tagged.to_string()).expect("written");
     let orphan = Path::new(&version).with_file_name("left.avro");
-    let sweeps = |here: &Rig| {
+    let sweeps = |env: &LakeFixture| {
         std::fs::File::create(&orphan).expect("made").set_modified(std::time::UNIX_EPOCH).expect("dated");
-        // The table has to be unchanged for longer than no time.
+        // The table's age must exceed the minimum age of zero.
         std::thread::sleep(Duration::from_millis(20));
-        let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("looked");
+        let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+        env.lake.block_on(remains::collect_all(&context, &stream, Duration::ZERO)).expect("looked");
         !orphan.exists()
     };
     for _ in 0..2 {
-        let here = start();
-        assert_eq!([sweeps(&here), sweeps(&here)], [true, false]);
+        let env = start();
+        assert_eq!([sweeps(&env), sweeps(&env)], [true, false]);
     }
 }
 
 #[test]
-fn a_finished_log_keeps_the_parts_of_a_missing_file_only_until_that_is_back() {
+fn compaction_inputs_are_kept_while_their_output_is_missing() {
     let dir = tempfile::tempdir().expect("a directory");
     for start in (1..801).step_by(100) {
         append(dir.path(), &[], start..start + 100);
-        rig(dir.path(), &[], None, true).flush();
+        fixture(dir.path(), &[], None, true).flush();
     }
-    rig(dir.path(), &[], None, true).lake.compact("t").expect("merged");
-    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    fixture(dir.path(), &[], None, true).lake.compact("t").expect("merged");
+    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
     let (data, away) = (dir.path().join("t/t/published/t/data"), dir.path().join("away"));
     let parts = data_files(&data.join("sealed"));
     for part in &parts {
         std::fs::File::open(part).expect("there").set_modified(std::time::UNIX_EPOCH).expect("dated");
     }
     let all_outlast_a_start = || {
-        let here = rig_with(dir.path(), &[], None, true, still());
-        // The table has to be unchanged for longer than no time.
+        let env = fixture_with(dir.path(), &[], None, true, retired_settings());
+        // The table's age must exceed the minimum age of zero.
         std::thread::sleep(Duration::from_millis(20));
-        let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("looked");
+        let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+        env.lake.block_on(remains::collect_all(&context, &stream, Duration::ZERO)).expect("looked");
         parts.iter().all(|part| part.exists())
     };
     std::fs::rename(data.join("compacted"), &away).expect("taken away");
@@ -258,60 +265,60 @@ fn a_finished_log_keeps_the_parts_of_a_missing_file_only_until_that_is_back() {
     assert!(!all_outlast_a_start());
 }
 
-/// The data root at `path`, which has restored the stream from the directory of its tables.
-fn restore_at(path: &Path, published: &str) -> Root {
-    let mut root = Root::open(path, &LakeSettings::default()).expect("opens");
-    root.restore(&Wanted::plain("t", published)).expect("restored");
+/// Restores the stream from `published` into a data root at `path`.
+fn restore_at(path: &Path, published: &str) -> OfflineDataRoot {
+    let mut root = OfflineDataRoot::open(path, &LakeSettings::default()).expect("opens");
+    root.restore(&RestoreOptions::with_defaults("t", published)).expect("restored");
     root
 }
 
 #[test]
-fn a_restore_that_is_repeated_after_its_log_has_ended_goes_by_the_files_that_are_there_now() {
+fn repeated_restore_uses_current_files_of_finished_log() {
     let dir = tempfile::tempdir().expect("a directory");
     let [first, again, between] = ["first", "again", "between"].map(|name| dir.path().join(name));
     let published = format!("file://{}/pub", dir.path().display());
     for start in [1, 101, 201, 301] {
         append(&first, &[], start..start + 100);
-        rig(&first, &[], Some(&published), true).flush();
+        fixture(&first, &[], Some(&published), true).flush();
     }
     drop(restore_at(&again, &published));
-    // As if it was cut off before its last step.
+    // Delete the journal to simulate a restore interrupted before its last step.
     for entry in again.read_dir().expect("listed").flatten() {
         if entry.file_name().to_string_lossy().starts_with(streamcast_journal::JOURNAL_FILE) {
             std::fs::remove_file(entry.path()).expect("deleted");
         }
     }
     drop(restore_at(&between, &published));
-    rig(&between, &[], None, true).lake.compact("t").expect("merged");
-    next_log(&mut Root::open(&between, &LakeSettings::default()).expect("opens"));
+    fixture(&between, &[], None, true).lake.compact("t").expect("merged");
+    next_log(&mut OfflineDataRoot::open(&between, &LakeSettings::default()).expect("opens"));
     drop(restore_at(&again, &published));
     erase(&again, &[], vec![7]);
-    let here = rig_with(&again, &[], None, true, eager());
-    super::purge::purge(&here.lake);
-    let log = here.lake.catalog().find("t", "t").expect("known");
+    let env = fixture_with(&again, &[], None, true, no_snapshot_retention());
+    super::purge::purge_fully(&env.lake);
+    let log = env.lake.catalog().find("t", "t").expect("known");
     assert_eq!((log.files.len(), log.rows()), (1, 399));
 }
 
 #[test]
-fn retention_goes_on_after_a_restore_where_the_former_owner_has_left_the_last_version_of_a_table() {
+fn restore_completes_interrupted_table_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
     let (first, table) = (dir.path().join("first"), dir.path().join("pub/t/t"));
     let published = format!("file://{}/pub", dir.path().display());
     append(&first, &[], 1..101);
-    rig(&first, &[], Some(&published), true).flush();
+    fixture(&first, &[], Some(&published), true).flush();
     let mut root = restore_at(&dir.path().join("former"), &published);
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
-    assert!(matches!(root.retention_pass("t").expect("cut off"), Passed::CutOff { .. }));
-    let opened = root.lake().block_on(Table::open(root.lake().store(), &format!("{published}/t/t")));
+    assert!(matches!(root.retention_pass("t").expect("cut off"), RetentionOutcome::Expired { .. }));
+    let opened = root.lake().block_on(IcebergTable::open(root.lake().store(), &format!("{published}/t/t")));
     let last = std::path::PathBuf::from(&opened.expect("read").expect("a table").metadata_uri()["file://".len()..]);
     drop(root);
-    // As a deletion leaves it that was cut off after the hint.
+    // Simulate a table deletion that was interrupted after removing the version hint.
     std::fs::remove_dir_all(table.join("data")).expect("deleted");
     for entry in table.join("metadata").read_dir().expect("listed").flatten().filter(|entry| entry.path() != last) {
         std::fs::remove_file(entry.path()).expect("deleted");
     }
     let root = restore_at(&dir.path().join("next"), &published);
-    let passed = root.lake().block_on(deletion_pass(root.lake().grounds(), "t", i64::MAX)).expect("deleted");
-    assert!(matches!(passed, Passed::Deleted { .. }) && !last.exists(), "{passed:?}");
+    let outcome = root.lake().block_on(delete_expired_files(root.lake().storage(), "t", i64::MAX)).expect("deleted");
+    assert!(matches!(outcome, RetentionOutcome::Deleted { .. }) && !last.exists(), "{outcome:?}");
 }

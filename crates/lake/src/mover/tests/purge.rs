@@ -1,68 +1,69 @@
-//! Erasures through sealing, merging, publishing, purging and restoring, judged by a model.
+//! Erasure tests across sealing, compaction, publishing, purging and restore, partly against a model.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use streamcast_journal::{Erased, Errand};
+use streamcast_journal::{AdminCommand, ErasureOutcome};
 use streamcast_sys::telemetry::now_us;
-use streamcast_table::columns::{FileRows, Layout, Source};
+use streamcast_table::columns::{ParquetRowReader, ParquetSource, TableLayout};
 use streamcast_table::table::TableError;
 
 use super::*;
-use crate::life::{Passed, Root, Wanted, retention_pass};
+use crate::life::{OfflineDataRoot, RestoreOptions, RetentionOutcome, run_retention};
 
-/// How often a purge that waits for files to be deleted is tried.
-const TRIES: usize = 200;
+/// Maximum number of purge passes while waiting for files to be deleted.
+const MAX_PURGE_PASSES: usize = 200;
 
 #[derive(Debug, Clone)]
-enum Op {
+enum ModelOperation {
     Append(i64),
     Flush,
     Merge,
     Evict,
-    /// Erases the rows whose places among those that are left are these parts of a thousand.
+    /// Erases the rows at these positions, in thousandths of the remaining rows.
     Erase(Vec<usize>),
     EraseAll,
     Purge,
 }
 
-fn ops() -> impl Strategy<Value = Vec<Op>> {
+fn ops() -> impl Strategy<Value = Vec<ModelOperation>> {
     let op = prop_oneof![
-        3 => (1_i64..260).prop_map(Op::Append),
-        3 => Just(Op::Flush),
-        2 => Just(Op::Merge),
-        1 => Just(Op::Evict),
-        3 => prop::collection::vec(0_usize..1000, 1..40).prop_map(Op::Erase),
-        1 => Just(Op::EraseAll),
-        2 => Just(Op::Purge),
+        3 => (1_i64..260).prop_map(ModelOperation::Append),
+        3 => Just(ModelOperation::Flush),
+        2 => Just(ModelOperation::Merge),
+        1 => Just(ModelOperation::Evict),
+        3 => prop::collection::vec(0_usize..1000, 1..40).prop_map(ModelOperation::Erase),
+        1 => Just(ModelOperation::EraseAll),
+        2 => Just(ModelOperation::Purge),
     ];
     prop::collection::vec(op, 4..14)
 }
 
-/// Erases rows as the writer does.
+/// Erases rows through the journal writer.
 pub(super) fn erase(root: &Path, sort_by: &[&str], offsets: Vec<i64>) {
     let (journal, record) = journal(root, sort_by);
     let (sender, _done) = unbounded();
-    let writer = journal.start(Box::new(Quiet(sender)), Arc::new(Telemetry::new(1)), None).expect("starts");
+    let writer =
+        journal.start(Box::new(CountingSink(sender)), Arc::new(BrokerTelemetry::new(1)), None).expect("starts");
     let (answer, answered) = bounded(1);
-    let errand = Errand::new(move |office| {
-        answer.send(office.erase(record.id, &offsets, None, 1)).unwrap_or_default();
+    let command = AdminCommand::new(move |writer_context| {
+        answer.send(writer_context.erase(record.id, &offsets, None, 1)).unwrap_or_default();
     });
-    writer.sender().send(Job::Errand(errand)).expect("runs");
+    writer.sender().send(WriterJob::Admin(command)).expect("runs");
     let erased = answered.recv_timeout(Duration::from_secs(60)).expect("answered").expect("recorded");
-    assert!(matches!(erased, Erased::Marked(_)), "{erased:?}");
+    assert!(matches!(erased, ErasureOutcome::Recorded(_)), "{erased:?}");
     writer.stop(Duration::from_secs(60)).expect("stops");
 }
 
-pub(super) fn eager() -> MoverSettings {
-    MoverSettings { snapshot_retention: Duration::ZERO, ..settings() }
+pub(super) fn no_snapshot_retention() -> MaintenanceSettings {
+    MaintenanceSettings { snapshot_retention: Duration::ZERO, ..settings() }
 }
 
-/// Purges until nothing is left to do; files that are superseded are let go of at once, or a millisecond later.
-pub(super) fn purge(lake: &Lake) {
-    for _ in 0..TRIES {
+/// Repeats the purge until it completes. Requires a snapshot retention of zero.
+pub(super) fn purge_fully(lake: &LakeService) {
+    for _ in 0..MAX_PURGE_PASSES {
         if !lake.purge("t").expect("purged") {
             return;
         }
@@ -71,7 +72,7 @@ pub(super) fn purge(lake: &Lake) {
     panic!("erased rows are still in files");
 }
 
-/// The data files below a directory.
+/// Lists the Parquet data files under `directory`, recursively.
 pub(super) fn data_files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).expect("listed") {
@@ -86,8 +87,9 @@ pub(super) fn data_files(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn rows_of(path: &Path) -> Vec<i64> {
-    let layout = Layout::new(&schema()).expect("a layout");
-    let mut rows = FileRows::open(Source::file(path).expect("opens"), &layout, i64::MIN, i64::MAX).expect("opens");
+    let layout = TableLayout::new(&schema()).expect("a layout");
+    let mut rows = ParquetRowReader::open(ParquetSource::from_path(path).expect("opens"), &layout, i64::MIN, i64::MAX)
+        .expect("opens");
     let mut offsets = Vec::new();
     while let Some(row) = rows.peek().expect("reads") {
         offsets.push(row.offset);
@@ -96,214 +98,217 @@ fn rows_of(path: &Path) -> Vec<i64> {
     offsets
 }
 
-fn restored(from: &Path) -> tempfile::TempDir {
+fn restore_from(from: &Path) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
     let published = format!("file://{}", from.display());
-    let wanted = Wanted::plain("t", &published);
-    root.restore(&wanted).expect("restored");
+    let options = RestoreOptions::with_defaults("t", &published);
+    root.restore(&options).expect("restored");
     dir
 }
 
-fn check(sort_by: &[&str], ops: &[Op], elsewhere: bool) {
+fn check_against_model(sort_by: &[&str], ops: &[ModelOperation], elsewhere: bool) {
     let dir = tempfile::tempdir().expect("a directory");
     let tables = tempfile::tempdir().expect("a directory");
     let prefix = elsewhere.then(|| format!("file://{}/pub", tables.path().display()));
-    let open = || rig_with(dir.path(), sort_by, prefix.as_deref(), true, eager());
-    let (mut left, mut next) = (BTreeSet::new(), 1);
+    let open = || fixture_with(dir.path(), sort_by, prefix.as_deref(), true, no_snapshot_retention());
+    let (mut remaining, mut next) = (BTreeSet::new(), 1);
     for op in ops {
         match op {
-            Op::Append(count) => {
+            ModelOperation::Append(count) => {
                 append(dir.path(), sort_by, next..next + count);
-                left.extend(next..next + count);
+                remaining.extend(next..next + count);
                 next += count;
             }
-            Op::Erase(_) | Op::EraseAll => {
+            ModelOperation::Erase(_) | ModelOperation::EraseAll => {
                 let victims: Vec<i64> = match op {
-                    Op::Erase(places) => {
-                        let all: Vec<i64> = left.iter().copied().collect();
-                        let chosen = places.iter().filter_map(|place| all.get(place * all.len() / 1000).copied());
+                    ModelOperation::Erase(positions) => {
+                        let all: Vec<i64> = remaining.iter().copied().collect();
+                        let chosen =
+                            positions.iter().filter_map(|position| all.get(position * all.len() / 1000).copied());
                         chosen.collect::<BTreeSet<_>>().into_iter().collect()
                     }
-                    _ => left.iter().copied().collect(),
+                    _ => remaining.iter().copied().collect(),
                 };
-                left.retain(|offset| !victims.contains(offset));
+                remaining.retain(|offset| !victims.contains(offset));
                 erase(dir.path(), sort_by, victims);
                 next += 1;
             }
-            Op::Flush => {
+            ModelOperation::Flush => {
                 open().flush();
             }
-            Op::Merge => open().lake.compact("t").expect("merged"),
-            Op::Evict => {
+            ModelOperation::Merge => open().lake.compact("t").expect("merged"),
+            ModelOperation::Evict => {
                 open().lake.evict("t").expect("evicted");
             }
-            Op::Purge => purge(&open().lake),
+            ModelOperation::Purge => purge_fully(&open().lake),
         }
     }
-    let mut here = open();
-    here.flush();
-    purge(&here.lake);
-    let want: Vec<(i64, i64)> = left.iter().map(|offset| (*offset, *offset)).collect();
-    assert_eq!(here.replay(1, 4_096), want);
+    let mut env = open();
+    env.flush();
+    purge_fully(&env.lake);
+    let want: Vec<(i64, i64)> = remaining.iter().map(|offset| (*offset, *offset)).collect();
+    assert_eq!(env.replay(1, 4_096), want);
     let published: Vec<i64> = {
-        let rows = here.lake.table("t").expect("opens").map(|mut table| here.lake.block_on(table.files()));
+        let rows = env.lake.table("t").expect("opens").map(|mut table| env.lake.block_on(table.files()));
         let files = rows.transpose().expect("read").unwrap_or_default();
         files.iter().flat_map(|file| rows_of(Path::new(&file.uri["file://".len()..]))).collect()
     };
-    assert_eq!(published, left.iter().copied().collect::<Vec<_>>());
+    assert_eq!(published, remaining.iter().copied().collect::<Vec<_>>());
     for path in data_files(dir.path()).into_iter().chain(data_files(tables.path())) {
         let rows = rows_of(&path);
-        assert!(rows.iter().all(|offset| left.contains(offset)), "{} has erased rows: {rows:?}", path.display());
+        assert!(rows.iter().all(|offset| remaining.contains(offset)), "{} has erased rows: {rows:?}", path.display());
     }
-    assert_eq!(here.lake.purged_through(here.record.id).is_some(), ops.iter().any(erases));
-    let home = here.lake.root().to_owned();
-    drop(here);
+    assert_eq!(env.lake.purged_through(env.record.id).is_some(), ops.iter().any(erases));
+    let data_root = env.lake.root().to_owned();
+    drop(env);
     if next > 1 {
-        let dir = restored(&home);
-        let there = rig(dir.path(), sort_by, None, true);
-        assert_eq!(there.replay(1, 4_096), want);
-        drop(there);
-        // What was restored can be restored, with the offsets left out in between.
-        let again = restored(dir.path());
-        assert_eq!(rig(again.path(), sort_by, None, true).replay(1, 4_096), want);
+        let dir = restore_from(&data_root);
+        let restored_env = fixture(dir.path(), sort_by, None, true);
+        assert_eq!(restored_env.replay(1, 4_096), want);
+        drop(restored_env);
+        // A restored stream, with its offset gap, can be restored again.
+        let again = restore_from(dir.path());
+        assert_eq!(fixture(again.path(), sort_by, None, true).replay(1, 4_096), want);
     }
 }
 
-fn erases(op: &Op) -> bool {
-    matches!(op, Op::Erase(_) | Op::EraseAll)
+fn erases(op: &ModelOperation) -> bool {
+    matches!(op, ModelOperation::Erase(_) | ModelOperation::EraseAll)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_erased_leaves_every_file_and_stays_erased(ops in ops(), sorted: bool, elsewhere: bool) {
-        check(if sorted { &["id"] } else { &[] }, &ops, elsewhere);
+    fn erased_rows_leave_all_files_and_stay_erased(ops in ops(), sorted: bool, elsewhere: bool) {
+        check_against_model(if sorted { &["id"] } else { &[] }, &ops, elsewhere);
     }
 }
 
 #[test]
-fn what_is_erased_right_before_a_stop_leaves_the_table_with_it() {
+fn shutdown_purges_recent_erasures() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    rig(dir.path(), &[], None, true).flush();
+    fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], (50..150).collect());
-    let here = rig(dir.path(), &[], None, true);
-    assert_eq!(here.lake.stop(std::time::Instant::now() + Duration::from_secs(60)), []);
-    assert_eq!(here.table_rows(), 200);
+    let env = fixture(dir.path(), &[], None, true);
+    assert_eq!(env.lake.stop(std::time::Instant::now() + Duration::from_secs(60)), []);
+    assert_eq!(env.table_rows(), 200);
 }
 
 #[test]
-fn a_file_that_lacks_rows_is_neither_replayed_nor_written_anew() {
+fn file_with_missing_rows_fails_replay_and_purge() {
     let (dir, other) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     let [file, shorter] = [(&dir, 91), (&other, 61)].map(|(dir, end)| {
         append(dir.path(), &[], 1..end);
-        let mut here = rig(dir.path(), &[], None, true);
-        here.flush();
-        here.lake.view("t").expect("there").files[0].path.clone().expect("here")
+        let mut env = fixture(dir.path(), &[], None, true);
+        env.flush();
+        env.lake.view("t").expect("there").files[0].path.clone().expect("here")
     });
     erase(dir.path(), &[], vec![7]);
-    let here = rig(dir.path(), &[], None, true);
+    let env = fixture(dir.path(), &[], None, true);
     std::fs::copy(shorter, file).expect("replaced");
-    let replayed = here.lake.archive().rows(here.record.id, 1, 91, &mut |_, _, _| true);
-    for error in [replayed.expect_err("a gap"), here.lake.purge("t").expect_err("rows are missing").to_string()] {
+    let replayed = env.lake.archive().read_rows(env.record.id, 1, 91, &mut |_, _, _| true);
+    for error in [replayed.expect_err("a gap"), env.lake.purge("t").expect_err("rows are missing").to_string()] {
         assert!(error.contains("has 60 rows and was written with 90"), "{error}");
     }
-    assert_eq!(here.table_rows(), 90);
+    assert_eq!(env.table_rows(), 90);
 }
 
 #[test]
-fn a_restore_before_the_purge_gives_no_erased_row_and_purges_it() {
+fn restore_before_purge_hides_and_purges_erased_rows() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    let mut here = rig(dir.path(), &[], None, true);
-    here.flush();
-    drop(here);
+    let mut env = fixture(dir.path(), &[], None, true);
+    env.flush();
+    drop(env);
     erase(dir.path(), &[], (50..150).chain([300]).collect());
-    let here = rig(dir.path(), &[], None, true);
-    // The holes are told; the files are as they were.
-    here.lake.block_on(super::super::holes::publish_holes(&here.lake.shared(), &here.lake.moved("t"))).expect("told");
-    let home = here.lake.root().to_owned();
-    drop(here);
-    let copy = restored(&home);
-    let there = rig_with(copy.path(), &[], None, true, eager());
+    let env = fixture(dir.path(), &[], None, true);
+    // Publish `holes.json` without rewriting any file.
+    env.lake
+        .block_on(super::super::holes::publish_holes(&env.lake.context(), &env.lake.stream_state("t")))
+        .expect("told");
+    let data_root = env.lake.root().to_owned();
+    drop(env);
+    let copy = restore_from(&data_root);
+    let restored_env = fixture_with(copy.path(), &[], None, true, no_snapshot_retention());
     let want: Vec<(i64, i64)> = (1..50).chain(150..300).map(|offset| (offset, offset)).collect();
-    assert_eq!(there.replay(1, 4_096), want);
-    assert_eq!(there.table_rows(), 300);
-    purge(&there.lake);
-    assert_eq!(there.table_rows(), 199);
-    assert_eq!(there.replay(1, 4_096), want);
+    assert_eq!(restored_env.replay(1, 4_096), want);
+    assert_eq!(restored_env.table_rows(), 300);
+    purge_fully(&restored_env.lake);
+    assert_eq!(restored_env.table_rows(), 199);
+    assert_eq!(restored_env.replay(1, 4_096), want);
 }
 
 #[test]
-fn nothing_is_written_anew_for_a_table_that_another_data_root_has_restored() {
+fn fenced_data_root_does_not_purge() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
-    rig(dir.path(), &[], None, true).flush();
-    let _copy = restored(&dir.path().canonicalize().expect("there"));
+    fixture(dir.path(), &[], None, true).flush();
+    let _copy = restore_from(&dir.path().canonicalize().expect("there"));
     let before = data_files(dir.path());
     erase(dir.path(), &[], vec![3]);
-    let here = rig(dir.path(), &[], None, true);
-    let refused = here.lake.purge("t").expect_err("it is not its table");
-    assert!(matches!(refused, MoverError::Table(TableError::Owned { .. })), "{refused}");
+    let env = fixture(dir.path(), &[], None, true);
+    let refused = env.lake.purge("t").expect_err("it is not its table");
+    assert!(matches!(refused, MaintenanceError::Table(TableError::OwnerMismatch { .. })), "{refused}");
     assert_eq!(data_files(dir.path()), before);
 }
 
 #[test]
-fn nothing_is_sealed_into_a_table_while_the_disk_does_not_tell_whose_it_is() {
+fn seal_fails_while_table_owner_is_unreadable() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
-    rig(dir.path(), &[], None, true).flush();
+    fixture(dir.path(), &[], None, true).flush();
     append(dir.path(), &[], 11..21);
-    let here = rig(dir.path(), &[], None, true);
+    let env = fixture(dir.path(), &[], None, true);
     let hint = dir.path().join("t/t/published/t/metadata/version-hint.text");
     std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("replaced");
-    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
-    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect_err("it cannot be read");
+    let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
+    env.lake.block_on(seal::seal_all(&context, &state, i64::MAX, true)).expect_err("it cannot be read");
     assert_eq!(data_files(dir.path()).len(), 1);
 }
 
 #[test]
-fn rows_that_were_all_erased_count_as_unsealed_no_longer() {
+fn erased_rows_do_not_count_as_unsealed() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     erase(dir.path(), &[], (1..11).collect());
-    let here = rig(dir.path(), &[], None, true);
-    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
-    assert!(moved.sealed_frame_bytes.load(Relaxed) < 0);
-    assert_eq!(here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("looked"), 0);
-    assert_eq!(moved.sealed_frame_bytes.load(Relaxed), 0);
+    let env = fixture(dir.path(), &[], None, true);
+    let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
+    assert!(state.sealed_frame_bytes.load(Relaxed) < 0);
+    assert_eq!(env.lake.block_on(seal::seal_all(&context, &state, i64::MAX, true)).expect("looked"), 0);
+    assert_eq!(state.sealed_frame_bytes.load(Relaxed), 0);
 }
 
 #[test]
-fn readers_keep_what_they_have_opened_for_their_time() {
+fn purge_waits_for_snapshot_retention() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    let mut here = rig(dir.path(), &[], None, true);
-    here.flush();
-    drop(here);
-    // Both are handled by one pass: neither is purged while the file is there that both took a row from.
+    let mut env = fixture(dir.path(), &[], None, true);
+    env.flush();
+    drop(env);
+    // One pass handles both erasures. Neither is purged while the old file with both rows exists.
     erase(dir.path(), &[], vec![7]);
     erase(dir.path(), &[], vec![8]);
-    let here = rig(dir.path(), &[], None, true);
-    assert!(here.lake.purge("t").expect("purged"), "files wait to be deleted");
-    assert!(here.lake.purge("t").expect("purged again"));
-    assert_eq!(here.table_rows(), 298);
+    let env = fixture(dir.path(), &[], None, true);
+    assert!(env.lake.purge("t").expect("purged"), "files wait to be deleted");
+    assert!(env.lake.purge("t").expect("purged again"));
+    assert_eq!(env.table_rows(), 298);
     let files = data_files(dir.path());
     assert!(files.iter().any(|path| rows_of(path).contains(&7)), "a reader may be using it");
-    let through = here.lake.purged_through(here.record.id).expect("looked");
+    let through = env.lake.purged_through(env.record.id).expect("looked");
     assert!(through < 301, "{through}");
-    drop(here);
-    let here = rig_with(dir.path(), &[], None, true, eager());
+    drop(env);
+    let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
     std::thread::sleep(Duration::from_millis(3));
-    purge(&here.lake);
-    assert_eq!(here.lake.purged_through(here.record.id), Some(302));
+    purge_fully(&env.lake);
+    assert_eq!(env.lake.purged_through(env.record.id), Some(302));
     assert!(!data_files(dir.path()).iter().any(|path| rows_of(path).contains(&7)));
 }
 
-/// Ends the log of a stream and has it go on in another one of the same columns.
-pub(super) fn next_log(root: &mut Root) {
+/// Starts a new log with the same schema by retiring and reviving the stream.
+pub(super) fn next_log(root: &mut OfflineDataRoot) {
     root.retire("t").expect("retired");
     root.revive("t").expect("revived");
 }
@@ -312,65 +317,65 @@ pub(super) fn next_log(root: &mut Root) {
 fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_deleted() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    rig(dir.path(), &[], None, true).flush();
-    let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
+    fixture(dir.path(), &[], None, true).flush();
+    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
-    assert!(matches!(root.retention_pass("t").expect("cut off"), Passed::CutOff { floor: 301, .. }));
+    assert!(matches!(root.retention_pass("t").expect("cut off"), RetentionOutcome::Expired { floor: 301, .. }));
     drop(root);
     append(dir.path(), &[], 301..311);
-    rig(dir.path(), &[], None, true).flush();
+    fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], vec![305]);
     erase(dir.path(), &[], vec![7]);
-    let here = rig_with(dir.path(), &[], None, true, eager());
+    let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
     for _ in 0..3 {
-        assert!(here.lake.purge("t").expect("purged"), "the dropped log has row 7");
+        assert!(env.lake.purge("t").expect("purged"), "the dropped log has row 7");
         std::thread::sleep(Duration::from_millis(3));
     }
-    assert_eq!(here.lake.purged_through(here.record.id), None, "a filter of the first may match a row there, too");
-    let shared = here.lake.shared();
+    assert_eq!(env.lake.purged_through(env.record.id), None, "a filter of the first may match a row there, too");
+    let context = env.lake.context();
     let in_two_hours_us = now_us() + 7_200_000_000;
-    let passed = here.lake.block_on(retention_pass(shared.grounds(), "t", in_two_hours_us)).expect("deleted");
-    assert!(matches!(passed, Passed::Deleted { .. }));
-    purge(&here.lake);
-    assert_eq!(here.lake.purged_through(here.record.id), Some(312));
+    let outcome = env.lake.block_on(run_retention(context.storage(), "t", in_two_hours_us)).expect("deleted");
+    assert!(matches!(outcome, RetentionOutcome::Deleted { .. }));
+    purge_fully(&env.lake);
+    assert_eq!(env.lake.purged_through(env.record.id), Some(312));
     assert!(!data_files(dir.path()).iter().any(|path| rows_of(path).contains(&7)));
 }
 
 #[test]
-fn a_log_that_cannot_be_purged_keeps_no_erased_rows_in_another() {
+fn corrupt_log_does_not_block_purging_of_others() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
-    rig(dir.path(), &[], None, true).flush();
-    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    fixture(dir.path(), &[], None, true).flush();
+    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
     append(dir.path(), &[], 11..21);
-    rig(dir.path(), &[], None, true).flush();
+    fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], vec![7, 17]);
-    let here = rig_with(dir.path(), &[], None, true, eager());
-    let damaged = here.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
-    std::fs::write(&damaged, "no Parquet").expect("damaged");
-    let has_row = || data_files(dir.path()).iter().any(|path| *path != damaged && rows_of(path).contains(&7));
-    for _ in (0..TRIES).take_while(|_| has_row()) {
-        here.lake.purge("t").expect_err("one file cannot be read");
+    let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
+    let corrupt = env.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
+    std::fs::write(&corrupt, "no Parquet").expect("damaged");
+    let has_row = || data_files(dir.path()).iter().any(|path| *path != corrupt && rows_of(path).contains(&7));
+    for _ in (0..MAX_PURGE_PASSES).take_while(|_| has_row()) {
+        env.lake.purge("t").expect_err("one file cannot be read");
         std::thread::sleep(Duration::from_millis(3));
     }
-    assert_eq!((has_row(), here.lake.purged_through(here.record.id)), (false, None));
+    assert_eq!((has_row(), env.lake.purged_through(env.record.id)), (false, None));
 }
 
 #[test]
-fn nothing_counts_as_purged_while_retention_has_yet_to_take_files_out_of_the_table() {
+fn purge_stays_pending_during_retention_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
-    rig(dir.path(), &[], None, true).flush();
-    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
+    fixture(dir.path(), &[], None, true).flush();
+    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
     erase(dir.path(), &[], Vec::new());
-    let here = rig_with(dir.path(), &[], None, true, eager());
-    let shared = here.lake.shared();
-    let pass = |now_us| here.lake.block_on(retention_pass(shared.grounds(), "t", now_us)).expect("passed");
-    assert!(matches!(pass(now_us() - 7_200_000_000), Passed::CutOff { .. }));
-    assert!(here.lake.purge("t").expect("purged"));
-    assert_eq!(here.lake.purged_through(here.record.id), None);
-    assert!(matches!(pass(now_us()), Passed::Deleted { .. }));
-    purge(&here.lake);
-    assert_eq!(here.lake.purged_through(here.record.id), Some(301));
+    let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
+    let context = env.lake.context();
+    let pass = |now_us| env.lake.block_on(run_retention(context.storage(), "t", now_us)).expect("passed");
+    assert!(matches!(pass(now_us() - 7_200_000_000), RetentionOutcome::Expired { .. }));
+    assert!(env.lake.purge("t").expect("purged"));
+    assert_eq!(env.lake.purged_through(env.record.id), None);
+    assert!(matches!(pass(now_us()), RetentionOutcome::Deleted { .. }));
+    purge_fully(&env.lake);
+    assert_eq!(env.lake.purged_through(env.record.id), Some(301));
 }

@@ -1,104 +1,104 @@
-//! The strict parser of wire.md section 4.4. It is small and exact rather than fast: publish frames come here
-//! only when the fast path cannot decide, filters and tests always.
+//! Strict reference JSON parser (docs/reference/protocol.md#publishing). It favours exactness over speed: it parses all
+//! filters, but publish frames only when the SIMD parser fails.
 
-use super::value::{Json, Members};
+use super::value::{JsonValue, ObjectBuilder};
 
-/// The deepest nesting of arrays and objects that is read: as deep as the Python package reads it.
+/// Maximum nesting depth of arrays and objects, equal to that of the Python server.
 pub const MAX_DEPTH: usize = 984;
 
-/// The longest integer that is read, in characters; doubles may be written with any number of digits.
+/// Maximum length of an integer literal, in characters. Floats have no length limit.
 pub const MAX_INTEGER_DIGITS: usize = 4300;
 
-/// Why a text is not JSON, and where.
+/// A JSON syntax error and its position.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not json at byte {at}: {what}")]
+#[error("not json at byte {position}: {reason}")]
 pub struct JsonError {
-    /// Index of the offending byte; the length of the text where something is missing at its end.
-    pub at: usize,
-    /// What is wrong there.
-    pub what: &'static str,
+    /// Position of the offending byte, or the input length if the input ends early.
+    pub position: usize,
+    /// Description of the syntax error.
+    pub reason: &'static str,
 }
 
-/// Reads one JSON value that fills `text` but for surrounding space, tab, carriage return and line feed.
+/// Parses one JSON value, optionally surrounded by whitespace.
 ///
 /// # Errors
-/// [`JsonError`] for anything outside RFC 8259, and for what section 4.4 refuses on top of it: byte order marks,
-/// lone surrogates, doubles that overflow, longer integers than [`MAX_INTEGER_DIGITS`], nesting over [`MAX_DEPTH`].
-pub fn parse(text: &[u8]) -> Result<Json, JsonError> {
+/// [`JsonError`] for input that violates RFC 8259, and for byte order marks, lone surrogates, floats that overflow,
+/// integers longer than [`MAX_INTEGER_DIGITS`] and nesting deeper than [`MAX_DEPTH`].
+pub fn parse(text: &[u8]) -> Result<JsonValue, JsonError> {
     read(text, false)
 }
 
-/// Reads one JSON value as [`parse`] does, in which no object has a key twice.
+/// Parses one JSON value like [`parse`], but rejects duplicate object keys.
 ///
 /// # Errors
-/// As [`parse`], and for the second appearance of a key.
-pub fn parse_unique(text: &[u8]) -> Result<Json, JsonError> {
+/// As [`parse`], and if an object has a duplicate key.
+pub fn parse_unique(text: &[u8]) -> Result<JsonValue, JsonError> {
     read(text, true)
 }
 
-fn read(text: &[u8], unique: bool) -> Result<Json, JsonError> {
+fn read(text: &[u8], unique: bool) -> Result<JsonValue, JsonError> {
     let text = match std::str::from_utf8(text) {
         Ok(text) => text,
-        Err(error) => return Err(JsonError { at: error.valid_up_to(), what: "the text is not utf-8" }),
+        Err(error) => return Err(JsonError { position: error.valid_up_to(), reason: "the text is not utf-8" }),
     };
-    let mut parser = Parser { text, at: 0, depth: 0, unique };
+    let mut parser = JsonParser { text, position: 0, depth: 0, unique_keys: unique };
     let value = parser.value()?;
-    parser.skip_space();
+    parser.skip_whitespace();
     match parser.peek() {
         None => Ok(value),
         Some(_) => parser.fail("unexpected text after the value"),
     }
 }
 
-struct Parser<'a> {
+struct JsonParser<'a> {
     text: &'a str,
-    at: usize,
+    position: usize,
     depth: usize,
-    /// Whether a key may be there only once.
-    unique: bool,
+    /// Whether a duplicate object key is an error.
+    unique_keys: bool,
 }
 
-impl Parser<'_> {
+impl JsonParser<'_> {
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.position).copied()
     }
 
-    fn fail<T>(&self, what: &'static str) -> Result<T, JsonError> {
-        Err(JsonError { at: self.at, what })
+    fn fail<T>(&self, reason: &'static str) -> Result<T, JsonError> {
+        Err(JsonError { position: self.position, reason })
     }
 
-    fn skip_space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\r' | b'\n')) {
-            self.at += 1;
+            self.position += 1;
         }
     }
 
     fn eat(&mut self, byte: u8) -> bool {
         let found = self.peek() == Some(byte);
-        self.at += usize::from(found);
+        self.position += usize::from(found);
         found
     }
 
-    fn value(&mut self) -> Result<Json, JsonError> {
-        self.skip_space();
+    fn value(&mut self) -> Result<JsonValue, JsonError> {
+        self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(),
             Some(b'[') => self.array(),
-            Some(b'"') => self.string().map(Json::String),
+            Some(b'"') => self.string().map(JsonValue::String),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            Some(b't') => self.word("true", Json::Bool(true)),
-            Some(b'f') => self.word("false", Json::Bool(false)),
-            Some(b'n') => self.word("null", Json::Null),
+            Some(b't') => self.literal("true", JsonValue::Bool(true)),
+            Some(b'f') => self.literal("false", JsonValue::Bool(false)),
+            Some(b'n') => self.literal("null", JsonValue::Null),
             Some(_) => self.fail("a value must start here"),
             None => self.fail("the text ends where a value must start"),
         }
     }
 
-    fn word(&mut self, word: &str, value: Json) -> Result<Json, JsonError> {
-        if !self.text[self.at..].starts_with(word) {
+    fn literal(&mut self, literal: &str, value: JsonValue) -> Result<JsonValue, JsonError> {
+        if !self.text[self.position..].starts_with(literal) {
             return self.fail("unknown word; only true, false and null exist");
         }
-        self.at += word.len();
+        self.position += literal.len();
         Ok(value)
     }
 
@@ -107,18 +107,18 @@ impl Parser<'_> {
             return self.fail("arrays and objects are nested too deeply");
         }
         self.depth += 1;
-        self.at += 1;
-        self.skip_space();
+        self.position += 1;
+        self.skip_whitespace();
         Ok(())
     }
 
-    fn array(&mut self) -> Result<Json, JsonError> {
+    fn array(&mut self) -> Result<JsonValue, JsonError> {
         self.enter()?;
         let mut items = Vec::new();
         if !self.eat(b']') {
             loop {
                 items.push(self.value()?);
-                self.skip_space();
+                self.skip_whitespace();
                 if self.eat(b']') {
                     break;
                 }
@@ -128,28 +128,28 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Json::Array(items))
+        Ok(JsonValue::Array(items))
     }
 
-    fn object(&mut self) -> Result<Json, JsonError> {
+    fn object(&mut self) -> Result<JsonValue, JsonError> {
         self.enter()?;
-        let mut members = Members::default();
+        let mut members = ObjectBuilder::default();
         if !self.eat(b'}') {
             loop {
-                self.skip_space();
+                self.skip_whitespace();
                 if self.peek() != Some(b'"') {
                     return self.fail("expected a key in double quotes");
                 }
                 let key = self.string()?;
-                self.skip_space();
+                self.skip_whitespace();
                 if !self.eat(b':') {
                     return self.fail("expected : after a key");
                 }
                 let value = self.value()?;
-                if !members.put(key, value) && self.unique {
+                if !members.insert(key, value) && self.unique_keys {
                     return self.fail("an object has a key twice");
                 }
-                self.skip_space();
+                self.skip_whitespace();
                 if self.eat(b'}') {
                     break;
                 }
@@ -159,21 +159,21 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Json::Object(members.into_vec()))
+        Ok(JsonValue::Object(members.into_vec()))
     }
 
     fn string(&mut self) -> Result<String, JsonError> {
-        self.at += 1;
+        self.position += 1;
         let mut out = String::new();
         loop {
-            let start = self.at;
+            let start = self.position;
             while !matches!(self.peek(), None | Some(b'"' | b'\\' | 0..=0x1f)) {
-                self.at += 1;
+                self.position += 1;
             }
-            out.push_str(&self.text[start..self.at]);
+            out.push_str(&self.text[start..self.position]);
             match self.peek() {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.position += 1;
                     return Ok(out);
                 }
                 Some(b'\\') => out.push(self.escape()?),
@@ -184,7 +184,7 @@ impl Parser<'_> {
     }
 
     fn escape(&mut self) -> Result<char, JsonError> {
-        self.at += 1;
+        self.position += 1;
         let c = match self.peek() {
             Some(b'"') => '"',
             Some(b'\\') => '\\',
@@ -197,20 +197,20 @@ impl Parser<'_> {
             Some(b'u') => return self.code_point(),
             _ => return self.fail("unknown escape"),
         };
-        self.at += 1;
+        self.position += 1;
         Ok(c)
     }
 
     fn code_point(&mut self) -> Result<char, JsonError> {
-        let high = self.four_hex()?;
+        let high = self.hex_code_unit()?;
         if !(0xd800..0xe000).contains(&high) {
             return char::from_u32(high).map_or_else(|| self.fail("not a code point"), Ok);
         }
-        if high >= 0xdc00 || !self.text[self.at..].starts_with("\\u") {
+        if high >= 0xdc00 || !self.text[self.position..].starts_with("\\u") {
             return self.fail("a surrogate must be half of a pair");
         }
-        self.at += 1;
-        let low = self.four_hex()?;
+        self.position += 1;
+        let low = self.hex_code_unit()?;
         if !(0xdc00..0xe000).contains(&low) {
             return self.fail("a surrogate must be half of a pair");
         }
@@ -218,38 +218,38 @@ impl Parser<'_> {
         char::from_u32(point).map_or_else(|| self.fail("not a code point"), Ok)
     }
 
-    /// Reads `uXXXX`, standing on the `u`.
-    fn four_hex(&mut self) -> Result<u32, JsonError> {
+    /// Parses the `uXXXX` of a Unicode escape. The current position must be at the `u`.
+    fn hex_code_unit(&mut self) -> Result<u32, JsonError> {
         let mut value = 0;
         for index in 1..=4 {
-            let digit = self.text.as_bytes().get(self.at + index).and_then(|&byte| char::from(byte).to_digit(16));
+            let digit = self.text.as_bytes().get(self.position + index).and_then(|&byte| char::from(byte).to_digit(16));
             match digit {
                 Some(digit) => value = value * 16 + digit,
                 None => return self.fail("\\u needs four hexadecimal digits"),
             }
         }
-        self.at += 5;
+        self.position += 5;
         Ok(value)
     }
 
     fn digits(&mut self) -> usize {
-        let start = self.at;
+        let start = self.position;
         while matches!(self.peek(), Some(b'0'..=b'9')) {
-            self.at += 1;
+            self.position += 1;
         }
-        self.at - start
+        self.position - start
     }
 
-    fn number(&mut self) -> Result<Json, JsonError> {
-        let start = self.at;
+    fn number(&mut self) -> Result<JsonValue, JsonError> {
+        let start = self.position;
         self.eat(b'-');
-        let whole_start = self.at;
+        let whole_start = self.position;
         let whole_digits = self.digits();
         if whole_digits == 0 {
             return self.fail("expected a digit");
         }
         if whole_digits > 1 && self.text.as_bytes()[whole_start] == b'0' {
-            self.at = whole_start;
+            self.position = whole_start;
             return self.fail("a number must not start with a superfluous 0");
         }
         let mut is_float = false;
@@ -261,29 +261,29 @@ impl Parser<'_> {
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
             is_float = true;
-            self.at += 1;
+            self.position += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
-                self.at += 1;
+                self.position += 1;
             }
             if self.digits() == 0 {
                 return self.fail("expected a digit in the exponent");
             }
         }
-        let text = &self.text[start..self.at];
+        let text = &self.text[start..self.position];
         if is_float {
             return match text.parse::<f64>() {
-                Ok(value) if value.is_finite() => Ok(Json::Float(value)),
+                Ok(value) if value.is_finite() => Ok(JsonValue::Float(value)),
                 _ => {
-                    self.at = start;
+                    self.position = start;
                     self.fail("the number is beyond the range of a double")
                 }
             };
         }
         if text.len() > MAX_INTEGER_DIGITS {
-            self.at = start;
+            self.position = start;
             return self.fail("the integer has too many digits");
         }
-        Ok(text.parse().map_or_else(|_| Json::Wide(text.to_owned()), Json::Int))
+        Ok(text.parse().map_or_else(|_| JsonValue::BigInt(text.to_owned()), JsonValue::Int))
     }
 }
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted() {
+    fn accepts_valid_json() {
         let table = [
             (" \t\r\n{\"a\":1}\r\n\t ", "{\"a\":1}"),
             ("{ \"a\" : [ 1 , 2 ] }", "{\"a\":[1,2]}"),
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn refused() {
+    fn rejects_invalid_json() {
         let table = [
             "",
             " ",
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn limits() {
+    fn enforces_depth_and_integer_limits() {
         let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
         assert!(parse(nested(MAX_DEPTH).as_bytes()).is_ok());
         assert!(parse(nested(MAX_DEPTH + 1).as_bytes()).is_err());
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn many_keys_find_their_duplicates() {
+    fn deduplicates_keys_of_large_objects() {
         let mut text = String::from("{");
         for round in 0..2 {
             for key in 0..40 {
@@ -389,16 +389,16 @@ mod tests {
             }
         }
         text.push_str("\"k3\":2}");
-        let Ok(Json::Object(entries)) = parse(text.as_bytes()) else { panic!("not an object") };
+        let Ok(JsonValue::Object(entries)) = parse(text.as_bytes()) else { panic!("not an object") };
         assert_eq!(entries.len(), 40);
-        for (place, (key, value)) in entries.iter().enumerate() {
-            assert_eq!(*key, format!("k{place}"));
-            assert_eq!(*value, Json::Int(if place == 3 { 2 } else { 1 }));
+        for (position, (key, value)) in entries.iter().enumerate() {
+            assert_eq!(*key, format!("k{position}"));
+            assert_eq!(*value, JsonValue::Int(if position == 3 { 2 } else { 1 }));
         }
     }
 
     #[test]
-    fn errors_say_where() {
+    fn errors_report_the_byte_position() {
         assert_eq!(
             parse(b"[1,").unwrap_err().to_string(),
             "not json at byte 3: the text ends where a value must start"
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unique_text_says_everything_once() {
+    fn parse_unique_rejects_duplicate_keys() {
         for text in [r#"{"a":1,"a":2}"#, r#"[{"x":{"a":1,"\u0061":2}}]"#] {
             assert!(parse(text.as_bytes()).is_ok(), "{text}");
             assert!(parse_unique(text.as_bytes()).is_err(), "{text}");

@@ -1,37 +1,37 @@
-//! Writing canonical JSON (wire.md section 3.3).
+//! Canonical JSON encoding of numbers and strings (docs/reference/column-types.md#canonical-encoding).
 
-/// Bytes of a string that are looked at together; the loop over them compiles to vector instructions.
+/// Chunk size in bytes of the auto-vectorized scan for characters that need escaping.
 const LANES: usize = 16;
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// Appends an integer in plain decimal.
+/// Appends an integer in decimal notation.
 #[inline]
 pub fn push_i64(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// From here on a double's text has a positive exponent.
-const EXPONENT_FROM: f64 = 1e16;
+/// Floats of at least this magnitude are written with a positive exponent.
+const EXPONENT_THRESHOLD: f64 = 1e16;
 
-/// Appends a finite double: its shortest digits that read back as the same value.
+/// Appends a float as the shortest decimal that round-trips.
 ///
-/// A value that is not finite has no JSON; `null` is written, as nothing better exists.
+/// `value` must be finite. Release builds write `null` for NaN and infinity.
 #[inline]
 pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     debug_assert!(value.is_finite(), "the parser lets no infinity and no NaN through");
     let mut buffer = zmij::Buffer::new();
-    if value.abs() < EXPONENT_FROM {
+    if value.abs() < EXPONENT_THRESHOLD {
         out.extend_from_slice(buffer.format_finite(value).as_bytes());
     } else if value.is_finite() {
-        // The contract's format is that of ryu, which writes a positive exponent without a sign.
+        // The canonical format follows ryu, which omits the `+` of a positive exponent.
         out.extend(buffer.format_finite(value).bytes().filter(|&byte| byte != b'+'));
     } else {
         out.extend_from_slice(b"null");
     }
 }
 
-/// Appends a string with its quotes, escaping where JSON demands it.
+/// Appends a quoted JSON string, escaping only quotes, backslashes and control characters.
 #[inline]
 pub fn push_string(out: &mut Vec<u8>, text: &str) {
     let bytes = text.as_bytes();
@@ -42,7 +42,7 @@ pub fn push_string(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Appends a string with its quotes. The caller knows that nothing in it needs an escape.
+/// Appends a quoted JSON string without escaping. `text` must contain no quote, backslash or control character.
 #[inline]
 pub fn push_plain_string(out: &mut Vec<u8>, text: &str) {
     out.reserve(text.len() + 2);
@@ -115,8 +115,8 @@ mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    /// The rule of wire.md section 3.3, character by character.
-    fn slow_string(text: &str) -> String {
+    /// Reference implementation of canonical string escaping.
+    fn reference_string(text: &str) -> String {
         let mut out = String::from("\"");
         for c in text.chars() {
             match c {
@@ -135,8 +135,8 @@ mod tests {
         out
     }
 
-    /// The table of wire.md section 3.3, with the fewest digits that read back as the value.
-    fn slow_float(value: f64) -> String {
+    /// Reference implementation of canonical float formatting, using the fewest digits that round-trip.
+    fn reference_float(value: f64) -> String {
         let sign = if value.is_sign_negative() { "-" } else { "" };
         if value == 0.0 {
             return format!("{sign}0.0");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_of_the_specification() {
+    fn floats_match_documented_examples() {
         let table = [
             (1e15, "1000000000000000.0"),
             (1e16, "1e16"),
@@ -179,49 +179,49 @@ mod tests {
         ];
         for (value, text) in table {
             assert_eq!(float(value), text);
-            assert_eq!(slow_float(value), text);
+            assert_eq!(reference_float(value), text);
         }
     }
 
     #[test]
-    fn strings_of_the_specification() {
+    fn strings_match_documented_examples() {
         assert_eq!(string("/\u{7f}\u{2028}\u{1f600}"), "\"/\u{7f}\u{2028}\u{1f600}\"");
         assert_eq!(string("a\"\\\u{8}\t\n\u{c}\r\u{b}\u{0}"), "\"a\\\"\\\\\\b\\t\\n\\f\\r\\u000b\\u0000\"");
     }
 
     #[test]
-    fn a_special_byte_is_found_at_every_place() {
+    fn special_byte_is_escaped_at_every_position() {
         for length in 1..70 {
-            for place in 0..length {
+            for position in 0..length {
                 let mut text = vec![b'x'; length];
-                text[place] = b'\n';
+                text[position] = b'\n';
                 let text = String::from_utf8(text).unwrap();
-                assert_eq!(string(&text), slow_string(&text));
+                assert_eq!(string(&text), reference_string(&text));
             }
         }
     }
 
     proptest! {
         #[test]
-        fn floats_equal_the_table(bits in any::<u64>()) {
+        fn floats_match_reference(bits in any::<u64>()) {
             let value = f64::from_bits(bits);
             prop_assume!(value.is_finite());
             let text = float(value);
-            prop_assert_eq!(&text, &slow_float(value));
+            prop_assert_eq!(&text, &reference_float(value));
             let mut ryu = ryu::Buffer::new();
             prop_assert_eq!(&text, ryu.format_finite(value));
             prop_assert_eq!(text.parse::<f64>().unwrap().to_bits(), bits);
         }
 
         #[test]
-        fn decimal_floats_equal_the_table(digits in any::<i64>(), scale in 0..20i32) {
+        fn decimal_floats_match_reference(digits in any::<i64>(), scale in 0..20i32) {
             let value = digits as f64 / 10f64.powi(scale);
-            prop_assert_eq!(float(value), slow_float(value));
+            prop_assert_eq!(float(value), reference_float(value));
         }
 
         #[test]
-        fn strings_equal_the_rule(text in "(\\PC|[\\x00-\\x7f]){0,60}") {
-            prop_assert_eq!(string(&text), slow_string(&text));
+        fn strings_match_reference(text in "(\\PC|[\\x00-\\x7f]){0,60}") {
+            prop_assert_eq!(string(&text), reference_string(&text));
         }
     }
 }

@@ -1,32 +1,33 @@
-//! A JSON value that loses nothing: key order, the difference of `1` and `1.0`, integers of any size.
+//! Lossless JSON tree that preserves key order, the distinction between `1` and `1.0`, and integers of any size.
 
 use std::collections::HashMap;
 
 use super::text::{push_f64, push_i64, push_string};
 
-/// A parsed JSON value. Objects are already free of duplicate keys (first position, last value).
+/// A parsed JSON value. Object keys are unique: a duplicate key keeps its first position and its last value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Json {
-    /// `null`.
+pub enum JsonValue {
+    /// JSON `null`.
     Null,
-    /// `true` or `false`.
+    /// JSON `true` or `false`.
     Bool(bool),
-    /// A number without fraction and exponent that fits 64 signed bits.
+    /// An integer literal that fits in an `i64`.
     Int(i64),
-    /// A number without fraction and exponent beyond `i64`: its digits, with `-` in front if negative.
-    Wide(String),
-    /// A number with a fraction or an exponent; always finite.
+    /// An integer literal outside the `i64` range, as decimal digits with an optional `-`.
+    BigInt(String),
+    /// A number literal with a fraction or an exponent; always finite.
     Float(f64),
-    /// A string, unescaped.
+    /// A JSON string with its escapes decoded.
     String(String),
-    /// An array.
-    Array(Vec<Json>),
-    /// An object in the order of its keys' first appearance.
-    Object(Vec<(String, Json)>),
+    /// A JSON array.
+    Array(Vec<JsonValue>),
+    /// A JSON object, with members in order of first occurrence.
+    Object(Vec<(String, JsonValue)>),
 }
 
-impl Json {
-    /// As a plain value, key order kept. Integers that are too wide for it lose digits.
+impl JsonValue {
+    /// Converts to a [`serde_json::Value`], preserving key order. Integers outside the `i64` range become floats and
+    /// lose precision.
     #[must_use]
     pub fn to_value(&self) -> serde_json::Value {
         use serde_json::Value;
@@ -34,7 +35,7 @@ impl Json {
             Self::Null => Value::Null,
             Self::Bool(flag) => Value::Bool(*flag),
             Self::Int(number) => Value::from(*number),
-            Self::Wide(digits) => Value::from(digits.parse::<f64>().unwrap_or(f64::MAX)),
+            Self::BigInt(digits) => Value::from(digits.parse::<f64>().unwrap_or(f64::MAX)),
             Self::Float(number) => Value::from(*number),
             Self::String(text) => Value::from(text.as_str()),
             Self::Array(items) => Value::Array(items.iter().map(Self::to_value).collect()),
@@ -44,17 +45,17 @@ impl Json {
         }
     }
 
-    /// The value's canonical compact text, appended to `out` (wire.md section 3.3).
-    pub fn push_text(&self, out: &mut Vec<u8>) {
+    /// Appends the value's canonical JSON to `out` (docs/reference/column-types.md#canonical-encoding).
+    pub(crate) fn push_text(&self, out: &mut Vec<u8>) {
         match self {
-            Json::Null => out.extend_from_slice(b"null"),
-            Json::Bool(true) => out.extend_from_slice(b"true"),
-            Json::Bool(false) => out.extend_from_slice(b"false"),
-            Json::Int(value) => push_i64(out, *value),
-            Json::Wide(digits) => out.extend_from_slice(digits.as_bytes()),
-            Json::Float(value) => push_f64(out, *value),
-            Json::String(text) => push_string(out, text),
-            Json::Array(items) => {
+            JsonValue::Null => out.extend_from_slice(b"null"),
+            JsonValue::Bool(true) => out.extend_from_slice(b"true"),
+            JsonValue::Bool(false) => out.extend_from_slice(b"false"),
+            JsonValue::Int(value) => push_i64(out, *value),
+            JsonValue::BigInt(digits) => out.extend_from_slice(digits.as_bytes()),
+            JsonValue::Float(value) => push_f64(out, *value),
+            JsonValue::String(text) => push_string(out, text),
+            JsonValue::Array(items) => {
                 out.push(b'[');
                 for (index, item) in items.iter().enumerate() {
                     if index > 0 {
@@ -64,7 +65,7 @@ impl Json {
                 }
                 out.push(b']');
             }
-            Json::Object(entries) => {
+            JsonValue::Object(entries) => {
                 out.push(b'{');
                 for (index, (key, value)) in entries.iter().enumerate() {
                     if index > 0 {
@@ -79,61 +80,61 @@ impl Json {
         }
     }
 
-    /// The value's canonical compact text.
+    /// Returns the value's canonical JSON text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut out = Vec::new();
         self.push_text(&mut out);
-        // Everything pushed comes from `str`s and ASCII literals.
+        // Cannot fail: the buffer holds only `str` contents and ASCII literals.
         String::from_utf8(out).unwrap_or_default()
     }
 
-    /// How many arrays and objects lie inside each other in it, itself included.
+    /// Returns the nesting depth of arrays and objects: 0 for a scalar, 1 for a flat array or object.
     #[must_use]
-    pub fn levels(&self) -> usize {
+    pub fn depth(&self) -> usize {
         match self {
-            Json::Array(items) => 1 + items.iter().map(Self::levels).max().unwrap_or(0),
-            Json::Object(members) => 1 + members.iter().map(|(_, value)| value.levels()).max().unwrap_or(0),
+            JsonValue::Array(items) => 1 + items.iter().map(Self::depth).max().unwrap_or(0),
+            JsonValue::Object(members) => 1 + members.iter().map(|(_, value)| value.depth()).max().unwrap_or(0),
             _ => 0,
         }
     }
 
-    /// The word for the value's kind, for messages.
+    /// Describes the JSON type for error messages, such as "an integer".
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
-            Json::Null => "null",
-            Json::Bool(_) => "a boolean",
-            Json::Int(_) | Json::Wide(_) => "an integer",
-            Json::Float(_) => "a number with a fraction or exponent",
-            Json::String(_) => "a string",
-            Json::Array(_) => "an array",
-            Json::Object(_) => "an object",
+            JsonValue::Null => "null",
+            JsonValue::Bool(_) => "a boolean",
+            JsonValue::Int(_) | JsonValue::BigInt(_) => "an integer",
+            JsonValue::Float(_) => "a number with a fraction or exponent",
+            JsonValue::String(_) => "a string",
+            JsonValue::Array(_) => "an array",
+            JsonValue::Object(_) => "an object",
         }
     }
 }
 
-/// From this many keys on an object finds its duplicates by hashing.
-const HASHED_KEYS: usize = 16;
+/// Objects with at least this many keys use a hash map to find duplicate keys.
+const HASH_KEYS_THRESHOLD: usize = 16;
 
-/// The members of an object being built: the last value of a key counts, at the place of the first.
+/// Builder for a JSON object. A duplicate key keeps its first position and takes the last value.
 #[derive(Debug, Default)]
-pub struct Members {
-    list: Vec<(String, Json)>,
-    places: Option<HashMap<String, usize>>,
+pub struct ObjectBuilder {
+    list: Vec<(String, JsonValue)>,
+    positions: Option<HashMap<String, usize>>,
 }
 
-impl Members {
-    /// Adds a member, or replaces the value of one; says whether it was added.
-    pub fn put(&mut self, key: String, value: Json) -> bool {
+impl ObjectBuilder {
+    /// Inserts a member or replaces the value of an existing key. Returns whether the key was new.
+    pub(crate) fn insert(&mut self, key: String, value: JsonValue) -> bool {
         match self.find(&key) {
-            Some(place) => {
-                self.list[place].1 = value;
+            Some(position) => {
+                self.list[position].1 = value;
                 false
             }
             None => {
-                if let Some(places) = &mut self.places {
-                    places.insert(key.clone(), self.list.len());
+                if let Some(positions) = &mut self.positions {
+                    positions.insert(key.clone(), self.list.len());
                 }
                 self.list.push((key, value));
                 true
@@ -142,18 +143,18 @@ impl Members {
     }
 
     fn find(&mut self, key: &str) -> Option<usize> {
-        if self.list.len() < HASHED_KEYS {
-            return self.list.iter().position(|(known, _)| known == key);
+        if self.list.len() < HASH_KEYS_THRESHOLD {
+            return self.list.iter().position(|(existing, _)| existing == key);
         }
-        let places = self.places.get_or_insert_with(|| {
-            self.list.iter().enumerate().map(|(place, (known, _))| (known.clone(), place)).collect()
+        let positions = self.positions.get_or_insert_with(|| {
+            self.list.iter().enumerate().map(|(position, (existing, _))| (existing.clone(), position)).collect()
         });
-        places.get(key).copied()
+        positions.get(key).copied()
     }
 
-    /// The members in order.
+    /// Returns the members in insertion order.
     #[must_use]
-    pub fn into_vec(self) -> Vec<(String, Json)> {
+    pub(crate) fn into_vec(self) -> Vec<(String, JsonValue)> {
         self.list
     }
 }

@@ -1,10 +1,10 @@
-//! The compiler and the canonical form (wire.md section 12).
+//! Tests of schema compilation and the canonical schema text.
 
 use serde_json::{Value, json};
 
-use crate::schema::{MAX_CANONICAL_BYTES, MAX_NESTING, Schema};
+use crate::schema::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema};
 
-/// The schema with one required column `c`.
+/// Builds a schema with a single required column `c`.
 fn root(spec: Value) -> Value {
     json!({"type": "object", "properties": {"c": spec}, "required": ["c"]})
 }
@@ -13,69 +13,76 @@ fn canonical(document: &Value) -> Option<String> {
     Schema::compile(document, true).ok().map(|schema| schema.canonical().to_owned())
 }
 
-/// Checks the canonical form of the column `c`, without its frame.
-fn accepted(spec: Value, expected: &str) {
+/// Asserts that a column defined by `spec` has the canonical definition `expected`, and that canonicalization is
+/// idempotent.
+fn assert_canonical(spec: Value, expected: &str) {
     let frame = format!("{{\"type\":\"object\",\"properties\":{{\"c\":{expected}}},\"required\":[\"c\"]}}");
     assert_eq!(canonical(&root(spec.clone())).as_deref(), Some(frame.as_str()), "{spec}");
     let again: Value = serde_json::from_str(&frame).unwrap();
     assert_eq!(canonical(&again).as_deref(), Some(frame.as_str()), "the canonical form is not a fixed point: {frame}");
 }
 
-fn refused(document: Value) {
+fn assert_rejected(document: Value) {
     assert_eq!(canonical(&document), None, "{document}");
 }
 
 #[test]
-fn scalars() {
-    accepted(json!({"type": "boolean"}), r#"{"type":"boolean"}"#);
-    accepted(json!({"type": "integer"}), r#"{"type":"integer","format":"int64"}"#);
-    accepted(json!({"format": "int64", "type": "integer"}), r#"{"type":"integer","format":"int64"}"#);
-    accepted(json!({"type": "integer", "format": "int32"}), r#"{"type":"integer","format":"int32"}"#);
-    accepted(json!({"type": "number", "title": 1}), r#"{"type":"number","format":"double"}"#);
-    accepted(json!({"type": "number", "format": "double"}), r#"{"type":"number","format":"double"}"#);
-    accepted(json!({"type": "number", "format": "float"}), r#"{"type":"number","format":"float"}"#);
-    accepted(json!({"type": "string"}), r#"{"type":"string"}"#);
-    accepted(json!({"type": ["string"]}), r#"{"type":"string"}"#);
-    accepted(json!({"type": "integer", "format": 32}), r#"{"type":"integer","format":"int64"}"#);
-    accepted(json!({"type": "integer", "contentEncoding": "base16"}), r#"{"type":"integer","format":"int64"}"#);
+fn compiles_scalar_types() {
+    assert_canonical(json!({"type": "boolean"}), r#"{"type":"boolean"}"#);
+    assert_canonical(json!({"type": "integer"}), r#"{"type":"integer","format":"int64"}"#);
+    assert_canonical(json!({"format": "int64", "type": "integer"}), r#"{"type":"integer","format":"int64"}"#);
+    assert_canonical(json!({"type": "integer", "format": "int32"}), r#"{"type":"integer","format":"int32"}"#);
+    assert_canonical(json!({"type": "number", "title": 1}), r#"{"type":"number","format":"double"}"#);
+    assert_canonical(json!({"type": "number", "format": "double"}), r#"{"type":"number","format":"double"}"#);
+    assert_canonical(json!({"type": "number", "format": "float"}), r#"{"type":"number","format":"float"}"#);
+    assert_canonical(json!({"type": "string"}), r#"{"type":"string"}"#);
+    assert_canonical(json!({"type": ["string"]}), r#"{"type":"string"}"#);
+    assert_canonical(json!({"type": "integer", "format": 32}), r#"{"type":"integer","format":"int64"}"#);
+    assert_canonical(json!({"type": "integer", "contentEncoding": "base16"}), r#"{"type":"integer","format":"int64"}"#);
 }
 
 #[test]
-fn binary() {
-    accepted(json!({"type": "string", "contentEncoding": "base16"}), r#"{"type":"string","contentEncoding":"base16"}"#);
-    accepted(
+fn compiles_binary_types() {
+    assert_canonical(
+        json!({"type": "string", "contentEncoding": "base16"}),
+        r#"{"type":"string","contentEncoding":"base16"}"#,
+    );
+    assert_canonical(
         json!({"type": "string", "contentEncoding": "base64", "format": "bytes08"}),
         r#"{"type":"string","contentEncoding":"base64","format":"bytes8"}"#,
     );
-    accepted(
+    assert_canonical(
         json!({"type": "string", "contentEncoding": "base64", "format": "bytes0"}),
         r#"{"type":"string","contentEncoding":"base64","format":"bytes0"}"#,
     );
     for format in ["bytes", "bytes-1", "bytes+1", "bytes 1", "Bytes1", "byte", "bytes2147483648", "bytes1 "] {
-        refused(root(json!({"type": "string", "contentEncoding": "base64", "format": format})));
+        assert_rejected(root(json!({"type": "string", "contentEncoding": "base64", "format": format})));
     }
     for encoding in [json!("base32"), json!("BASE64"), json!(""), Value::Null] {
-        refused(root(json!({"type": "string", "contentEncoding": encoding})));
+        assert_rejected(root(json!({"type": "string", "contentEncoding": encoding})));
     }
-    refused(root(json!({"type": "string", "contentEncoding": "base16", "format": 2})));
-    refused(root(json!({"type": "string", "format": "bytes4"})));
+    assert_rejected(root(json!({"type": "string", "contentEncoding": "base16", "format": 2})));
+    assert_rejected(root(json!({"type": "string", "format": "bytes4"})));
 }
 
 #[test]
-fn nested() {
+fn compiles_nested_types() {
     let int = r#"{"type":"integer","format":"int64"}"#;
-    accepted(
+    assert_canonical(
         json!({"type": "object", "properties": {"x": {"type": "integer"}, "y": {"type": ["null", "string"]}}, "required": ["x"]}),
         &format!(
             r#"{{"type":"object","properties":{{"x":{int},"y":{{"type":["string","null"]}}}},"required":["x"],"additionalProperties":false}}"#
         ),
     );
     let map = format!(r#"{{"type":"object","additionalProperties":{int}}}"#);
-    accepted(json!({"type": "object", "additionalProperties": {"type": "integer"}}), &map);
-    accepted(json!({"type": "object", "properties": {}, "additionalProperties": {"type": "integer"}}), &map);
-    accepted(json!({"type": "object", "properties": null, "additionalProperties": {"type": "integer"}}), &map);
-    accepted(json!({"type": "array", "items": {"type": "integer"}}), &format!(r#"{{"type":"array","items":{int}}}"#));
-    accepted(
+    assert_canonical(json!({"type": "object", "additionalProperties": {"type": "integer"}}), &map);
+    assert_canonical(json!({"type": "object", "properties": {}, "additionalProperties": {"type": "integer"}}), &map);
+    assert_canonical(json!({"type": "object", "properties": null, "additionalProperties": {"type": "integer"}}), &map);
+    assert_canonical(
+        json!({"type": "array", "items": {"type": "integer"}}),
+        &format!(r#"{{"type":"array","items":{int}}}"#),
+    );
+    assert_canonical(
         json!({"type": "array", "items": {"type": ["integer", "null"]}}),
         r#"{"type":"array","items":{"type":["integer","null"],"format":"int64"}}"#,
     );
@@ -92,26 +99,26 @@ fn nested() {
         json!({"type": "array", "items": true}),
         json!({"type": "array", "items": [{"type": "integer"}]}),
     ] {
-        refused(root(spec));
+        assert_rejected(root(spec));
     }
 }
 
 #[test]
-fn what_generators_write_is_refused_with_a_way_out() {
+fn generator_output_is_rejected_with_advice() {
     let with = |spec: Value| json!({"properties": {"a": spec}, "required": ["a"]});
-    for (document, words) in [
+    for (document, expected) in [
         (json!({"$ref": "#/$defs/Row"}), "the schema has a \"$ref\""),
         (with(json!({"$ref": "#/$defs/Side"})), "column a: has a \"$ref\""),
         (with(json!({"anyOf": [{"type": "integer"}, {"type": "null"}]})), "[\"integer\", \"null\"]"),
         (with(json!({"type": "string", "format": "date-time"})), "remove it"),
     ] {
-        let why = Schema::compile(&document, true).expect_err(words).to_string();
-        assert!(why.contains(words), "{why}");
+        let message = Schema::compile(&document, true).expect_err(expected).to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn types_and_formats_that_are_refused() {
+fn rejects_unknown_types_and_formats() {
     for word in [
         json!("decimal"),
         json!("null"),
@@ -124,7 +131,7 @@ fn types_and_formats_that_are_refused() {
         json!(["integer", null]),
         Value::Null,
     ] {
-        refused(root(json!({"type": word})));
+        assert_rejected(root(json!({"type": word})));
     }
     for (word, format) in [
         ("integer", "int16"),
@@ -139,14 +146,14 @@ fn types_and_formats_that_are_refused() {
         ("string", "binary"),
         ("boolean", "x"),
     ] {
-        refused(root(json!({"type": word, "format": format})));
+        assert_rejected(root(json!({"type": word, "format": format})));
     }
-    refused(root(json!({})));
-    refused(root(json!(1)));
+    assert_rejected(root(json!({})));
+    assert_rejected(root(json!(1)));
 }
 
 #[test]
-fn roots() {
+fn validates_the_root_object() {
     let int = json!({"type": "integer"});
     for document in [
         json!([1]),
@@ -162,7 +169,7 @@ fn roots() {
         json!({"type": "object", "properties": {"a": int}, "required": ["a", "b"]}),
         json!({"type": "object", "properties": {"a": int}, "required": ["a", 1]}),
     ] {
-        refused(document);
+        assert_rejected(document);
     }
     let expected = r#"{"type":"object","properties":{"a":{"type":"integer","format":"int64"}},"required":["a"]}"#;
     for document in [
@@ -175,7 +182,7 @@ fn roots() {
 }
 
 #[test]
-fn nullability() {
+fn canonicalizes_nullability() {
     assert_eq!(
         canonical(&json!({"properties": {"b": {"type": ["null", "integer", "null"]}, "a": {"type": "boolean"}}, "required": ["b", "a"]})).as_deref(),
         Some(
@@ -185,7 +192,7 @@ fn nullability() {
 }
 
 #[test]
-fn names() {
+fn validates_column_names() {
     let document = |names: &[&str]| {
         let properties: serde_json::Map<String, Value> =
             names.iter().map(|name| ((*name).to_owned(), json!({"type": "integer"}))).collect();
@@ -209,7 +216,7 @@ fn names() {
     let inside = json!({"type": "object", "properties": {"streamcast_ts": {"type": "integer"}, "a": {"type": "integer"},
         "A": {"type": "integer"}}, "required": ["streamcast_ts", "a", "A"]});
     assert!(Schema::compile(&root(inside), true).is_ok());
-    // It would be recorded, and never read again.
+    // A schema with this name could be stored, but never deserialized again.
     let mut reserved = document(&[crate::schema::json::RESERVED_KEY]);
     reserved["type"] = "object".into();
     for document in [reserved.clone(), root(reserved)] {
@@ -218,25 +225,25 @@ fn names() {
 }
 
 #[test]
-fn limits() {
+fn enforces_nesting_and_size_limits() {
     let nested = |levels: usize| {
         (0..levels).fold(json!({"type": "integer"}), |items, _| json!({"type": "array", "items": items}))
     };
-    assert!(Schema::compile(&root(nested(MAX_NESTING)), true).is_ok());
-    assert!(Schema::compile(&root(nested(MAX_NESTING + 1)), true).is_err());
+    assert!(Schema::compile(&root(nested(MAX_SCHEMA_NESTING)), true).is_ok());
+    assert!(Schema::compile(&root(nested(MAX_SCHEMA_NESTING + 1)), true).is_err());
 
     let long = |bytes: usize| {
         let name = "n".repeat(bytes);
         Schema::compile(&json!({"properties": {name: {"type": ["string", "null"]}}}), true)
     };
     let frame = long(0).unwrap().canonical().len();
-    assert_eq!(long(MAX_CANONICAL_BYTES - frame).unwrap().canonical().len(), MAX_CANONICAL_BYTES);
-    let error = long(MAX_CANONICAL_BYTES - frame + 1).unwrap_err().to_string();
+    assert_eq!(long(MAX_CANONICAL_SCHEMA_BYTES - frame).unwrap().canonical().len(), MAX_CANONICAL_SCHEMA_BYTES);
+    let error = long(MAX_CANONICAL_SCHEMA_BYTES - frame + 1).unwrap_err().to_string();
     assert!(error.contains("524289 bytes"), "{error}");
 }
 
 #[test]
-fn the_control_api_is_stricter() {
+fn strict_mode_rejects_ignored_keywords() {
     let int = json!({"type": "integer"});
     let strict = |document: &Value| Schema::compile_strict(document, true).is_ok();
     for document in [

@@ -1,29 +1,32 @@
-//! Filters (wire.md section 6): predicates on text against a slow comparison of values.
+//! Tests that compare compiled filters with a reference implementation on parsed values.
 
 use proptest::prelude::*;
 
-use crate::schema::json::{self, Json};
-use crate::schema::{ColumnKind, Filter, Predicate, RowIndex, Schema, View, push_any, push_row, strategies};
+use crate::schema::json::{self, JsonValue};
+use crate::schema::{
+    ColumnKind, CompiledFilter, JsonView, RowFilter, RowIndex, Schema, push_canonical_row, push_canonical_value,
+    strategies,
+};
 
-fn compile(filter: &str, schema: Option<&Schema>) -> Result<Predicate, String> {
-    let filter = Filter::parse(filter).map_err(|error| error.to_string())?;
-    Predicate::compile(&filter, schema).map_err(|error| error.to_string())
+fn compile(filter: &str, schema: Option<&Schema>) -> Result<CompiledFilter, String> {
+    let filter = RowFilter::parse(filter).map_err(|error| error.to_string())?;
+    CompiledFilter::compile(&filter, schema).map_err(|error| error.to_string())
 }
 
-/// The canonical text of a row, if it is valid.
+/// Returns the canonical JSON of `row`, or `None` if the row is invalid.
 fn canonical(schema: Option<&Schema>, row: &str) -> Option<Vec<u8>> {
     let value = json::parse(row.as_bytes()).ok()?;
-    let View::Object(entries) = crate::schema::Node::view(&value) else { return None };
+    let JsonView::Object(entries) = crate::schema::JsonNode::view(&value) else { return None };
     let mut out = Vec::new();
     match schema {
-        Some(schema) => push_row::<&Json>(&mut out, schema, entries, false, usize::MAX).ok()?,
-        None => push_any(&mut out, &value, false),
+        Some(schema) => push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX).ok()?,
+        None => push_canonical_value(&mut out, &value, false),
     }
     Some(out)
 }
 
-/// Matches both with and without an index.
-fn matches(predicate: &Predicate, schema: Option<&Schema>, row: &[u8]) -> bool {
+/// Evaluates a filter with and without a row index, and asserts that the results agree.
+fn matches(predicate: &CompiledFilter, schema: Option<&Schema>, row: &[u8]) -> bool {
     let mut index = RowIndex::new();
     index.scan(schema, row);
     let indexed = predicate.matches_indexed(row, &index);
@@ -31,14 +34,14 @@ fn matches(predicate: &Predicate, schema: Option<&Schema>, row: &[u8]) -> bool {
     indexed
 }
 
-/// A number as digits without sign, point and trailing zeros, and the place of the point: exact and unique.
-fn exact(value: &Json) -> Option<(bool, String, i64)> {
+/// Normalizes a number to `(negative, significant digits, decimal exponent)` for exact comparison.
+fn exact_decimal(value: &JsonValue) -> Option<(bool, String, i64)> {
     let text = match value {
-        Json::Bool(value) => u8::from(*value).to_string(),
-        Json::Int(value) => value.to_string(),
-        Json::Wide(digits) => digits.clone(),
-        // Far more decimals than any double has.
-        Json::Float(value) => format!("{value:.1080}"),
+        JsonValue::Bool(value) => u8::from(*value).to_string(),
+        JsonValue::Int(value) => value.to_string(),
+        JsonValue::BigInt(digits) => digits.clone(),
+        // 1080 decimal places print any `f64` exactly.
+        JsonValue::Float(value) => format!("{value:.1080}"),
         _ => return None,
     };
     let negative = text.starts_with('-');
@@ -51,10 +54,10 @@ fn exact(value: &Json) -> Option<(bool, String, i64)> {
     if leading.is_empty() { Some((false, String::new(), 0)) } else { Some((negative, leading.to_owned(), point)) }
 }
 
-fn equal(kind: Option<&ColumnKind>, term: &Json, value: &Json) -> bool {
+fn equal(kind: Option<&ColumnKind>, term: &JsonValue, value: &JsonValue) -> bool {
     match (term, value) {
-        (Json::Null, Json::Null) => true,
-        (Json::String(term), Json::String(value)) => match kind {
+        (JsonValue::Null, JsonValue::Null) => true,
+        (JsonValue::String(term), JsonValue::String(value)) => match kind {
             Some(ColumnKind::Binary { encoding, .. }) => {
                 let (mut one, mut other) = (Vec::new(), Vec::new());
                 encoding.decode(term, &mut one).unwrap();
@@ -63,30 +66,31 @@ fn equal(kind: Option<&ColumnKind>, term: &Json, value: &Json) -> bool {
             }
             _ => term == value,
         },
-        (term, value) => exact(term).is_some() && exact(term) == exact(value),
+        (term, value) => exact_decimal(term).is_some() && exact_decimal(term) == exact_decimal(value),
     }
 }
 
-/// The definition: every term equals, or one of its members does.
-fn slow_matches(filter: &str, schema: Option<&Schema>, row: &[u8]) -> bool {
-    let (Ok(Json::Object(terms)), Ok(Json::Object(row))) = (json::parse(filter.as_bytes()), json::parse(row)) else {
+/// Reference filter semantics: for every term, the row's value equals the term's value or one of its array items.
+fn reference_matches(filter: &str, schema: Option<&Schema>, row: &[u8]) -> bool {
+    let (Ok(JsonValue::Object(terms)), Ok(JsonValue::Object(row))) = (json::parse(filter.as_bytes()), json::parse(row))
+    else {
         panic!("both are objects")
     };
     terms.iter().all(|(column, term)| {
-        let value = row.iter().find(|(key, _)| key == column).map_or(&Json::Null, |(_, value)| value);
+        let value = row.iter().find(|(key, _)| key == column).map_or(&JsonValue::Null, |(_, value)| value);
         let kind = schema.and_then(|schema| Some(&schema.columns()[schema.find(column)?].kind));
         match term {
-            Json::Array(members) => members.iter().any(|member| equal(kind, member, value)),
+            JsonValue::Array(members) => members.iter().any(|member| equal(kind, member, value)),
             term => equal(kind, term, value),
         }
     })
 }
 
-/// Filter objects over the names that generated rows have.
+/// Generates filters on the column names that generated rows use.
 fn filter() -> impl Strategy<Value = String> {
     let term = prop_oneof![
-        2 => strategies::scalar(),
-        1 => proptest::collection::vec(strategies::scalar(), 1..12).prop_map(|members| format!("[{}]", members.join(","))),
+        2 => strategies::arb_scalar(),
+        1 => proptest::collection::vec(strategies::arb_scalar(), 1..12).prop_map(|members| format!("[{}]", members.join(","))),
     ];
     proptest::collection::vec((proptest::sample::select(vec!["a", "b", "cc", "q\\\""]), term), 0..3).prop_map(|terms| {
         let terms: Vec<String> = terms.iter().map(|(column, term)| format!("\"{column}\":{term}")).collect();
@@ -94,28 +98,28 @@ fn filter() -> impl Strategy<Value = String> {
     })
 }
 
-/// Compares with the definition for a filter, and for one of each member of the row: others seldom meet a value of it.
+/// Checks `filter` against the reference, plus one filter per member of the row, because random filters rarely match.
 fn check(filter: String, schema: Option<&Schema>, row: &str) {
     let Some(row) = canonical(schema, row) else { return };
-    let Ok(Json::Object(members)) = json::parse(&row) else { panic!("it is an object") };
-    for filter in members.into_iter().map(|member| Json::Object(vec![member]).to_text()).chain([filter]) {
+    let Ok(JsonValue::Object(members)) = json::parse(&row) else { panic!("it is an object") };
+    for filter in members.into_iter().map(|member| JsonValue::Object(vec![member]).to_text()).chain([filter]) {
         if let Ok(predicate) = compile(&filter, schema) {
-            assert_eq!(matches(&predicate, schema, &row), slow_matches(&filter, schema, &row), "{filter}");
+            assert_eq!(matches(&predicate, schema, &row), reference_matches(&filter, schema, &row), "{filter}");
         }
     }
 }
 
 proptest! {
     #[test]
-    fn rows_without_a_schema_match_as_defined(filter in filter(), row in strategies::row()) {
+    fn rows_without_a_schema_match_as_defined(filter in filter(), row in strategies::arb_row()) {
         check(filter, None, &row);
     }
 
     #[test]
     fn rows_with_a_schema_match_as_defined(
         filter in filter(),
-        (schema, row) in strategies::schema().prop_flat_map(|schema| {
-            let row = strategies::row_for(&schema, true);
+        (schema, row) in strategies::arb_schema().prop_flat_map(|schema| {
+            let row = strategies::arb_row_for(&schema, true);
             (Just(schema), row)
         })
     ) {
@@ -138,15 +142,15 @@ proptest! {
         let (filter, row) = (object(terms.into_iter().collect()), object(members));
         let columns = object((0..24).map(|key| (key, r#"{"type":["integer","null"]}"#)).collect());
         let schema = Schema::compile_text(&format!(r#"{{"properties":{columns}}}"#), true).unwrap();
-        // The last is a row from before the stream had columns.
-        for (of_filter, of_row) in [(None, None), (Some(&schema), Some(&schema)), (Some(&schema), None)] {
-            let (predicate, row) = (compile(&filter, of_filter).unwrap(), canonical(of_row, &row).unwrap());
-            prop_assert_eq!(matches(&predicate, of_filter, &row), slow_matches(&filter, of_filter, &row));
+        // The last case is a row stored before the stream had a schema.
+        for (filter_schema, row_schema) in [(None, None), (Some(&schema), Some(&schema)), (Some(&schema), None)] {
+            let (predicate, row) = (compile(&filter, filter_schema).unwrap(), canonical(row_schema, &row).unwrap());
+            prop_assert_eq!(matches(&predicate, filter_schema, &row), reference_matches(&filter, filter_schema, &row));
         }
     }
 
     #[test]
-    fn a_number_equals_itself_in_every_form(value in strategies::scalar()) {
+    fn a_number_equals_itself_in_every_form(value in strategies::arb_scalar()) {
         let text = json::parse(value.as_bytes()).ok().map(|value| value.to_text());
         if let Some(text) = text {
             let predicate = compile(&format!("{{\"a\":{text}}}"), None).unwrap();
@@ -157,11 +161,12 @@ proptest! {
 }
 
 #[test]
-fn values_at_the_limits_match_and_share_a_key_if_they_are_equal() {
-    let values: Vec<Json> = strategies::LIMITS.iter().filter_map(|text| json::parse(text.as_bytes()).ok()).collect();
+fn boundary_values_match_and_share_a_key_iff_equal() {
+    let values: Vec<JsonValue> =
+        strategies::BOUNDARY_SCALARS.iter().filter_map(|text| json::parse(text.as_bytes()).ok()).collect();
     let objects: Vec<String> = values.iter().map(|value| format!("{{\"a\":{}}}", value.to_text())).collect();
-    let predicates: Vec<Predicate> = objects.iter().map(|filter| compile(filter, None).unwrap()).collect();
-    let meanings: Vec<_> = values.iter().map(exact).collect();
+    let predicates: Vec<CompiledFilter> = objects.iter().map(|filter| compile(filter, None).unwrap()).collect();
+    let meanings: Vec<_> = values.iter().map(exact_decimal).collect();
     for (one, filter) in objects.iter().enumerate() {
         for (other, row) in objects.iter().enumerate() {
             let is_equal = meanings[one] == meanings[other];
@@ -172,7 +177,7 @@ fn values_at_the_limits_match_and_share_a_key_if_they_are_equal() {
 }
 
 #[test]
-fn the_vectors_of_appendix_a9() {
+fn integer_filter_test_vectors() {
     let schema = Schema::compile_text(r#"{"properties":{"i":{"type":["integer","null"]}}}"#, true).unwrap();
     let rows = ["1", "2", "0", "null", "null", "1", "9007199254740993"];
     for (filter, expected) in [
@@ -195,14 +200,14 @@ fn the_vectors_of_appendix_a9() {
             .iter()
             .enumerate()
             .filter(|(_, value)| matches(&predicate, Some(&schema), format!("{{\"i\":{value}}}").as_bytes()))
-            .map(|(place, _)| place + 1)
+            .map(|(position, _)| position + 1)
             .collect();
         assert_eq!(matched, expected, "{filter}");
     }
 }
 
 #[test]
-fn refused_filters() {
+fn rejects_invalid_filters() {
     let schema = Schema::compile_text(
         r#"{"properties":{"k":{"type":["integer","null"]},"h":{"type":["string","null"],"contentEncoding":"base16"},
         "o":{"type":["object","null"],"properties":{"x":{"type":["integer","null"]}}},
@@ -235,33 +240,38 @@ fn refused_filters() {
         assert!(compile(filter, Some(&schema)).is_ok(), "{filter}");
     }
     assert!(compile(r#"{"zz":1,"streamcast_ts":2}"#, None).is_ok());
-    // Shapes of all terms come before the columns' kinds.
+    // Unknown columns are reported before type errors of earlier terms.
     assert!(compile(r#"{"o":1,"zz":1}"#, Some(&schema)).unwrap_err().contains("zz"));
 }
 
 #[test]
-fn a_column_of_an_earlier_log_is_found_whatever_the_case_of_its_name() {
+fn earlier_log_columns_match_case_insensitively() {
     let schema = |name: &str| {
         let text = format!(r#"{{"properties":{{"{name}":{{"type":["string","null"]}}}}}}"#);
         Schema::compile_text(&text, true).unwrap()
     };
-    let (then, now) = (schema("Email"), schema("email"));
-    let matches =
-        |filter| compile(filter, Some(&now)).unwrap().for_earlier_log(&now, &then).matches(br#"{"Email":"a"}"#);
+    let (old_schema, new_schema) = (schema("Email"), schema("email"));
+    let matches = |filter| {
+        compile(filter, Some(&new_schema))
+            .unwrap()
+            .for_earlier_log(&new_schema, &old_schema)
+            .matches(br#"{"Email":"a"}"#)
+    };
     assert_eq!([r#"{"email":"a"}"#, r#"{"email":"b"}"#, r#"{"email":null}"#].map(matches), [true, false, false]);
 }
 
 #[test]
-fn bytes_of_an_earlier_log_are_found_as_they_were_sent_when_there_is_no_schema_any_more() {
-    let then = r#"{"properties":{"id":{"type":["string","null"],"contentEncoding":"base16"}}}"#;
-    let (then, now) = (Schema::compile_text(then, true).unwrap(), Schema::any_object());
-    let matches = |filter| compile(filter, None).unwrap().for_earlier_log(&now, &then).matches(br#"{"id":"abcd"}"#);
+fn schemaless_filter_matches_binary_column_of_earlier_log() {
+    let old_schema = r#"{"properties":{"id":{"type":["string","null"],"contentEncoding":"base16"}}}"#;
+    let (old_schema, new_schema) = (Schema::compile_text(old_schema, true).unwrap(), Schema::any_object());
+    let matches =
+        |filter| compile(filter, None).unwrap().for_earlier_log(&new_schema, &old_schema).matches(br#"{"id":"abcd"}"#);
     assert_eq!([r#"{"id":"ABCD"}"#, r#"{"id":["x","abcd"]}"#, r#"{"id":"ABCE"}"#].map(matches), [true, true, false]);
 }
 
 #[test]
-fn the_echo_keeps_order_and_forms() {
-    let echo = |text: &str| Filter::parse(text).unwrap().text().to_owned();
+fn filter_text_preserves_key_order_and_number_types() {
+    let echo = |text: &str| RowFilter::parse(text).unwrap().text().to_owned();
     assert_eq!(
         echo(r#" { "b" : 1.0 , "a" : [ "\u00e9", 1e2, true ], "b" : 2 } "#),
         "{\"b\":2,\"a\":[\"\u{e9}\",100.0,true]}"
@@ -311,7 +321,7 @@ fn a_row_of_another_schema_is_found_by_its_keys() {
 }
 
 #[test]
-fn many_terms_are_found_among_many_keys_row_after_row() {
+fn wide_filter_matches_wide_rows_with_reused_index() {
     let object = |keys: &mut dyn Iterator<Item = usize>| {
         format!("{{{}}}", keys.map(|key| format!(r#""k{key}":{key}"#)).collect::<Vec<_>>().join(","))
     };
@@ -328,8 +338,8 @@ fn many_terms_are_found_among_many_keys_row_after_row() {
 }
 
 #[test]
-fn many_filters_find_their_keys_among_many_row_after_row() {
-    let predicates: Vec<Predicate> =
+fn many_filters_match_wide_rows_with_reused_index() {
+    let predicates: Vec<CompiledFilter> =
         (0..50).map(|key| compile(&format!(r#"{{"k{key}":{key}}}"#), None).unwrap()).collect();
     let mut index = RowIndex::new();
     for keys in [(0..60).collect::<Vec<usize>>(), (0..40).rev().collect(), (3..48).collect()] {
@@ -349,7 +359,7 @@ fn many_filters_find_their_keys_among_many_row_after_row() {
 }
 
 #[test]
-fn torn_rows_do_not_panic() {
+fn truncated_rows_do_not_panic() {
     let schema = Schema::compile_text(r#"{"properties":{"a":{"type":["string","null"]}}}"#, true).unwrap();
     let predicate = compile(r#"{"a":"x"}"#, Some(&schema)).unwrap();
     let whole = br#"{"a":"x\"y","b":[{"c":"\\"}]}"#;

@@ -1,4 +1,4 @@
-//! Tests of the room as a whole: schemas, rows and filters as the wire shows them.
+//! Tests of the schema module through its public interface.
 
 mod compile;
 mod filters;

@@ -1,111 +1,117 @@
-//! Rows: the encoder against the rules of wire.md section 13 and against a slow way to the same text.
+//! Tests that compare the row encoder and the fast path with a reference implementation.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
-use crate::schema::json::{self, Json};
-use crate::schema::{ColumnKind, Columns, Encoding, Schema, Verbatim, explain, push_any, push_row, strategies};
+use crate::schema::json::{self, JsonValue};
+use crate::schema::{
+    BinaryEncoding, CanonicalScanner, ColumnKind, ColumnSet, Schema, explain_invalid_rows, push_canonical_row,
+    push_canonical_value, strategies,
+};
 
-/// The stored text of a valid row, built value by value.
-fn slow_text(columns: &Columns, row: &[(String, Json)]) -> String {
+/// Reference implementation of the canonical JSON of a valid row.
+fn reference_text(columns: &ColumnSet, row: &[(String, JsonValue)]) -> String {
     let members: Vec<String> = columns
         .as_slice()
         .iter()
         .map(|column| {
-            let value = row.iter().find(|(key, _)| *key == column.name).map_or(&Json::Null, |(_, value)| value);
-            format!("{}:{}", Json::String(column.name.clone()).to_text(), slow_value(&column.kind, value))
+            let value = row.iter().find(|(key, _)| *key == column.name).map_or(&JsonValue::Null, |(_, value)| value);
+            format!("{}:{}", JsonValue::String(column.name.clone()).to_text(), reference_value(&column.kind, value))
         })
         .collect();
     format!("{{{}}}", members.join(","))
 }
 
-fn slow_value(kind: &ColumnKind, value: &Json) -> String {
+fn reference_value(kind: &ColumnKind, value: &JsonValue) -> String {
     match (kind, value) {
-        (_, Json::Null) => "null".to_owned(),
-        (ColumnKind::Bool, Json::Int(value)) => (*value == 1).to_string(),
-        (ColumnKind::Int32 | ColumnKind::Int64, Json::Bool(value)) => i64::from(*value).to_string(),
-        (ColumnKind::Float32, value) => Json::Float(f64::from(number(value) as f32)).to_text(),
-        (ColumnKind::Float64, value) => Json::Float(number(value)).to_text(),
-        (ColumnKind::Binary { encoding, .. }, Json::String(text)) => {
+        (_, JsonValue::Null) => "null".to_owned(),
+        (ColumnKind::Bool, JsonValue::Int(value)) => (*value == 1).to_string(),
+        (ColumnKind::Int32 | ColumnKind::Int64, JsonValue::Bool(value)) => i64::from(*value).to_string(),
+        (ColumnKind::Float32, value) => JsonValue::Float(f64::from(number(value) as f32)).to_text(),
+        (ColumnKind::Float64, value) => JsonValue::Float(number(value)).to_text(),
+        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
             let mut bytes = Vec::new();
             encoding.decode(text, &mut bytes).unwrap();
             match encoding {
-                Encoding::Base16 => {
+                BinaryEncoding::Base16 => {
                     format!("\"{}\"", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
                 }
-                Encoding::Base64 => {
+                BinaryEncoding::Base64 => {
                     let mut out = Vec::new();
                     encoding.encode(&bytes, &mut out);
                     format!("\"{}\"", String::from_utf8(out).unwrap())
                 }
             }
         }
-        (ColumnKind::Struct(fields), Json::Object(entries)) => slow_text(fields, entries),
-        (ColumnKind::Map(values), Json::Object(entries)) => {
-            let entry = |(key, value): &(String, Json)| {
-                format!("{}:{}", Json::String(key.clone()).to_text(), slow_value(&values.kind, value))
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => reference_text(fields, entries),
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            let entry = |(key, value): &(String, JsonValue)| {
+                format!("{}:{}", JsonValue::String(key.clone()).to_text(), reference_value(&values.kind, value))
             };
             format!("{{{}}}", entries.iter().map(entry).collect::<Vec<_>>().join(","))
         }
-        (ColumnKind::List(items), Json::Array(list)) => {
-            format!("[{}]", list.iter().map(|item| slow_value(&items.kind, item)).collect::<Vec<_>>().join(","))
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            format!("[{}]", list.iter().map(|item| reference_value(&items.kind, item)).collect::<Vec<_>>().join(","))
         }
         (_, value) => value.to_text(),
     }
 }
 
-fn number(value: &Json) -> f64 {
+fn number(value: &JsonValue) -> f64 {
     match value {
-        Json::Bool(value) => f64::from(*value),
-        Json::Int(value) => *value as f64,
-        Json::Float(value) => *value,
+        JsonValue::Bool(value) => f64::from(*value),
+        JsonValue::Int(value) => *value as f64,
+        JsonValue::Float(value) => *value,
         other => panic!("{other:?} is no number"),
     }
 }
 
-/// The encoder agrees with the explainer, and its text with the slow one.
+/// Asserts that the encoder and the explainer agree on validity, and that the output matches the reference. Returns
+/// whether the row is valid.
 fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
-    let Ok(Json::Object(row)) = json::parse(text.as_bytes()) else { return Ok(false) };
-    let document = Json::Object(row.clone());
-    let crate::schema::View::Object(entries) = crate::schema::Node::view(&document) else { unreachable!() };
+    let Ok(JsonValue::Object(row)) = json::parse(text.as_bytes()) else { return Ok(false) };
+    let document = JsonValue::Object(row.clone());
+    let crate::schema::JsonView::Object(entries) = crate::schema::JsonNode::view(&document) else { unreachable!() };
     let mut out = Vec::new();
-    let encoded = push_row::<&Json>(&mut out, schema, entries, false, usize::MAX);
-    match explain(schema, &[row.as_slice()]) {
+    let encoded = push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX);
+    match explain_invalid_rows(schema, &[row.as_slice()]) {
         None => {
             prop_assert!(encoded.is_ok(), "refused without a reason: {text} for {}", schema.canonical());
-            prop_assert_eq!(String::from_utf8(out).unwrap(), slow_text(&schema.columns, &row));
+            prop_assert_eq!(String::from_utf8(out).unwrap(), reference_text(&schema.columns, &row));
         }
-        Some(why) => prop_assert!(encoded.is_err(), "accepted although {why}: {text} for {}", schema.canonical()),
+        Some(reason) => prop_assert!(encoded.is_err(), "accepted although {reason}: {text} for {}", schema.canonical()),
     }
     Ok(encoded.is_ok())
 }
 
-/// The text of a row if it is copied; that is the encoder's then.
+/// Runs the fast path on `text`. If the row is accepted, asserts that it is valid and matches the reference, and
+/// returns the output.
 fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
-    let (mut reader, mut out) = (Verbatim::new(text), Vec::new());
-    reader.row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
+    let (mut reader, mut out) = (CanonicalScanner::new(text), Vec::new());
+    reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
     let shown = String::from_utf8_lossy(text);
-    let Ok(Json::Object(row)) = json::parse(text) else { panic!("{shown} is no row") };
-    assert_eq!(explain(schema, &[row.as_slice()]), None, "{shown}");
+    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{shown} is no row") };
+    assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{shown}");
     let out = String::from_utf8(out).unwrap();
-    assert_eq!(out, slow_text(&schema.columns, &row), "{shown}");
+    assert_eq!(out, reference_text(&schema.columns, &row), "{shown}");
     Some(out)
 }
 
 fn with_row(shuffled: bool) -> impl Strategy<Value = (Schema, String)> {
-    strategies::schema().prop_flat_map(move |schema| (Just(schema.clone()), strategies::row_for(&schema, shuffled)))
+    strategies::arb_schema()
+        .prop_flat_map(move |schema| (Just(schema.clone()), strategies::arb_row_for(&schema, shuffled)))
 }
 
 proptest! {
     #[test]
-    fn a_row_that_is_copied_keeps_the_rules(
+    fn fast_path_accepts_only_valid_rows(
         (schema, row) in with_row(false),
         bytes in prop::collection::vec((any::<prop::sample::Index>(), prop::sample::select(&b"{}[],: \"\\.e-01n\xc3"[..])), 20),
     ) {
         for row in [row.replace(',', ", ").replace(':', ": "), row] {
             copied(&schema, row.as_bytes());
-            for (place, byte) in &bytes {
-                let (before, rest) = row.as_bytes().split_at(place.index(row.len()));
+            for (position, byte) in &bytes {
+                let (before, rest) = row.as_bytes().split_at(position.index(row.len()));
                 for parts in [[before, &[*byte], rest], [before, &[*byte], &rest[1..]], [before, &[], &rest[1..]]] {
                     copied(&schema, &parts.concat());
                 }
@@ -114,20 +120,20 @@ proptest! {
     }
 
     #[test]
-    fn the_encoder_keeps_the_rules_on_fitting_rows((schema, row) in with_row(true)) {
+    fn encoder_matches_reference_on_mostly_valid_rows((schema, row) in with_row(true)) {
         check(&schema, &row)?;
     }
 
     #[test]
-    fn the_encoder_keeps_the_rules_on_any_row(schema in strategies::schema(), row in strategies::row()) {
+    fn encoder_matches_reference_on_arbitrary_rows(schema in strategies::arb_schema(), row in strategies::arb_row()) {
         check(&schema, &row)?;
     }
 
     #[test]
-    fn values_without_a_schema_keep_their_meaning(text in strategies::value()) {
+    fn schemaless_values_round_trip(text in strategies::arb_value()) {
         if let Ok(value) = json::parse(text.as_bytes()) {
             let mut out = Vec::new();
-            push_any(&mut out, &value, false);
+            push_canonical_value(&mut out, &value, false);
             prop_assert_eq!(&String::from_utf8(out.clone()).unwrap(), &value.to_text());
             prop_assert_eq!(json::parse(&out).unwrap(), value);
         }
@@ -135,7 +141,7 @@ proptest! {
 }
 
 #[test]
-fn the_generator_makes_rows_of_both_kinds() {
+fn generator_yields_valid_and_invalid_rows() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let strategy = with_row(true);
     let accepted = (0..200)
@@ -154,20 +160,20 @@ fn schema(columns: &str) -> Schema {
     Schema::compile_text(columns, true).unwrap()
 }
 
-/// Why the rows of a frame are refused.
-fn why(schema: &Schema, rows: &[&str]) -> Option<String> {
-    let rows: Vec<Vec<(String, Json)>> = rows
+/// Returns the rejection reason for a frame of `rows`, or `None` if the rows are valid.
+fn rejection_reason(schema: &Schema, rows: &[&str]) -> Option<String> {
+    let rows: Vec<Vec<(String, JsonValue)>> = rows
         .iter()
         .map(|row| match json::parse(row.as_bytes()) {
-            Ok(Json::Object(entries)) => entries,
+            Ok(JsonValue::Object(entries)) => entries,
             other => panic!("{other:?}"),
         })
         .collect();
-    explain(schema, &rows)
+    explain_invalid_rows(schema, &rows)
 }
 
 #[test]
-fn reasons_come_in_the_order_of_the_rules() {
+fn violations_are_reported_in_rule_order() {
     let schema = schema(
         r#"{"properties":{"h":{"type":["string","null"],"contentEncoding":"base16"},"i":{"type":"integer"},"j":{"type":"integer"},
         "m":{"type":["object","null"],"additionalProperties":{"type":"integer"}},
@@ -175,17 +181,17 @@ fn reasons_come_in_the_order_of_the_rules() {
         "required":["i","j"]}"#,
     );
     let ok = r#"{"i":1,"j":2}"#;
-    assert_eq!(why(&schema, &[ok, ok]), None);
-    let mut worse = vec![r#"{"i":"x","j":1}"#];
+    assert_eq!(rejection_reason(&schema, &[ok, ok]), None);
+    let mut frame_rows = vec![r#"{"i":"x","j":1}"#];
     let mut check = |row: &'static str, expected: &str| {
-        worse.push(row);
-        assert_eq!(why(&schema, &[row]).as_deref(), Some(expected));
-        let rows: Vec<&str> = worse.clone();
-        let placed = why(&schema, &rows).unwrap();
-        assert!(placed.starts_with("row "), "{placed}");
-        placed
+        frame_rows.push(row);
+        assert_eq!(rejection_reason(&schema, &[row]).as_deref(), Some(expected));
+        let rows: Vec<&str> = frame_rows.clone();
+        let reason = rejection_reason(&schema, &rows).unwrap();
+        assert!(reason.starts_with("row "), "{reason}");
+        reason
     };
-    // Row by row: the first row decides, whatever the later ones have.
+    // Per-row rules: the first invalid row is reported, regardless of later rows.
     assert!(check(r#"{"i":null}"#, "column i, j must not be null or absent").starts_with("row 0: column i takes"));
     assert!(
         check(r#"{"i":1,"l":[{"k":1},{"k":true}]}"#, "column l[1].k takes an integer of 64 bits, not a boolean")
@@ -196,7 +202,7 @@ fn reasons_come_in_the_order_of_the_rules() {
         check(r#"{"litelink_offset":1,"zz":1}"#, "column litelink_offset is written by the log; leave it out")
             .starts_with("row 0")
     );
-    // Over the whole frame: these come before anything in row 0.
+    // Frame-level rules take precedence over the violation in row 0.
     assert!(
         check(
             r#"{"streamcast_ts":1,"litelink_offset":1}"#,

@@ -1,4 +1,4 @@
-//! Marks by example, and against a model that remembers everything and looks it up slowly.
+//! Example-based and model-based tests of the exactly-once mark cache.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,68 +6,70 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::stream::offsets::{EndOffset, FIRST_OFFSET};
+use crate::stream::offsets::{FIRST_OFFSET, OffsetAllocator};
 
-/// One stream as the writer drives it: a log, the table of marks, and the marks in memory.
-struct Rig {
-    end: EndOffset,
-    marks: Marks,
-    table: HashMap<Arc<str>, Mark>,
-    model: HashMap<Arc<str>, Model>,
+/// Simulates the writer for one stream: its offsets, the journal's table of marks, and the mark cache.
+struct WriterHarness {
+    end: OffsetAllocator,
+    marks: MarkCache,
+    table: HashMap<Arc<str>, SequenceMark>,
+    model: HashMap<Arc<str>, PublisherModel>,
     capacity: usize,
 }
 
-/// Everything that was ever appended for one publisher.
+/// Reference model that keeps every range appended by one publisher.
 #[derive(Default, Clone)]
-struct Model {
-    /// `(first seq, rows, first offset)` of each appended range, those of the open transaction at the end.
+struct PublisherModel {
+    /// `(first seq, rows, first offset)` of each appended range; uncommitted ranges come last.
     ranges: Vec<(u64, u32, i64)>,
-    settled: usize,
-    /// Ranges before this one were forgotten by a restart.
-    forgotten: usize,
+    committed: usize,
+    /// Ranges before this index were dropped from the cache by a restart.
+    uncached: usize,
 }
 
-impl Model {
-    fn mark(&self) -> Mark {
-        self.ranges.last().map_or(Mark::default(), |(first, rows, offset)| Mark {
+impl PublisherModel {
+    fn mark(&self) -> SequenceMark {
+        self.ranges.last().map_or(SequenceMark::default(), |(first, rows, offset)| SequenceMark {
             last_seq: first + u64::from(*rows) - 1,
             last_offset: Some(offset + i64::from(*rows) - 1),
-            // Each range is of a run of its own.
+            // Each range gets a distinct run id.
             run: *first,
         })
     }
 
-    /// The offset of row `seq`, and whether it has to be remembered.
+    /// Returns the offset of row `seq`, and whether the cache is required to know it.
     fn offset(&self, seq: u64) -> (Option<i64>, bool) {
-        let recent = self.forgotten.max(self.ranges.len().saturating_sub(REMEMBERED_RANGES));
-        let place = self.ranges.iter().position(|(first, rows, _)| (*first..first + u64::from(*rows)).contains(&seq));
-        let Some(place) = place else { return (None, false) };
-        let (first, _, offset) = self.ranges[place];
-        (Some(offset + (seq - first) as i64), place >= recent || seq == self.mark().last_seq)
+        let recent = self.uncached.max(self.ranges.len().saturating_sub(MAX_CACHED_RANGES));
+        let position =
+            self.ranges.iter().position(|(first, rows, _)| (*first..first + u64::from(*rows)).contains(&seq));
+        let Some(position) = position else { return (None, false) };
+        let (first, _, offset) = self.ranges[position];
+        (Some(offset + (seq - first) as i64), position >= recent || seq == self.mark().last_seq)
     }
 }
 
-impl Rig {
+impl WriterHarness {
     fn new(capacity: usize) -> Self {
-        let marks = Marks::with_capacity(capacity);
-        Self { end: EndOffset::new(FIRST_OFFSET), marks, table: HashMap::new(), model: HashMap::new(), capacity }
+        let marks = MarkCache::with_capacity(capacity);
+        Self { end: OffsetAllocator::new(FIRST_OFFSET), marks, table: HashMap::new(), model: HashMap::new(), capacity }
     }
 
-    /// Judges and appends a frame inside the open transaction, and checks the verdict against the model.
-    fn frame(&mut self, publisher: &Arc<str>, first_seq: u64, rows: u32) -> Verdict {
-        if self.marks.settled(publisher).is_none() {
-            self.marks.admit(Arc::clone(publisher), self.table.get(publisher).copied().unwrap_or_default());
+    /// Deduplicates and appends a frame in the open transaction, checking the decision against the model.
+    fn frame(&mut self, publisher: &Arc<str>, first_seq: u64, rows: u32) -> DedupDecision {
+        if self.marks.committed(publisher).is_none() {
+            self.marks.insert(Arc::clone(publisher), self.table.get(publisher).copied().unwrap_or_default());
         }
-        let verdict = self.marks.judge(publisher, &Seq::Small(first_seq), rows).expect("it was admitted");
+        let decision =
+            self.marks.deduplicate(publisher, &SequenceNumber::Small(first_seq), rows).expect("it was admitted");
         let exact = self.model.len() <= self.capacity;
         let model = self.model.entry(Arc::clone(publisher)).or_default();
         let expected = model.mark().last_seq + 1;
-        match &verdict {
-            Verdict::Gap { expected: found } => {
+        match &decision {
+            DedupDecision::Gap { expected: found } => {
                 assert!(first_seq > expected);
                 assert_eq!(*found, expected);
             }
-            Verdict::Take { prior } => {
+            DedupDecision::Accept { prior } => {
                 assert!(first_seq <= expected);
                 assert_eq!(prior.len() as u64, u64::from(rows).min(expected - first_seq));
                 for (seq, found) in (first_seq..).zip(prior) {
@@ -86,129 +88,129 @@ impl Rig {
                 }
             }
         }
-        verdict
+        decision
     }
 
     fn commit(&mut self) {
-        for (publisher, mark) in self.marks.moving() {
+        for (publisher, mark) in self.marks.dirty() {
             self.table.insert(publisher.into(), mark);
         }
         let proof = CommitProof::after_commit();
-        self.end.settle(&proof);
-        self.marks.settle(&proof);
+        self.end.commit(&proof);
+        self.marks.commit(&proof);
         for (publisher, model) in &mut self.model {
-            model.settled = model.ranges.len();
+            model.committed = model.ranges.len();
             assert_eq!(self.table.get(publisher).copied().unwrap_or_default(), model.mark());
         }
         assert!(self.marks.entries.len() <= self.capacity);
-        assert_eq!(self.marks.entries.len(), self.marks.by_use.len());
+        assert_eq!(self.marks.entries.len(), self.marks.lru.len());
     }
 
     fn fail(&mut self) {
-        self.end.abandon();
-        self.marks.abandon();
+        self.end.rollback();
+        self.marks.rollback();
         for model in self.model.values_mut() {
-            model.ranges.truncate(model.settled);
+            model.ranges.truncate(model.committed);
         }
         assert!(self.marks.entries.len() <= self.capacity);
     }
 
     fn restart(&mut self) {
         self.fail();
-        self.marks = Marks::with_capacity(self.capacity);
+        self.marks = MarkCache::with_capacity(self.capacity);
         for model in self.model.values_mut() {
-            model.forgotten = model.ranges.len();
+            model.uncached = model.ranges.len();
         }
     }
 }
 
-fn take(prior: &[Option<i64>]) -> Verdict {
-    Verdict::Take { prior: prior.to_vec() }
+fn accept(prior: &[Option<i64>]) -> DedupDecision {
+    DedupDecision::Accept { prior: prior.to_vec() }
 }
 
 #[test]
-fn the_vectors_of_the_wire_document() {
-    let mut rig = Rig::new(10);
+fn protocol_test_vectors() {
+    let mut rig = WriterHarness::new(10);
     let p: Arc<str> = "en r/1".into();
     let mut check = |first_seq, rows, expected| {
         assert_eq!(rig.frame(&p, first_seq, rows), expected);
         rig.commit();
     };
-    check(1, 1, take(&[]));
-    check(2, 2, take(&[]));
-    check(1, 1, take(&[Some(1)]));
-    check(2, 3, take(&[Some(2), Some(3)]));
-    check(6, 1, Verdict::Gap { expected: 5 });
-    check(4, 1, take(&[Some(4)]));
-    check(5, 1, take(&[]));
-    check(1, 5, take(&[Some(1), Some(2), Some(3), Some(4), Some(5)]));
+    check(1, 1, accept(&[]));
+    check(2, 2, accept(&[]));
+    check(1, 1, accept(&[Some(1)]));
+    check(2, 3, accept(&[Some(2), Some(3)]));
+    check(6, 1, DedupDecision::Gap { expected: 5 });
+    check(4, 1, accept(&[Some(4)]));
+    check(5, 1, accept(&[]));
+    check(1, 5, accept(&[Some(1), Some(2), Some(3), Some(4), Some(5)]));
     rig.restart();
     let mut check = |first_seq, rows, expected| {
         assert_eq!(rig.frame(&p, first_seq, rows), expected);
         rig.commit();
     };
-    check(3, 1, take(&[None]));
-    check(5, 1, take(&[Some(5)]));
-    check(4, 3, take(&[None, Some(5)]));
+    check(3, 1, accept(&[None]));
+    check(5, 1, accept(&[Some(5)]));
+    check(4, 3, accept(&[None, Some(5)]));
 }
 
 #[test]
-fn frames_of_one_transaction_are_judged_on_top_of_each_other_and_fail_together() {
-    let mut rig = Rig::new(10);
+fn frames_see_uncommitted_marks_and_roll_back_together() {
+    let mut rig = WriterHarness::new(10);
     let p: Arc<str> = "p".into();
-    assert_eq!(rig.frame(&p, 1, 2), take(&[]));
-    assert_eq!(rig.frame(&p, 1, 3), take(&[Some(1), Some(2)]));
-    assert_eq!(rig.frame(&p, 5, 1), Verdict::Gap { expected: 4 });
+    assert_eq!(rig.frame(&p, 1, 2), accept(&[]));
+    assert_eq!(rig.frame(&p, 1, 3), accept(&[Some(1), Some(2)]));
+    assert_eq!(rig.frame(&p, 5, 1), DedupDecision::Gap { expected: 4 });
     rig.fail();
-    assert_eq!(rig.frame(&p, 4, 1), Verdict::Gap { expected: 1 });
-    assert_eq!(rig.frame(&p, 1, 1), take(&[]));
+    assert_eq!(rig.frame(&p, 4, 1), DedupDecision::Gap { expected: 1 });
+    assert_eq!(rig.frame(&p, 1, 1), accept(&[]));
     rig.commit();
-    assert_eq!(rig.frame(&p, 1, 2), take(&[Some(1)]));
+    assert_eq!(rig.frame(&p, 1, 2), accept(&[Some(1)]));
 }
 
 #[test]
-fn sixty_four_ranges_are_remembered_and_the_mark_always() {
-    let mut rig = Rig::new(10);
+fn only_the_last_64_ranges_are_cached() {
+    let mut rig = WriterHarness::new(10);
     let p: Arc<str> = "p".into();
     for seq in 1..=65 {
         rig.frame(&p, seq, 1);
         rig.commit();
     }
-    assert_eq!(rig.frame(&p, 1, 2), take(&[None, Some(2)]));
+    assert_eq!(rig.frame(&p, 1, 2), accept(&[None, Some(2)]));
     rig.frame(&p, 66, 1);
-    assert_eq!(rig.frame(&p, 2, 2), take(&[None, Some(3)]), "a range of the open transaction counts as well");
+    assert_eq!(rig.frame(&p, 2, 2), accept(&[None, Some(3)]), "a range of the open transaction counts as well");
 }
 
 #[test]
 fn a_number_beyond_sixty_four_bits_is_a_gap() {
-    let mut marks = Marks::default();
-    marks.admit("p".into(), Mark { last_seq: 4, last_offset: Some(9), run: 0 });
-    let huge = Seq::Huge("18446744073709551616".to_owned());
-    assert_eq!(marks.judge("p", &huge, 1), Some(Verdict::Gap { expected: 5 }));
-    assert_eq!(marks.judge("p", &Seq::Small(u64::MAX), 1), Some(Verdict::Gap { expected: 5 }));
-    assert_eq!(marks.judge("p", &Seq::Small(0), 1), Some(Verdict::Gap { expected: 5 }));
-    assert_eq!(marks.judge("q", &Seq::Small(1), 1), None);
+    let mut marks = MarkCache::default();
+    marks.insert("p".into(), SequenceMark { last_seq: 4, last_offset: Some(9), run: 0 });
+    let huge = SequenceNumber::Huge("18446744073709551616".to_owned());
+    assert_eq!(marks.deduplicate("p", &huge, 1), Some(DedupDecision::Gap { expected: 5 }));
+    assert_eq!(marks.deduplicate("p", &SequenceNumber::Small(u64::MAX), 1), Some(DedupDecision::Gap { expected: 5 }));
+    assert_eq!(marks.deduplicate("p", &SequenceNumber::Small(0), 1), Some(DedupDecision::Gap { expected: 5 }));
+    assert_eq!(marks.deduplicate("q", &SequenceNumber::Small(1), 1), None);
 }
 
 #[test]
-fn the_longest_unused_publisher_is_forgotten_first_and_none_that_moves() {
-    let mut rig = Rig::new(2);
+fn eviction_is_lru_and_skips_dirty_publishers() {
+    let mut rig = WriterHarness::new(2);
     let names: Vec<Arc<str>> = ["a", "b", "c", "d"].map(Arc::from).into();
     rig.frame(&names[0], 1, 1);
     rig.frame(&names[1], 1, 1);
     rig.frame(&names[2], 1, 1);
     assert_eq!(rig.marks.entries.len(), 3, "all of them move");
     rig.commit();
-    assert!(rig.marks.settled("a").is_none());
+    assert!(rig.marks.committed("a").is_none());
     rig.frame(&names[1], 1, 1);
     rig.frame(&names[3], 1, 1);
     rig.commit();
-    assert!(rig.marks.settled("c").is_none() && rig.marks.settled("b").is_some());
+    assert!(rig.marks.committed("c").is_none() && rig.marks.committed("b").is_some());
 }
 
 #[test]
-fn room_is_made_once_for_all_newcomers_of_a_transaction() {
-    let mut rig = Rig::new(2);
+fn eviction_is_deferred_to_the_end_of_the_transaction() {
+    let mut rig = WriterHarness::new(2);
     let names: Vec<Arc<str>> = ["a", "b", "c", "d", "e"].map(Arc::from).into();
     for batch in [&names[..2], &names[2..]] {
         rig.commit();
@@ -222,8 +224,8 @@ fn room_is_made_once_for_all_newcomers_of_a_transaction() {
 }
 
 #[derive(Debug, Clone)]
-enum Step {
-    /// A frame of a publisher that starts so far from its next number.
+enum ModelStep {
+    /// A frame whose first sequence number is `distance` away from the publisher's next one.
     Frame {
         publisher: usize,
         distance: i64,
@@ -234,34 +236,34 @@ enum Step {
     Restart,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ModelStep> {
     prop_oneof![
-        12 => (0..5_usize, -90..3_i64, 1..6_u32).prop_map(|(publisher, distance, rows)| Step::Frame { publisher, distance, rows }),
-        12 => (0..5_usize, 1..6_u32).prop_map(|(publisher, rows)| Step::Frame { publisher, distance: 0, rows }),
-        6 => Just(Step::Commit),
-        2 => Just(Step::Fail),
-        1 => Just(Step::Restart),
+        12 => (0..5_usize, -90..3_i64, 1..6_u32).prop_map(|(publisher, distance, rows)| ModelStep::Frame { publisher, distance, rows }),
+        12 => (0..5_usize, 1..6_u32).prop_map(|(publisher, rows)| ModelStep::Frame { publisher, distance: 0, rows }),
+        6 => Just(ModelStep::Commit),
+        2 => Just(ModelStep::Fail),
+        1 => Just(ModelStep::Restart),
     ]
 }
 
 proptest! {
     #[test]
-    fn marks_are_those_of_a_model_that_remembers_everything(
+    fn cache_matches_unbounded_model(
         capacity in 1..8_usize,
         steps in prop::collection::vec(step(), 1..400),
     ) {
-        let mut rig = Rig::new(capacity);
+        let mut rig = WriterHarness::new(capacity);
         let names: Vec<Arc<str>> = (0..5).map(|index| format!("p{index}").into()).collect();
         for step in steps {
             match step {
-                Step::Frame { publisher, distance, rows } => {
+                ModelStep::Frame { publisher, distance, rows } => {
                     let name = &names[publisher];
                     let next = rig.model.get(name).map_or(1, |model| model.mark().last_seq + 1);
                     rig.frame(name, next.saturating_add_signed(distance).max(1), rows);
                 }
-                Step::Commit => rig.commit(),
-                Step::Fail => rig.fail(),
-                Step::Restart => rig.restart(),
+                ModelStep::Commit => rig.commit(),
+                ModelStep::Fail => rig.fail(),
+                ModelStep::Restart => rig.restart(),
             }
         }
     }

@@ -1,54 +1,54 @@
-//! Publish frames: what is stored of them, and what is refused.
+//! Tests of publish frame parsing: canonical output, rejections, and agreement between the three paths.
 
 use proptest::prelude::*;
 
 use super::*;
 
-const APPENDIX_A: &str = r#"{"type":"object","properties":{"id":{"type":"integer"},"price":{"type":"number"},
+const SAMPLE_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"integer"},"price":{"type":"number"},
     "name":{"type":["string","null"]}},"required":["id","price"]}"#;
 
-fn appendix_a() -> Schema {
-    Schema::compile_text(APPENDIX_A, true).unwrap()
+fn sample_schema() -> Schema {
+    Schema::compile_text(SAMPLE_SCHEMA, true).unwrap()
 }
 
-/// The frame's rows, or the error of the reply.
-fn outcome(
+/// Parses a frame, asserts that the strict parser agrees, and returns the rows or the reply's error code.
+fn parse_both_ways(
     schema: Option<&Schema>,
-    numbering: Numbering,
+    numbering: PublishMode,
     frame: impl AsRef<[u8]>,
 ) -> Result<Vec<String>, &'static str> {
-    let parsed = FrameParser::new().parse(schema, numbering, frame.as_ref());
-    let again = exact(schema, numbering, frame.as_ref());
-    assert_eq!(parsed, again, "the fast and the exact path differ on {}", String::from_utf8_lossy(frame.as_ref()));
+    let parsed = PublishFrameParser::new().parse(schema, numbering, frame.as_ref());
+    let strict = parse_strict(schema, numbering, frame.as_ref());
+    assert_eq!(parsed, strict, "the fast and the exact path differ on {}", String::from_utf8_lossy(frame.as_ref()));
     match parsed {
         Ok(frame) => Ok(frame.rows.iter().map(|row| String::from_utf8(row.to_vec()).unwrap()).collect()),
-        Err(Refusal::BadFrame(_)) => Err("bad_frame"),
-        Err(Refusal::Rejected(_)) => Err("rejected"),
+        Err(PublishFrameError::BadFrame(_)) => Err("bad_frame"),
+        Err(PublishFrameError::Rejected(_)) => Err("rejected"),
     }
 }
 
-fn check(schema: Option<&Schema>, numbering: Numbering, table: &[(&str, Result<&[&str], &'static str>)]) {
+fn check(schema: Option<&Schema>, numbering: PublishMode, table: &[(&str, Result<&[&str], &'static str>)]) {
     for (frame, expected) in table {
         let expected = expected.map(|rows| rows.iter().map(|row| (*row).to_owned()).collect::<Vec<_>>());
-        assert_eq!(outcome(schema, numbering, frame), expected, "{frame}");
+        assert_eq!(parse_both_ways(schema, numbering, frame), expected, "{frame}");
     }
 }
 
 #[test]
-fn a_row_keeps_no_room_for_the_space_around_it() {
+fn whitespace_does_not_inflate_batch_capacity() {
     let frame = format!(r#"{{"id":1,"price":2}}{}"#, " ".repeat(100_000));
-    for schema in [Some(&appendix_a()), None] {
-        let rows = FrameParser::new().parse(schema, Numbering::Plain, frame.as_bytes()).unwrap().rows;
+    for schema in [Some(&sample_schema()), None] {
+        let rows = PublishFrameParser::new().parse(schema, PublishMode::Plain, frame.as_bytes()).unwrap().rows;
         assert!(rows.body.capacity() < 500);
     }
 }
 
 #[test]
-fn frames_of_appendix_a() {
-    let schema = appendix_a();
+fn plain_frame_test_vectors() {
+    let schema = sample_schema();
     check(
         Some(&schema),
-        Numbering::Plain,
+        PublishMode::Plain,
         &[
             (r#"{"id":1,"price":1.5,"name":"a"}"#, Ok(&[r#"{"id":1,"price":1.5,"name":"a"}"#])),
             (
@@ -79,46 +79,61 @@ fn frames_of_appendix_a() {
 }
 
 #[test]
-fn numbered_frames_of_appendix_a() {
+fn exactly_once_frame_test_vectors() {
     let row = r#"{"id":1,"price":1.5}"#;
-    let schema = appendix_a();
-    let first_seq =
-        |frame: &str| match FrameParser::new().parse(Some(&schema), Numbering::ExactlyOnce, frame.as_bytes()) {
-            Ok(frame) => frame.first_seq,
-            Err(_) => None,
-        };
-    assert_eq!(first_seq(&format!("[1,{row}]")), Some(Seq::Small(1)));
-    assert_eq!(first_seq(&format!("[2,[{row},{row}]]")), Some(Seq::Small(2)));
-    assert_eq!(first_seq(&format!("[9223372036854775808,{row}]")), Some(Seq::Small(1 << 63)));
-    assert_eq!(first_seq(&format!("[18446744073709551616,{row}]")), Some(Seq::Huge("18446744073709551616".to_owned())));
+    let schema = sample_schema();
+    let first_seq = |frame: &str| match PublishFrameParser::new().parse(
+        Some(&schema),
+        PublishMode::ExactlyOnce,
+        frame.as_bytes(),
+    ) {
+        Ok(frame) => frame.first_seq,
+        Err(_) => None,
+    };
+    assert_eq!(first_seq(&format!("[1,{row}]")), Some(SequenceNumber::Small(1)));
+    assert_eq!(first_seq(&format!("[2,[{row},{row}]]")), Some(SequenceNumber::Small(2)));
+    assert_eq!(first_seq(&format!("[9223372036854775808,{row}]")), Some(SequenceNumber::Small(1 << 63)));
+    assert_eq!(
+        first_seq(&format!("[18446744073709551616,{row}]")),
+        Some(SequenceNumber::Huge("18446744073709551616".to_owned()))
+    );
     for seq in ["0", "-1", "true", "1.0", "\"1\"", "null", "-18446744073709551616"] {
-        assert_eq!(outcome(Some(&schema), Numbering::ExactlyOnce, format!("[{seq},{row}]")), Err("bad_frame"), "{seq}");
+        assert_eq!(
+            parse_both_ways(Some(&schema), PublishMode::ExactlyOnce, format!("[{seq},{row}]")),
+            Err("bad_frame"),
+            "{seq}"
+        );
     }
     for frame in [row, "[6]", "[6,[]]", "[6,5]", "[6,[5]]", "[]", "6", &format!("[6,{row},1]"), &format!("[{row}]")] {
-        assert_eq!(outcome(Some(&schema), Numbering::ExactlyOnce, frame), Err("bad_frame"), "{frame}");
+        assert_eq!(parse_both_ways(Some(&schema), PublishMode::ExactlyOnce, frame), Err("bad_frame"), "{frame}");
     }
 }
 
 #[test]
-fn a_number_before_a_row_that_is_taken_as_it_stands_is_checked_all_the_same() {
+fn fast_path_validates_the_sequence_number() {
     let row = r#"{"id":1,"price":1.5,"name":null}"#;
     for (seq, expected) in [("1", Ok(vec![row.to_owned()])), ("0", Err("bad_frame")), ("01", Err("bad_frame"))] {
-        assert_eq!(outcome(Some(&appendix_a()), Numbering::ExactlyOnce, format!("[{seq},{row}]")), expected, "{seq}");
+        assert_eq!(
+            parse_both_ways(Some(&sample_schema()), PublishMode::ExactlyOnce, format!("[{seq},{row}]")),
+            expected,
+            "{seq}"
+        );
     }
 }
 
 #[test]
-fn every_byte_of_a_key_counts() {
+fn keys_are_compared_in_full() {
     for length in 1..=24 {
         let name = "a".repeat(length);
         let document = format!(r#"{{"properties":{{"{name}":{{"type":"integer"}}}},"required":["{name}"]}}"#);
         let schema = Schema::compile_text(&document, true).unwrap();
-        // With a space, a row is not taken as it stands.
+        // With a space, the key is not matched as part of an exact canonical prefix.
         for space in ["", " "] {
-            let row = |key: &str| outcome(Some(&schema), Numbering::Plain, format!(r#"{{"{key}":{space}1}}"#));
+            let row =
+                |key: &str| parse_both_ways(Some(&schema), PublishMode::Plain, format!(r#"{{"{key}":{space}1}}"#));
             assert_eq!(row(&name), Ok(vec![format!(r#"{{"{name}":1}}"#)]));
-            for place in 0..length {
-                let other = format!("{}b{}", &name[..place], &name[place + 1..]);
+            for position in 0..length {
+                let other = format!("{}b{}", &name[..position], &name[position + 1..]);
                 assert_eq!(row(&other), Err("rejected"), "{other}");
             }
         }
@@ -126,23 +141,23 @@ fn every_byte_of_a_key_counts() {
 }
 
 #[test]
-fn a_key_is_stored_once_among_any_number_of_others() {
+fn duplicate_keys_are_merged_at_any_object_size() {
     let map = r#"{"properties":{"m":{"type":"object","additionalProperties":{"type":"integer"}}},"required":["m"]}"#;
     let schema = Schema::compile_text(map, true).unwrap();
     for count in 0..40 {
         let others = (0..count).map(|key| format!(r#","k{key}":0"#)).collect::<Vec<_>>().concat();
         let (sent, stored) = (format!(r#"{{"m":{{"a":1{others},"a":2}}}}"#), format!(r#"{{"m":{{"a":2{others}}}}}"#));
         for schema in [None, Some(&schema)] {
-            assert_eq!(outcome(schema, Numbering::Plain, &sent), Ok(vec![stored.clone()]));
+            assert_eq!(parse_both_ways(schema, PublishMode::Plain, &sent), Ok(vec![stored.clone()]));
         }
     }
 }
 
 #[test]
-fn json_of_a_stream_without_schema() {
+fn schemaless_frames_are_canonicalized() {
     check(
         None,
-        Numbering::Plain,
+        PublishMode::Plain,
         &[
             (" \t\r\n{\"a\":1}\r\n\t ", Ok(&[r#"{"a":1}"#])),
             (r#"{ "a" : [ 1 , 2 ] }"#, Ok(&[r#"{"a":[1,2]}"#])),
@@ -169,17 +184,17 @@ fn json_of_a_stream_without_schema() {
             ("\u{c}{}", Err("bad_frame")),
         ],
     );
-    assert_eq!(outcome(None, Numbering::Plain, b"{\"a\":\"\xff\"}"), Err("bad_frame"));
+    assert_eq!(parse_both_ways(None, PublishMode::Plain, b"{\"a\":\"\xff\"}"), Err("bad_frame"));
 }
 
 #[test]
 fn nesting_is_bounded() {
     let nested = |depth: usize| format!("{{\"a\":{}{}}}", "[".repeat(depth), "]".repeat(depth));
     for depth in [MAX_DEPTH - 5, MAX_DEPTH - 4, MAX_DEPTH - 3, MAX_DEPTH - 2, MAX_DEPTH - 1] {
-        assert!(outcome(None, Numbering::Plain, nested(depth)).is_ok(), "{depth}");
+        assert!(parse_both_ways(None, PublishMode::Plain, nested(depth)).is_ok(), "{depth}");
     }
     for depth in [MAX_DEPTH, MAX_DEPTH + 1, 100_000] {
-        assert_eq!(outcome(None, Numbering::Plain, nested(depth)), Err("bad_frame"), "{depth}");
+        assert_eq!(parse_both_ways(None, PublishMode::Plain, nested(depth)), Err("bad_frame"), "{depth}");
     }
 }
 
@@ -189,19 +204,19 @@ fn a_frame_cannot_grow_without_bound() {
         (0..200).map(|index| format!("\"column_{index:040}\":{{\"type\":[\"integer\",\"null\"]}}")).collect();
     let schema = Schema::compile_text(&format!("{{\"properties\":{{{}}}}}", columns.join(",")), true).unwrap();
     let frame = |rows: usize| format!("[{}]", vec!["{}"; rows].join(","));
-    assert!(outcome(Some(&schema), Numbering::Plain, frame(100)).is_ok());
-    assert_eq!(outcome(Some(&schema), Numbering::Plain, frame(10_000)), Err("rejected"));
-    // Nor a single row of it, by what it has within.
+    assert!(parse_both_ways(Some(&schema), PublishMode::Plain, frame(100)).is_ok());
+    assert_eq!(parse_both_ways(Some(&schema), PublishMode::Plain, frame(10_000)), Err("rejected"));
+    // The limit also applies to a single row that expands through a list of structs.
     let within = format!("{{\"type\":\"object\",\"properties\":{{{}}}}}", columns.join(","));
     let list = format!("{{\"properties\":{{\"l\":{{\"type\":\"array\",\"items\":{within}}}}},\"required\":[\"l\"]}}");
     let schema = Schema::compile_text(&list, true).unwrap();
     let row = |items: usize| format!("{{\"l\":[{}]}}", vec!["{}"; items].join(","));
-    assert!(outcome(Some(&schema), Numbering::Plain, row(100)).is_ok());
-    assert_eq!(outcome(Some(&schema), Numbering::Plain, row(300_000)), Err("rejected"));
+    assert!(parse_both_ways(Some(&schema), PublishMode::Plain, row(100)).is_ok());
+    assert_eq!(parse_both_ways(Some(&schema), PublishMode::Plain, row(300_000)), Err("rejected"));
 }
 
-/// Frames, mostly JSON, with a few bytes changed now and then.
-fn damaged_frame() -> impl Strategy<Value = Vec<u8>> {
+/// Generates JSON frames, some with an inserted or changed byte or a truncation.
+fn mutated_frame() -> impl Strategy<Value = Vec<u8>> {
     let leaf = prop_oneof![
         "[-]?(0|[1-9][0-9]{0,25})([.][0-9]{1,25})?([eE][-+]?[0-9]{1,3})?",
         "\"([a-z\u{e9}\u{1f600}]|\\\\[\"\\\\/bfnrt]|\\\\u[0-9a-fA-F]{4}|\\\\ud83d\\\\ude00){0,8}\"",
@@ -218,16 +233,16 @@ fn damaged_frame() -> impl Strategy<Value = Vec<u8>> {
             }),
         ]
     });
-    let damage = proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0..3u8), 0..2);
-    (value, damage).prop_map(|(text, damage)| {
+    let mutations = proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0..3u8), 0..2);
+    (value, mutations).prop_map(|(text, mutations)| {
         let mut bytes = text.into_bytes();
-        for (place, byte, how) in damage {
-            let place = place.index(bytes.len() + 1);
+        for (position, byte, how) in mutations {
+            let position = position.index(bytes.len() + 1);
             match how {
-                0 => bytes.insert(place, byte),
-                1 => bytes.truncate(place),
+                0 => bytes.insert(position, byte),
+                1 => bytes.truncate(position),
                 _ => {
-                    if let Some(old) = bytes.get_mut(place) {
+                    if let Some(old) = bytes.get_mut(position) {
                         *old = byte;
                     }
                 }
@@ -237,11 +252,11 @@ fn damaged_frame() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-const FLAT: &str = r#"{"type":"object","properties":{"n":{"type":"integer"},"i":{"type":"integer","format":"int32"},
+const FLAT_SCHEMA: &str = r#"{"type":"object","properties":{"n":{"type":"integer"},"i":{"type":"integer","format":"int32"},
     "x":{"type":"number"},"s":{"type":["string","null"]},"a column of a long name":{"type":"boolean"}},
     "required":["n","i","x","a column of a long name"]}"#;
 
-/// Frames that are canonical or nearly so, for [`FLAT`].
+/// Generates frames for [`FLAT_SCHEMA`] that are in or near canonical form.
 fn nearly_canonical() -> impl Strategy<Value = String> {
     let number = "-?(0|[1-9][0-9]{0,17}|0[0-9])([.](0|0{0,5}[0-9]{1,16}))?(e[0-9])?";
     let integer = "-?(0|[1-9][0-9]{0,20}|0[0-9])";
@@ -262,15 +277,19 @@ fn nearly_canonical() -> impl Strategy<Value = String> {
 
 #[test]
 fn canonical_rows_are_copied_and_others_are_not() {
-    let schema = Schema::compile_text(FLAT, true).unwrap();
+    let schema = Schema::compile_text(FLAT_SCHEMA, true).unwrap();
     let row = |x: &str, s: &str| format!(r#"{{"n":-12,"i":0,"x":{x},"s":{s},"a column of a long name":true}}"#);
-    // Unchanged, that is.
+    // "Copied" means that the fast path accepts the row and leaves it unchanged.
     let is_copied = |row: &str| {
-        let rows = verbatim(&schema, Numbering::Plain, format!("[{row},{row}]").as_bytes()).map(|frame| frame.rows);
-        let numbered = verbatim(&schema, Numbering::ExactlyOnce, format!("[5,{row}]").as_bytes());
-        let single = verbatim(&schema, Numbering::Plain, row.as_bytes());
-        assert_eq!(rows.is_some(), single.is_some() && numbered.is_some_and(|it| it.first_seq == Some(Seq::Small(5))));
-        let _ = outcome(Some(&schema), Numbering::Plain, row);
+        let rows =
+            copy_canonical(&schema, PublishMode::Plain, format!("[{row},{row}]").as_bytes()).map(|frame| frame.rows);
+        let numbered = copy_canonical(&schema, PublishMode::ExactlyOnce, format!("[5,{row}]").as_bytes());
+        let single = copy_canonical(&schema, PublishMode::Plain, row.as_bytes());
+        assert_eq!(
+            rows.is_some(),
+            single.is_some() && numbered.is_some_and(|it| it.first_seq == Some(SequenceNumber::Small(5)))
+        );
+        let _ = parse_both_ways(Some(&schema), PublishMode::Plain, row);
         rows.is_some_and(|rows| rows.iter().eq([row.as_bytes(); 2]))
     };
     for x in [
@@ -317,13 +336,13 @@ fn canonical_rows_are_copied_and_others_are_not() {
     }
     assert!(is_copied(&row("1.5", "null").replace("true", "false")));
     assert!(!is_copied(&row("1.5", "null").replace("true", "1")));
-    assert!(verbatim(&schema, Numbering::Plain, b"[]").is_none());
+    assert!(copy_canonical(&schema, PublishMode::Plain, b"[]").is_none());
     let not_utf8 = row("1.5", "\"\u{e9}\"").into_bytes().into_iter().filter(|byte| *byte != 0xa9).collect::<Vec<_>>();
-    assert!(verbatim(&schema, Numbering::Plain, &not_utf8).is_none());
+    assert!(copy_canonical(&schema, PublishMode::Plain, &not_utf8).is_none());
 }
 
 #[test]
-fn what_common_libraries_write_needs_no_parser() {
+fn fast_path_accepts_common_serializer_output() {
     let schema = r#"{"properties":{"a":{"type":["integer","null"]},"f":{"type":["number","null"],"format":"float"},
         "h":{"type":["string","null"],"contentEncoding":"base16"},"l":{"type":["array","null"],"items":{"type":"object",
         "properties":{"x":{"type":"number"},"i":{"type":["integer","null"],"format":"int32"}},"required":["x"]}}}}"#;
@@ -336,9 +355,9 @@ fn what_common_libraries_write_needs_no_parser() {
             r#"{"a":null,"f":null,"h":null,"l":[{"x":5.0,"i":null},{"x":1e-7,"i":1767225600}]}"#,
         ),
     ] {
-        let copied = verbatim(&schema, Numbering::Plain, frame.as_bytes()).expect(frame);
+        let copied = copy_canonical(&schema, PublishMode::Plain, frame.as_bytes()).expect(frame);
         assert_eq!(String::from_utf8_lossy(copied.rows.row(0)), expected);
-        assert_eq!(Ok(copied), exact(Some(&schema), Numbering::Plain, frame.as_bytes()));
+        assert_eq!(Ok(copied), parse_strict(Some(&schema), PublishMode::Plain, frame.as_bytes()));
     }
     for frame in [
         r#","f":1.0}"#,
@@ -359,7 +378,7 @@ fn what_common_libraries_write_needs_no_parser() {
         r#"{"l":[{"x":1},]}"#,
         "{\"a\":1}\u{c}",
     ] {
-        assert_eq!(verbatim(&schema, Numbering::Plain, frame.as_bytes()), None, "{frame}");
+        assert_eq!(copy_canonical(&schema, PublishMode::Plain, frame.as_bytes()), None, "{frame}");
     }
 }
 
@@ -367,10 +386,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn copied_rows_are_what_the_exact_path_writes(frame in nearly_canonical()) {
-        let schema = Schema::compile_text(FLAT, true).unwrap();
-        for numbering in [Numbering::Plain, Numbering::ExactlyOnce] {
-            let _ = outcome(Some(&schema), numbering, &frame);
+    fn fast_path_matches_strict_parser(frame in nearly_canonical()) {
+        let schema = Schema::compile_text(FLAT_SCHEMA, true).unwrap();
+        for numbering in [PublishMode::Plain, PublishMode::ExactlyOnce] {
+            let _ = parse_both_ways(Some(&schema), numbering, &frame);
         }
     }
 
@@ -379,22 +398,22 @@ proptest! {
         text in "-?(0|[1-9][0-9]{0,14})[.](0{0,5}[0-9]{0,14}[1-9]|0)(e-?[0-9]{1,2})?",
     ) {
         let schema = Schema::compile_text(r#"{"properties":{"x":{"type":"number"}},"required":["x"]}"#, true).unwrap();
-        let _ = outcome(Some(&schema), Numbering::Plain, format!("{{\"x\":{text}}}"));
+        let _ = parse_both_ways(Some(&schema), PublishMode::Plain, format!("{{\"x\":{text}}}"));
     }
 
     #[test]
-    fn the_fast_path_agrees_with_the_exact_one(frame in damaged_frame()) {
-        let schema = appendix_a();
-        for numbering in [Numbering::Plain, Numbering::ExactlyOnce] {
-            let _ = outcome(None, numbering, &frame);
-            let _ = outcome(Some(&schema), numbering, &frame);
+    fn simd_parser_matches_strict_parser(frame in mutated_frame()) {
+        let schema = sample_schema();
+        for numbering in [PublishMode::Plain, PublishMode::ExactlyOnce] {
+            let _ = parse_both_ways(None, numbering, &frame);
+            let _ = parse_both_ways(Some(&schema), numbering, &frame);
         }
     }
 
     #[test]
     fn doubles_are_read_exactly(text in "-?(0|[1-9][0-9]{0,30})([.][0-9]{1,30})?([eE][-+]?[0-9]{1,3})?") {
         let frame = format!("{{\"a\":[{text}]}}");
-        if let Ok(rows) = outcome(None, Numbering::Plain, &frame)
+        if let Ok(rows) = parse_both_ways(None, PublishMode::Plain, &frame)
             && text.contains(['.', 'e', 'E'])
         {
             let expected = ryu::Buffer::new().format_finite(text.parse::<f64>().unwrap()).to_owned();
@@ -404,21 +423,21 @@ proptest! {
 }
 
 #[test]
-fn buffers_are_given_back_after_a_large_frame() {
-    let mut parser = FrameParser::new();
-    let frame = format!("{{\"a\":\"{}\"}}", "x".repeat(4 * KEPT_FRAME_BYTES));
+fn buffers_are_freed_after_a_large_frame() {
+    let mut parser = PublishFrameParser::new();
+    let frame = format!("{{\"a\":\"{}\"}}", "x".repeat(4 * MAX_RETAINED_FRAME_BYTES));
     for _ in 0..2 {
-        let rows = parser.parse(None, Numbering::Plain, frame.as_bytes()).unwrap().rows;
+        let rows = parser.parse(None, PublishMode::Plain, frame.as_bytes()).unwrap().rows;
         assert_eq!(rows.row(0), frame.as_bytes());
-        assert!(parser.input.capacity() < 2 * USUAL_FRAME_BYTES);
+        assert!(parser.input.capacity() < 2 * INITIAL_BUFFER_BYTES);
     }
 }
 
 #[test]
-fn a_parser_forgets_the_frame_before() {
-    let mut parser = FrameParser::new();
+fn parser_keeps_no_state_between_frames() {
+    let mut parser = PublishFrameParser::new();
     for frame in ["{\"a\":\"\\u0041long enough to leave something behind\"}", "{", "{\"b\":1}", "", "{}"] {
-        let fresh = FrameParser::new().parse(None, Numbering::Plain, frame.as_bytes());
-        assert_eq!(parser.parse(None, Numbering::Plain, frame.as_bytes()), fresh);
+        let fresh = PublishFrameParser::new().parse(None, PublishMode::Plain, frame.as_bytes());
+        assert_eq!(parser.parse(None, PublishMode::Plain, frame.as_bytes()), fresh);
     }
 }

@@ -1,27 +1,27 @@
-//! Request targets: names, queries, and the order of their checks.
+//! Tests of request target parsing: stream names, query parameters and error precedence.
 
 use proptest::prelude::*;
 
 use super::*;
 
 fn name(target: &str) -> String {
-    match parse(target.as_bytes()) {
+    match parse_target(target.as_bytes()) {
         Ok(target) => target.name,
         Err(bad) => bad.name,
     }
 }
 
 fn detail(target: &str) -> String {
-    parse(target.as_bytes()).unwrap_err().detail
+    parse_target(target.as_bytes()).unwrap_err().detail
 }
 
-/// The offset of a target, or `None` if it is refused.
+/// Parses `offset=value`; `None` if the target is rejected.
 fn offset_of(value: &str) -> Option<OffsetParam> {
-    parse(format!("/d?offset={value}").as_bytes()).ok().and_then(|target| target.offset)
+    parse_target(format!("/d?offset={value}").as_bytes()).ok().and_then(|target| target.offset)
 }
 
 #[test]
-fn names() {
+fn decodes_stream_names() {
     for (target, expected) in [
         ("/d", "d"),
         ("/d?offset=1", "d"),
@@ -52,7 +52,7 @@ fn names() {
 }
 
 #[test]
-fn managed_names() {
+fn validates_managed_names() {
     let longest = "n".repeat(128);
     for name in ["a", "0", "a_.-Z9", &longest] {
         assert!(is_managed_name(name), "{name}");
@@ -63,24 +63,24 @@ fn managed_names() {
 }
 
 #[test]
-fn queries() {
-    let target = parse(b"/d?&&offset=1&%6Fffset=5&where={%22a%22:+%22x=y%22}&&").unwrap();
+fn parses_query_parameters() {
+    let target = parse_target(b"/d?&&offset=1&%6Fffset=5&where={%22a%22:+%22x=y%22}&&").unwrap();
     assert_eq!(target.offset, Some(OffsetParam::At(5)));
-    assert_eq!(target.filter.as_ref().map(Filter::text), Some(r#"{"a":"x=y"}"#));
+    assert_eq!(target.filter.as_ref().map(RowFilter::text), Some(r#"{"a":"x=y"}"#));
     assert!(!target.publish);
 
     for query in ["publish", "publish=0", "publish=", "publish&publish=1"] {
-        let target = parse(format!("/d?{query}").as_bytes()).unwrap();
+        let target = parse_target(format!("/d?{query}").as_bytes()).unwrap();
         assert!(target.publish && target.publisher.is_none(), "{query}");
     }
-    let target = parse(b"/d?publish&publisher=en%20r%2F1").unwrap();
+    let target = parse_target(b"/d?publish&publisher=en%20r%2F1").unwrap();
     assert_eq!(target.publisher.as_deref(), Some("en r/1"));
-    assert_eq!(parse(b"/d?").unwrap(), parse(b"/d").unwrap());
-    assert_eq!(parse(b"/d?where={}").unwrap().filter.as_ref().map(Filter::text), Some("{}"));
+    assert_eq!(parse_target(b"/d?").unwrap(), parse_target(b"/d").unwrap());
+    assert_eq!(parse_target(b"/d?where={}").unwrap().filter.as_ref().map(RowFilter::text), Some("{}"));
 }
 
 #[test]
-fn offsets() {
+fn parses_offsets() {
     for (value, expected) in [
         ("0", 0),
         ("-0", 0),
@@ -126,9 +126,9 @@ fn offsets() {
 }
 
 #[test]
-fn checks_come_in_their_order() {
+fn errors_are_reported_in_protocol_order() {
     let long = "p".repeat(129);
-    // Each target fails its own check and all later ones that it can.
+    // Each target also violates as many later checks as possible.
     let failures = [
         (format!("/ x?bogus=1&where=nope&publish&offset=x&publisher={long}"), "bogus"),
         (format!("/ x?where=nope&publish&offset=x&publisher={long}"), "where"),
@@ -148,14 +148,14 @@ fn checks_come_in_their_order() {
 }
 
 #[test]
-fn conflation() {
-    let asked = |query: &str| parse(format!("/d?{query}").as_bytes()).map(|target| target.conflate);
+fn parses_conflation_parameters() {
+    let parsed = |query: &str| parse_target(format!("/d?{query}").as_bytes()).map(|target| target.conflate);
     let conflate = |columns: &[&str], every_ms| {
         let columns = columns.iter().map(ToString::to_string).collect();
-        Ok(Some(Conflate { columns, every_ms }))
+        Ok(Some(ConflationParams { columns, every_ms }))
     };
-    assert_eq!(asked("conflate=symbol"), conflate(&["symbol"], 100));
-    assert_eq!(asked("every_ms=%2060_000&conflate=a%20b,%C3%A9&offset=0"), conflate(&["a b", "\u{e9}"], 60_000));
+    assert_eq!(parsed("conflate=symbol"), conflate(&["symbol"], 100));
+    assert_eq!(parsed("every_ms=%2060_000&conflate=a%20b,%C3%A9&offset=0"), conflate(&["a b", "\u{e9}"], 60_000));
     for (query, expected) in [
         ("every_ms=5", "needs conflate"),
         ("conflate=", "must name one column"),
@@ -173,12 +173,12 @@ fn conflation() {
 
 #[test]
 fn ids_are_counted_in_bytes() {
-    assert!(parse(format!("/x?publish&publisher={}", "%C3%A9".repeat(64)).as_bytes()).is_ok());
-    assert!(parse(format!("/x?publish&publisher={}", "%C3%A9".repeat(65)).as_bytes()).is_err());
+    assert!(parse_target(format!("/x?publish&publisher={}", "%C3%A9".repeat(64)).as_bytes()).is_ok());
+    assert!(parse_target(format!("/x?publish&publisher={}", "%C3%A9".repeat(65)).as_bytes()).is_err());
 }
 
 #[test]
-fn no_detail_has_the_reserved_word() {
+fn error_details_never_say_publisher() {
     for target in [
         "/x?publisher=p",
         "/x?publish&publisher=",
@@ -192,14 +192,14 @@ fn no_detail_has_the_reserved_word() {
 }
 
 #[test]
-fn a_bad_target_still_tells_its_action() {
-    let bad = parse(b"/a%20b?publish&offset=1").unwrap_err();
+fn invalid_target_reports_name_and_action() {
+    let bad = parse_target(b"/a%20b?publish&offset=1").unwrap_err();
     assert_eq!((bad.name.as_str(), bad.publish), ("a b", true));
-    assert!(!parse(b"/d?publisher=p").unwrap_err().publish);
-    assert!(!parse(b"/d?PUBLISH").unwrap_err().publish);
+    assert!(!parse_target(b"/d?publisher=p").unwrap_err().publish);
+    assert!(!parse_target(b"/d?PUBLISH").unwrap_err().publish);
 }
 
-/// Form encoding, as a client writes it.
+/// Encodes `text` as `application/x-www-form-urlencoded`.
 fn encode(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
@@ -210,8 +210,8 @@ fn encode(text: &str) -> String {
         .collect()
 }
 
-/// Percent-decoding by the book: text first, then bytes, then text again.
-fn slow_decode(text: &str, plus_is_space: bool) -> String {
+/// Reference implementation of percent-decoding.
+fn reference_decode(text: &str, plus_is_space: bool) -> String {
     let text = if plus_is_space { text.replace('+', " ") } else { text.to_owned() };
     let mut out = Vec::new();
     let mut at = 0;
@@ -231,14 +231,15 @@ fn slow_decode(text: &str, plus_is_space: bool) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// The integer grammar, character by character.
-fn slow_offset(text: &str) -> Option<String> {
+/// Reference implementation of the `offset=` integer grammar.
+fn reference_offset(text: &str) -> Option<String> {
     let text = text.trim();
     let digits: Vec<char> = text.strip_prefix(['+', '-']).unwrap_or(text).chars().collect();
-    let is_digit = |place: usize| digits.get(place).is_some_and(char::is_ascii_digit);
+    let is_digit = |position: usize| digits.get(position).is_some_and(char::is_ascii_digit);
     let legal = !digits.is_empty()
-        && (0..digits.len()).all(|place| {
-            is_digit(place) || (digits[place] == '_' && place > 0 && is_digit(place - 1) && is_digit(place + 1))
+        && (0..digits.len()).all(|position| {
+            is_digit(position)
+                || (digits[position] == '_' && position > 0 && is_digit(position - 1) && is_digit(position + 1))
         });
     let value: String = digits.iter().filter(|c| **c != '_').collect::<String>().trim_start_matches('0').to_owned();
     if !legal || (text.starts_with('-') && !value.is_empty()) {
@@ -249,33 +250,33 @@ fn slow_offset(text: &str) -> Option<String> {
 
 proptest! {
     #[test]
-    fn anything_is_parsed_or_refused(target in proptest::collection::vec(any::<u8>(), 0..80)) {
-        let _ = parse(&target);
+    fn arbitrary_targets_do_not_panic(target in proptest::collection::vec(any::<u8>(), 0..80)) {
+        let _ = parse_target(&target);
     }
 
     #[test]
-    fn decoding_equals_the_book(text in "([a-c+%/\u{e9}]|%[0-9a-fA-F]{2}|%[cC]3%[aA]9){0,20}", plus_is_space in any::<bool>()) {
-        prop_assert_eq!(decode(text.as_bytes(), plus_is_space), slow_decode(&text, plus_is_space));
+    fn percent_decoding_matches_reference(text in "([a-c+%/\u{e9}]|%[0-9a-fA-F]{2}|%[cC]3%[aA]9){0,20}", plus_is_space in any::<bool>()) {
+        prop_assert_eq!(percent_decode(text.as_bytes(), plus_is_space), reference_decode(&text, plus_is_space));
     }
 
     #[test]
-    fn what_a_client_encodes_comes_back(name in "[^/][^\u{0}]{0,20}", id in "\\PC{1,20}", key in "\\PC{0,12}") {
-        let target = parse(format!("/{}?publish&publisher={}", encode(&name).replace('+', "%20"), encode(&id)).as_bytes());
+    fn encoded_targets_round_trip(name in "[^/][^\u{0}]{0,20}", id in "\\PC{1,20}", key in "\\PC{0,12}") {
+        let target = parse_target(format!("/{}?publish&publisher={}", encode(&name).replace('+', "%20"), encode(&id)).as_bytes());
         let target = target.unwrap();
         prop_assert_eq!(&target.name, &name);
         prop_assert_eq!(target.publisher.as_deref(), Some(id.as_str()));
-        let text = crate::schema::json::Json::Object(vec![(key, crate::schema::json::Json::Int(1))]).to_text();
-        let target = parse(format!("/{}?where={}", encode(&name).replace('+', "%20"), encode(&text)).as_bytes()).unwrap();
-        prop_assert_eq!(target.filter.as_ref().map(Filter::text), Some(text.as_str()));
+        let text = crate::schema::json::JsonValue::Object(vec![(key, crate::schema::json::JsonValue::Int(1))]).to_text();
+        let target = parse_target(format!("/{}?where={}", encode(&name).replace('+', "%20"), encode(&text)).as_bytes()).unwrap();
+        prop_assert_eq!(target.filter.as_ref().map(RowFilter::text), Some(text.as_str()));
     }
 
     #[test]
-    fn offsets_equal_the_grammar(text in "[ \t]{0,2}[-+]?[0-9_]{0,24}[ x.]{0,1}") {
+    fn offset_parsing_matches_reference(text in "[ \t]{0,2}[-+]?[0-9_]{0,24}[ x.]{0,1}") {
         let got = match offset(&text) {
             Ok(OffsetParam::At(value)) => Some(value.to_string()),
             Ok(OffsetParam::BeyondI64(digits)) => Some(digits),
             Err(_) => None,
         };
-        prop_assert_eq!(got, slow_offset(&text));
+        prop_assert_eq!(got, reference_offset(&text));
     }
 }

@@ -1,4 +1,4 @@
-//! Records made by the kernel, and when they are not.
+//! Tests of kTLS offload and its fallback to userspace TLS.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -19,20 +19,20 @@ const SUITES: [CipherSuite; 6] = [
     CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
 ];
 
-/// As if the kernel had agreed to everything.
-fn hopeful() -> KernelTls {
+/// Returns a `KernelTls` that assumes support for every version and cipher.
+fn assume_all_supported() -> KernelTls {
     let versions = [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2];
     let known = versions.into_iter().flat_map(|version| CIPHERS.map(|(cipher, _)| (version, cipher))).collect();
-    KernelTls { known, failed: AtomicBool::new(false) }
+    KernelTls { supported: known, failed: AtomicBool::new(false) }
 }
 
-struct Pair {
+struct TlsConnectionPair {
     client: (ClientConnection, TcpStream),
     server: (Box<ServerConnection>, TcpStream),
 }
 
-/// A connection over a socket whose handshake is over, and over which something was said both ways.
-fn connected(suite: CipherSuite) -> Pair {
+/// Returns a loopback TLS connection that has exchanged data in both directions.
+fn connected(suite: CipherSuite) -> TlsConnectionPair {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.retain(|known| known.suite() == suite);
     let provider = Arc::new(provider);
@@ -60,9 +60,9 @@ fn connected(suite: CipherSuite) -> Pair {
         while server.is_handshaking() {
             server.complete_io(&mut theirs).unwrap();
         }
-        let mut asked = [0; 3];
-        rustls::Stream::new(&mut *server, &mut theirs).read_exact(&mut asked).unwrap();
-        assert_eq!(&asked, b"GET");
+        let mut request = [0; 3];
+        rustls::Stream::new(&mut *server, &mut theirs).read_exact(&mut request).unwrap();
+        assert_eq!(&request, b"GET");
         rustls::Stream::new(&mut *server, &mut theirs).write_all(b"101").unwrap();
         while server.wants_write() {
             server.complete_io(&mut theirs).unwrap();
@@ -71,53 +71,54 @@ fn connected(suite: CipherSuite) -> Pair {
     });
     let mut stream = rustls::Stream::new(&mut client, &mut ours);
     stream.write_all(b"GET").unwrap();
-    let mut answered = [0; 3];
-    stream.read_exact(&mut answered).unwrap();
-    Pair { client: (client, ours), server: other.join().unwrap() }
+    let mut response = [0; 3];
+    stream.read_exact(&mut response).unwrap();
+    TlsConnectionPair { client: (client, ours), server: other.join().unwrap() }
 }
 
-/// What is sent to a socket in pieces, here and there.
-fn said() -> Vec<u8> {
+/// Test payload that spans several TLS records.
+fn payload() -> Vec<u8> {
     (0..100_000u32).map(|number| (number % 251) as u8).collect()
 }
 
-/// On a kernel with TLS this sends through the kernel, in every version and with every cipher; on one without it is the way
-/// back to the shard that is shown.
+/// Exercises kTLS with every version and cipher if the kernel supports it, and the userspace fallback otherwise.
 #[test]
-fn who_makes_records_makes_the_same() {
+fn offloaded_session_round_trips_for_every_suite() {
     let probed = KernelTls::probe();
-    let kernel = hopeful();
+    let kernel = assume_all_supported();
     for suite in SUITES {
-        let Pair { client: (mut client, mut ours), server: (keys, mut socket) } = connected(suite);
+        let TlsConnectionPair { client: (mut client, mut ours), server: (keys, mut socket) } = connected(suite);
         let version = keys.protocol_version().unwrap();
-        let encryption = kernel.take_over(&socket, Handshaken { keys, edge: RecordEdge::default() }).unwrap();
+        let encryption = kernel
+            .offload(&socket, EstablishedTlsSession { connection: keys, records: TlsRecordTracker::default() })
+            .unwrap();
         match (&probed, encryption) {
-            (Ok(probed), Encryption::Kernel { blocks }) => {
+            (Ok(probed), TlsMode::Kernel { blocks }) => {
                 let found = cipher(suite).unwrap();
-                assert!(probed.known.contains(&(version, found)));
+                assert!(probed.supported.contains(&(version, found)));
                 let endless = found == TLS_CIPHER_CHACHA20_POLY1305;
                 assert!(if endless { blocks == u64::MAX } else { blocks > AES_BLOCKS / 2 && blocks < AES_BLOCKS });
                 let sender = std::thread::spawn(move || {
-                    socket.write_all(&said()).unwrap();
-                    let mut heard = vec![0; said().len()];
-                    socket.read_exact(&mut heard).unwrap();
-                    assert_eq!(heard, said());
+                    socket.write_all(&payload()).unwrap();
+                    let mut received = vec![0; payload().len()];
+                    socket.read_exact(&mut received).unwrap();
+                    assert_eq!(received, payload());
                 });
                 let mut stream = rustls::Stream::new(&mut client, &mut ours);
-                let mut heard = vec![0; said().len()];
-                stream.read_exact(&mut heard).unwrap();
-                assert_eq!(heard, said());
-                stream.write_all(&said()).unwrap();
+                let mut received = vec![0; payload().len()];
+                stream.read_exact(&mut received).unwrap();
+                assert_eq!(received, payload());
+                stream.write_all(&payload()).unwrap();
                 stream.flush().unwrap();
                 sender.join().unwrap();
             }
-            (Err(KernelTlsError::Missing), Encryption::Shard(mut record)) => {
+            (Err(KernelTlsError::Missing), TlsMode::Userspace(mut record)) => {
                 let mut sealed = Vec::new();
-                record.seal(&said(), &mut sealed).unwrap();
+                record.encrypt(&payload(), &mut sealed).unwrap();
                 let sender = std::thread::spawn(move || socket.write_all(&sealed).unwrap());
-                let mut heard = vec![0; said().len()];
-                rustls::Stream::new(&mut client, &mut ours).read_exact(&mut heard).unwrap();
-                assert_eq!(heard, said());
+                let mut received = vec![0; payload().len()];
+                rustls::Stream::new(&mut client, &mut ours).read_exact(&mut received).unwrap();
+                assert_eq!(received, payload());
                 sender.join().unwrap();
             }
             (probed, _) => {
@@ -128,28 +129,31 @@ fn who_makes_records_makes_the_same() {
 }
 
 #[test]
-fn keys_stay_with_the_shard_where_the_kernel_would_lose_something() {
+fn falls_back_to_userspace_when_offload_is_unsafe() {
     let suite = CipherSuite::TLS13_AES_128_GCM_SHA256;
-    let unknown = KernelTls { known: Vec::new(), ..hopeful() };
-    let failed = KernelTls { failed: AtomicBool::new(true), ..hopeful() };
-    let says_more = |keys: &mut ServerConnection| keys.writer().write_all(b"more").unwrap();
-    for (kernel, at_edge, more) in
-        [(&hopeful(), false, false), (&hopeful(), true, true), (&unknown, true, false), (&failed, true, false)]
-    {
-        let Pair { server: (mut keys, socket), .. } = connected(suite);
+    let unknown = KernelTls { supported: Vec::new(), ..assume_all_supported() };
+    let failed = KernelTls { failed: AtomicBool::new(true), ..assume_all_supported() };
+    let queue_output = |keys: &mut ServerConnection| keys.writer().write_all(b"more").unwrap();
+    for (kernel, at_edge, more) in [
+        (&assume_all_supported(), false, false),
+        (&assume_all_supported(), true, true),
+        (&unknown, true, false),
+        (&failed, true, false),
+    ] {
+        let TlsConnectionPair { server: (mut keys, socket), .. } = connected(suite);
         if more {
-            says_more(&mut keys);
+            queue_output(&mut keys);
         }
-        let mut edge = RecordEdge::default();
-        edge.pass(if at_edge { &[] } else { &[23] });
-        let encryption = kernel.take_over(&socket, Handshaken { keys, edge }).unwrap();
-        assert!(matches!(encryption, Encryption::Shard(_)), "{at_edge} {more}");
+        let mut edge = TlsRecordTracker::default();
+        edge.advance(if at_edge { &[] } else { &[23] });
+        let encryption = kernel.offload(&socket, EstablishedTlsSession { connection: keys, records: edge }).unwrap();
+        assert!(matches!(encryption, TlsMode::Userspace(_)), "{at_edge} {more}");
     }
 }
 
 #[test]
-fn what_is_known_is_told_in_words() {
-    let known = hopeful().to_string();
+fn display_lists_supported_ciphers() {
+    let known = assume_all_supported().to_string();
     assert!(
         known.starts_with("TLS 1.3 AES-128-GCM, TLS 1.3 AES-256-GCM, ") && known.ends_with("TLS 1.2 ChaCha20-Poly1305")
     );

@@ -1,27 +1,27 @@
-//! Reads a source on a thread of its own, a little ahead of whoever writes.
+//! Reads an input file on a background thread, so that decoding overlaps with writing.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::JoinHandle;
 
 use super::error::IngestError;
-use super::source::{Chunk, Source};
+use super::source::{IngestChunk, IngestSource};
 
-/// Chunks that wait to be taken, at most.
+/// Maximum number of decoded chunks queued for the consumer.
 const CHUNKS_AHEAD: usize = 2;
 
-/// An iterator over the chunks of a source that are read meanwhile.
+/// Iterator over the chunks of an [`IngestSource`] that a background thread decodes in advance.
 #[derive(Debug)]
-pub struct ReadAhead {
-    chunks: Option<Receiver<Result<Chunk, IngestError>>>,
+pub struct IngestReadAhead {
+    chunks: Option<Receiver<Result<IngestChunk, IngestError>>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ReadAhead {
-    /// Starts reading.
+impl IngestReadAhead {
+    /// Spawns the reader thread.
     ///
     /// # Errors
-    /// When there is no thread to be had.
-    pub fn start(source: Source) -> std::io::Result<Self> {
+    /// If the thread cannot be spawned.
+    pub fn start(source: IngestSource) -> std::io::Result<Self> {
         let (sender, receiver) = sync_channel(CHUNKS_AHEAD);
         let read = move || {
             for chunk in source {
@@ -35,20 +35,20 @@ impl ReadAhead {
     }
 }
 
-impl Iterator for ReadAhead {
-    type Item = Result<Chunk, IngestError>;
+impl Iterator for IngestReadAhead {
+    type Item = Result<IngestChunk, IngestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.chunks.as_ref()?.recv().ok()
     }
 }
 
-impl Drop for ReadAhead {
+impl Drop for IngestReadAhead {
     fn drop(&mut self) {
-        // The thread ends when there is nobody to take its chunks.
+        // Dropping the receiver makes the reader thread's next send fail, which ends the thread.
         self.chunks = None;
         if let Some(thread) = self.thread.take() {
-            // A source turns its panics into errors.
+            // Nothing to report: `IngestSource` converts its panics to errors.
             let _ = thread.join();
         }
     }

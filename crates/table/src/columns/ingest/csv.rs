@@ -1,4 +1,4 @@
-//! Comma-separated values with a header.
+//! Reads CSV files with a header row for bulk loading.
 
 use std::io::BufReader;
 use std::sync::Arc;
@@ -7,72 +7,73 @@ use arrow::array::{Array, ArrayRef, AsArray as _, BinaryArray, RecordBatch, Stri
 use arrow::csv::ReaderBuilder;
 use arrow::csv::reader::Decoder;
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
-use streamcast_proto::schema::Encoding;
+use streamcast_proto::schema::BinaryEncoding;
 
 use super::super::conform;
-use super::super::layout::{ENCODING_KEY, Layout};
-use super::check::Checker;
+use super::super::layout::{ENCODING_KEY, TableLayout};
+use super::check::BatchValidator;
 use super::lines::append_until_newline;
-use super::source::{CHUNK_BYTES, Counted, MARK, OpenError, ReadRows, Refused, Rows};
+use super::source::{CHUNK_BYTES, ChunkError, ChunkResult, CountingFile, FormatReader, SourceOpenError, UTF8_BOM};
 
-/// Bytes and records that are parsed at a time.
+/// Limits on the bytes and records parsed per batch.
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
 
-pub(super) fn open(file: Counted, layout: &Layout) -> Result<Box<dyn ReadRows>, OpenError> {
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, SourceOpenError> {
     let mut input = BufReader::with_capacity(1 << 20, file);
     let mut header = Vec::new();
-    read_record(&mut input, &mut header).map_err(OpenError::Damaged)?;
+    read_record(&mut input, &mut header).map_err(SourceOpenError::Unreadable)?;
     let names = header_names(&header)?;
-    let checker = Checker::new(layout, &names)?;
-    let nested =
-        |name: &&String| layout.place(name).is_some_and(|place| layout.arrow().field(place).data_type().is_nested());
+    let validator = BatchValidator::new(layout, &names)?;
+    let nested = |name: &&String| {
+        layout.column_index(name).is_some_and(|index| layout.arrow().field(index).data_type().is_nested())
+    };
     if let Some(name) = names.iter().find(nested) {
-        let why = format!("the column {name:?} is nested, which csv cannot be; use ndjson, parquet or arrow");
-        return Err(OpenError::Columns(why));
+        let reason = format!("the column {name:?} is nested, which csv cannot be; use ndjson, parquet or arrow");
+        return Err(SourceOpenError::ColumnMismatch(reason));
     }
     let fields: Vec<Field> =
-        names.iter().filter_map(|name| Some(layout.arrow().field(layout.place(name)?).clone())).collect();
+        names.iter().filter_map(|name| Some(layout.arrow().field(layout.column_index(name)?).clone())).collect();
     let text =
         ArrowSchema::new(fields.iter().map(|field| Field::new(field.name(), DataType::Utf8, true)).collect::<Vec<_>>());
-    // One more, so that it never stops inside of what it is given.
+    // One spare record, so that the decoder always consumes its whole input.
     let decoder = ReaderBuilder::new(Arc::new(text)).with_batch_size(BATCH_RECORDS + 1).build_decoder();
-    let is_single = matches!(&fields[..], [only] if only.is_nullable() || *only.data_type() == DataType::Utf8);
-    Ok(Box::new(Csv { input, decoder, fields, checker, records: Vec::new(), is_single }))
+    let blank_line_is_row = matches!(&fields[..], [only] if only.is_nullable() || *only.data_type() == DataType::Utf8);
+    Ok(Box::new(CsvReader { input, decoder, fields, validator, records: Vec::new(), blank_line_is_row }))
 }
 
-struct Csv {
-    input: BufReader<Counted>,
+struct CsvReader {
+    input: BufReader<CountingFile>,
     decoder: Decoder,
-    /// The columns of the source, as the layout has them.
+    /// The layout's fields, in the order of the CSV columns.
     fields: Vec<Field>,
-    checker: Checker,
+    validator: BatchValidator,
     records: Vec<u8>,
-    /// Whether there is a single column that may be without anything: most programs write an empty line for that.
-    is_single: bool,
+    /// True for a single nullable or string column, for which most CSV writers emit an empty cell as a blank line.
+    blank_line_is_row: bool,
 }
 
-impl ReadRows for Csv {
-    fn next(&mut self) -> Rows {
-        // An empty line first, or the decoder would take such a mark out of the first cell.
+impl FormatReader for CsvReader {
+    fn next_chunk(&mut self) -> ChunkResult {
+        // Start with a blank line; otherwise the decoder would strip a byte order mark from the batch's first cell.
         self.records.clear();
         self.records.push(b'\n');
         let mut count = 0;
         while self.records.len() < BATCH_BYTES && count < BATCH_RECORDS {
             let before = self.records.len();
-            let more =
-                read_record(&mut self.input, &mut self.records).map_err(|why| Refused::Row(count as u64, why))?;
+            let more = read_record(&mut self.input, &mut self.records)
+                .map_err(|reason| ChunkError::InvalidRow(count as u64, reason))?;
             if !more {
                 break;
             }
             let is_empty = matches!(&self.records[before..], b"\n" | b"\r\n");
-            if self.is_single && is_empty {
+            if self.blank_line_is_row && is_empty {
                 self.records.truncate(before);
                 self.records.extend_from_slice(b"\"\"\n");
-            } else if !self.is_single && self.records[before..].trim_ascii().is_empty() {
-                // An empty line is no record.
+            } else if !self.blank_line_is_row && self.records[before..].trim_ascii().is_empty() {
+                // Skip blank lines.
                 self.records.truncate(before);
                 continue;
             }
@@ -84,16 +85,16 @@ impl ReadRows for Csv {
         if self.records.last() != Some(&b'\n') {
             self.records.push(b'\n');
         }
-        let batch = self.decode().map_err(Refused::Damaged)?;
+        let batch = self.decode().map_err(ChunkError::Unreadable)?;
         if batch.num_rows() < count {
-            return Err(Refused::Damaged("its records cannot be told apart".to_owned()));
+            return Err(ChunkError::Unreadable("its records cannot be told apart".to_owned()));
         }
-        let typed = self.typed(&batch)?;
-        Ok(Some((self.checker.columns(&typed)?, typed.num_rows())))
+        let converted = self.convert_cells(&batch)?;
+        Ok(Some((self.validator.columns(&converted)?, converted.num_rows())))
     }
 }
 
-impl Csv {
+impl CsvReader {
     fn decode(&mut self) -> Result<RecordBatch, String> {
         let mut rest = &self.records[..];
         while !rest.is_empty() {
@@ -109,33 +110,35 @@ impl Csv {
         }
     }
 
-    /// Texts become values, except where the type is found by the checker.
-    fn typed(&self, batch: &RecordBatch) -> Result<RecordBatch, Refused> {
+    /// Applies the CSV-specific cell conversions; the batch validator casts the remaining text to the column types.
+    fn convert_cells(&self, batch: &RecordBatch) -> Result<RecordBatch, ChunkError> {
         let mut fields = Vec::with_capacity(self.fields.len());
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.fields.len());
         for (field, column) in self.fields.iter().zip(batch.columns()) {
             let texts = column.as_string::<i32>();
             let column = match field.data_type() {
-                DataType::Utf8 if !field.is_nullable() => required_texts(texts),
-                DataType::Int32 | DataType::Int64 if memchr::memchr(b'.', texts.value_data()).is_some() => whole(texts),
-                DataType::Binary | DataType::FixedSizeBinary(_) => decoded(texts, field)?,
+                DataType::Utf8 if !field.is_nullable() => nulls_to_empty(texts),
+                DataType::Int32 | DataType::Int64 if memchr::memchr(b'.', texts.value_data()).is_some() => {
+                    strip_zero_fractions(texts)
+                }
+                DataType::Binary | DataType::FixedSizeBinary(_) => decode_binary(texts, field)?,
                 _ => column.clone(),
             };
             fields.push(Field::new(field.name(), column.data_type().clone(), true));
             columns.push(column);
         }
         RecordBatch::try_new(Arc::new(ArrowSchema::new(fields)), columns)
-            .map_err(|error| Refused::Damaged(error.to_string()))
+            .map_err(|error| ChunkError::Unreadable(error.to_string()))
     }
 }
 
-/// An empty cell is an empty text where null may not be.
-fn required_texts(texts: &StringArray) -> ArrayRef {
+/// Turns the nulls of a required string column, which come from empty cells, into empty strings.
+fn nulls_to_empty(texts: &StringArray) -> ArrayRef {
     Arc::new(StringArray::new(texts.offsets().clone(), texts.values().clone(), None))
 }
 
-/// Without fractions that are zero: pandas writes `1.0` in a column of integers that has a gap.
-fn whole(texts: &StringArray) -> ArrayRef {
+/// Strips zero fractions from integers: pandas writes `1.0` in an integer column that has missing values.
+fn strip_zero_fractions(texts: &StringArray) -> ArrayRef {
     let cut = texts.iter().map(|text| match text?.split_once('.') {
         Some((integer, fraction)) if !integer.is_empty() && fraction.bytes().all(|digit| digit == b'0') => {
             Some(integer)
@@ -145,13 +148,15 @@ fn whole(texts: &StringArray) -> ArrayRef {
     Arc::new(cut.collect::<StringArray>())
 }
 
-/// Bytes, which are written as they are published.
-fn decoded(texts: &StringArray, field: &Field) -> Result<ArrayRef, Refused> {
+/// Decodes base16 or base64 cells according to the column's `contentEncoding`.
+fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, ChunkError> {
     let encoding = match field.metadata().get(ENCODING_KEY).map(String::as_str) {
-        Some("base16") => Encoding::Base16,
-        _ => Encoding::Base64,
+        Some("base16") => BinaryEncoding::Base16,
+        _ => BinaryEncoding::Base64,
     };
-    let refuse = |row: usize, why: String| Refused::Row(row as u64, format!("the column {:?} {why}", field.name()));
+    let row_error = |row: usize, reason: String| {
+        ChunkError::InvalidRow(row as u64, format!("the column {:?} {reason}", field.name()))
+    };
     let mut values = Vec::with_capacity(texts.len());
     for (row, text) in texts.iter().enumerate() {
         let Some(text) = text.or_else(|| (!field.is_nullable()).then_some("")) else {
@@ -160,36 +165,37 @@ fn decoded(texts: &StringArray, field: &Field) -> Result<ArrayRef, Refused> {
         };
         let mut bytes = Vec::new();
         if encoding.decode(text, &mut bytes).is_none() {
-            return Err(refuse(row, format!("is not {}", encoding.name())));
+            return Err(row_error(row, format!("is not {}", encoding.name())));
         }
         if let DataType::FixedSizeBinary(width) = field.data_type()
             && bytes.len() != *width as usize
         {
-            return Err(refuse(row, format!("has {} instead of {width} bytes", bytes.len())));
+            return Err(row_error(row, format!("has {} instead of {width} bytes", bytes.len())));
         }
         values.push(Some(bytes));
     }
     let values: ArrayRef = Arc::new(BinaryArray::from_iter(values));
-    conform::array(&values, field).map_err(Refused::Damaged)
+    conform::array(&values, field).map_err(ChunkError::Unreadable)
 }
 
-/// Appends one record with its line feed, which may have line feeds between quotes; false at the end. As for the decoder, only a quote
-/// at the beginning of a cell opens one: `5" nail` is a text.
-fn read_record(input: &mut BufReader<Counted>, record: &mut Vec<u8>) -> Result<bool, String> {
+/// Appends one CSV record, including its line feed and any quoted line feeds. Returns false at the end of the file. As
+/// in Arrow's decoder, only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
+fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Result<bool, String> {
     let start = record.len();
-    let (mut is_open, mut closed_at) = (false, None);
+    let (mut in_quotes, mut closed_at) = (false, None);
     loop {
         let before = record.len();
         let more = append_until_newline(input, record)?;
         for at in memchr::memchr_iter(b'"', &record[before..]).map(|at| before + at) {
-            if is_open {
-                (is_open, closed_at) = (false, Some(at));
+            if in_quotes {
+                (in_quotes, closed_at) = (false, Some(at));
             } else {
-                // Two in a row stand for one.
-                is_open = matches!(&record[start..at], [] | [.., b',' | b'\r'] | MARK) || closed_at == Some(at - 1);
+                // A doubled quote is an escaped quote.
+                in_quotes =
+                    matches!(&record[start..at], [] | [.., b',' | b'\r'] | UTF8_BOM) || closed_at == Some(at - 1);
             }
         }
-        if !is_open {
+        if !in_quotes {
             return Ok(record.len() > start);
         }
         if !more {
@@ -201,26 +207,27 @@ fn read_record(input: &mut BufReader<Counted>, record: &mut Vec<u8>) -> Result<b
     }
 }
 
-/// The names in the header.
-fn header_names(header: &[u8]) -> Result<Vec<String>, OpenError> {
-    let header = header.strip_prefix(MARK).unwrap_or(header);
+/// Parses the column names from the header record.
+fn header_names(header: &[u8]) -> Result<Vec<String>, SourceOpenError> {
+    let header = header.strip_prefix(UTF8_BOM).unwrap_or(header);
     if header.trim_ascii().is_empty() {
-        return Err(OpenError::Damaged("it has no header".to_owned()));
+        return Err(SourceOpenError::Unreadable("it has no header".to_owned()));
     }
-    // The parser would take what follows for rows, but they are in what is read as the header, and would be lost.
-    if ends_inside(header) {
-        let why = "its lines end in a carriage return alone; end them in a line feed, with or without one".to_owned();
-        return Err(OpenError::Damaged(why));
+    // With CR-only line endings the whole file would be consumed as the header and its rows lost.
+    if has_bare_carriage_return(header) {
+        let reason =
+            "its lines end in a carriage return alone; end them in a line feed, with or without one".to_owned();
+        return Err(SourceOpenError::Unreadable(reason));
     }
     let (schema, _) = arrow::csv::reader::Format::default()
         .with_header(true)
         .infer_schema(header, Some(0))
-        .map_err(OpenError::damaged)?;
+        .map_err(SourceOpenError::unreadable)?;
     Ok(schema.fields().iter().map(|field| field.name().clone()).collect())
 }
 
-/// Whether a carriage return outside of quotes has anything behind it but the line feed of its line.
-fn ends_inside(header: &[u8]) -> bool {
+/// Whether the header has an unquoted carriage return before its line ending.
+fn has_bare_carriage_return(header: &[u8]) -> bool {
     let mut quoted = false;
     header.trim_ascii_end().iter().any(|byte| {
         quoted ^= *byte == b'"';

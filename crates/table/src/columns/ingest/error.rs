@@ -1,49 +1,49 @@
-//! Why a bulk source is refused.
+//! Errors of bulk loading.
 
 use std::path::PathBuf;
 
-use super::super::ColumnsError;
+use super::super::ParquetCodecError;
 
-/// Why a bulk source is refused.
+/// An error while reading, validating or writing the rows of a bulk load.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
-    /// The file system refused.
+    /// A file system operation on the input file failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     Io {
-        /// What was being done.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// To which file.
+        /// Path of the input file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// It is in no format that is known, or damaged.
-    #[error("cannot read {}: {why}", .path.display())]
-    Damaged {
-        /// The file.
+    /// The input file is corrupt or uses an unsupported feature.
+    #[error("cannot read {}: {reason}", .path.display())]
+    Unreadable {
+        /// Path of the input file.
         path: PathBuf,
-        /// What is wrong.
-        why: String,
+        /// Description of the failure.
+        reason: String,
     },
-    /// Its columns are not those of the stream.
-    #[error("the columns of {} do not fit the stream: {why}", .path.display())]
-    Columns {
-        /// The file.
+    /// The input file's columns do not match the stream's schema.
+    #[error("the columns of {} do not fit the stream: {reason}", .path.display())]
+    ColumnMismatch {
+        /// Path of the input file.
         path: PathBuf,
-        /// What is wrong.
-        why: String,
+        /// Description of the mismatch.
+        reason: String,
     },
-    /// One of its rows does not fit the stream.
-    #[error("row {row} of {} does not fit the stream: {why}", .path.display())]
-    Row {
-        /// The file.
+    /// A row of the input file violates the stream's schema.
+    #[error("row {row} of {} does not fit the stream: {reason}", .path.display())]
+    InvalidRow {
+        /// Path of the input file.
         path: PathBuf,
-        /// Which row, counted from 1.
+        /// Row number, starting at 1.
         row: u64,
-        /// What is wrong with it.
-        why: String,
+        /// The violated constraint.
+        reason: String,
     },
-    /// What was read cannot be written.
+    /// Writing the rows to a Parquet file failed.
     #[error(transparent)]
-    Write(#[from] ColumnsError),
+    Write(#[from] ParquetCodecError),
 }

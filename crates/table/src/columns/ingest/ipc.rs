@@ -15,9 +15,9 @@ use arrow::ipc::{
     root_as_message_with_opts,
 };
 
-use super::super::describe::in_proportion;
+use super::super::describe::verifier_options;
 use super::packed::Packed;
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, CountingFile};
 
 /// In front of every message.
 const CONTINUATION: [u8; 4] = [0xff; 4];
@@ -82,7 +82,7 @@ struct Message {
 
 impl Pieces {
     /// Opens a file, or a stream; none if it has types or an age for which pieces are not worth the trouble.
-    pub fn open(file: &Counted, is_file: bool) -> Result<Option<Self>, String> {
+    pub(crate) fn open(file: &CountingFile, is_file: bool) -> Result<Option<Self>, String> {
         let bytes = Bytes::of(&file.file, Arc::clone(&file.bytes_read))?;
         let opened = if is_file { open_file(&bytes)? } else { open_stream(&bytes)? };
         let Some((schema, messages)) = opened else { return Ok(None) };
@@ -92,7 +92,7 @@ impl Pieces {
         Ok(Some(Self { bytes, schema, messages, batch: None, failed: false }))
     }
 
-    pub fn schema(&self) -> &SchemaRef {
+    pub(crate) fn schema(&self) -> &SchemaRef {
         &self.schema
     }
 
@@ -164,7 +164,7 @@ fn open_file(bytes: &Bytes) -> Opened {
     let length = u64::from(u32::from_le_bytes([tail[0], tail[1], tail[2], tail[3]]));
     let start = tail_at.checked_sub(length).ok_or_else(damaged)?;
     let footer = bytes.read(start, length)?;
-    let footer = root_as_footer_with_opts(&in_proportion(&footer), &footer).map_err(|error| error.to_string())?;
+    let footer = root_as_footer_with_opts(&verifier_options(&footer), &footer).map_err(|error| error.to_string())?;
     // The library makes room for whatever a block announces.
     let announced =
         |block: &Block| block.bodyLength().unsigned_abs() + u64::from(block.metaDataLength().unsigned_abs());
@@ -238,7 +238,7 @@ impl Bytes {
             return Err(format!("the message at byte {at} is too long"));
         }
         let head = self.read(at + 8, length)?.to_vec();
-        let root = root_as_message_with_opts(&in_proportion(&head), &head).map_err(|error| error.to_string())?;
+        let root = root_as_message_with_opts(&verifier_options(&head), &head).map_err(|error| error.to_string())?;
         let body_length = u64::try_from(root.bodyLength()).map_err(|error| error.to_string())?;
         let body = at + 8 + length;
         if body.checked_add(body_length).is_none_or(|end| end > self.length) {

@@ -1,48 +1,49 @@
-//! Rows as JSON objects, one a line: read, checked and explained exactly as if they were published.
+//! Reads NDJSON files for bulk loading, with the same parser, validation and error texts as published rows.
 
 use std::io::{BufRead as _, BufReader};
 
 use arrow::array::ArrayRef;
-use streamcast_proto::wire::{FrameParser, Numbering};
+use streamcast_proto::wire::{PublishFrameParser, PublishMode};
 
-use super::super::error::ColumnsError;
-use super::super::layout::Layout;
+use super::super::error::ParquetCodecError;
+use super::super::layout::TableLayout;
 use super::super::rows;
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, MARK, ReadRows, Refused, Rows};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader, UTF8_BOM};
 
-/// The longest line, in bytes.
+/// Maximum length of an input line in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 20;
 
-pub(super) fn open(file: Counted, layout: &Layout) -> Box<dyn ReadRows> {
-    Box::new(Lines {
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Box<dyn FormatReader> {
+    Box::new(NdjsonReader {
         input: BufReader::with_capacity(1 << 20, file),
         layout: layout.clone(),
-        parser: FrameParser::new(),
-        rows: rows::Rows::new(layout.clone()),
+        parser: PublishFrameParser::new(),
+        rows: rows::RecordBatchBuilder::new(layout.clone()),
         line: Vec::new(),
         is_first: true,
     })
 }
 
-struct Lines {
-    input: BufReader<Counted>,
-    layout: Layout,
-    parser: FrameParser,
-    rows: rows::Rows,
+struct NdjsonReader {
+    input: BufReader<CountingFile>,
+    layout: TableLayout,
+    parser: PublishFrameParser,
+    rows: rows::RecordBatchBuilder,
     line: Vec<u8>,
     is_first: bool,
 }
 
-impl ReadRows for Lines {
-    fn next(&mut self) -> Rows {
+impl FormatReader for NdjsonReader {
+    fn next_chunk(&mut self) -> ChunkResult {
         loop {
             let row = self.rows.len() as u64;
-            let more = read_until_newline(&mut self.input, &mut self.line).map_err(|why| Refused::Row(row, why))?;
-            if std::mem::take(&mut self.is_first) && self.line.starts_with(MARK) {
-                self.line.drain(..MARK.len());
+            let more = read_until_newline(&mut self.input, &mut self.line)
+                .map_err(|reason| ChunkError::InvalidRow(row, reason))?;
+            if std::mem::take(&mut self.is_first) && self.line.starts_with(UTF8_BOM) {
+                self.line.drain(..UTF8_BOM.len());
             }
             if more && !self.line.trim_ascii().is_empty() {
-                self.take(row)?;
+                self.push_line(row)?;
             }
             if !more || self.rows.len() >= CHUNK_ROWS || self.rows.bytes() >= CHUNK_BYTES {
                 break;
@@ -52,41 +53,44 @@ impl ReadRows for Lines {
         if count == 0 {
             return Ok(None);
         }
-        Ok(Some((declared(&mut self.rows).map_err(|error| Refused::Damaged(error.to_string()))?, count)))
+        Ok(Some((
+            take_declared_columns(&mut self.rows).map_err(|error| ChunkError::Unreadable(error.to_string()))?,
+            count,
+        )))
     }
 }
 
-impl Lines {
-    fn take(&mut self, row: u64) -> Result<(), Refused> {
+impl NdjsonReader {
+    fn push_line(&mut self, row: u64) -> Result<(), ChunkError> {
         let line = self.line.trim_ascii();
         if !line.starts_with(b"{") {
-            return Err(Refused::Row(row, "a line must be one object".to_owned()));
+            return Err(ChunkError::InvalidRow(row, "a line must be one object".to_owned()));
         }
-        // Rows without columns are any objects, as they are published.
+        // A schemaless stream accepts any JSON object.
         let schema = Some(self.layout.schema()).filter(|schema| !schema.is_any_object());
-        let parsed = self.parser.parse(schema, Numbering::Plain, line);
-        let parsed = parsed.map_err(|refusal| Refused::Row(row, refusal.to_string()))?;
+        let parsed = self.parser.parse(schema, PublishMode::Plain, line);
+        let parsed = parsed.map_err(|rejection| ChunkError::InvalidRow(row, rejection.to_string()))?;
         for canonical in parsed.rows.iter() {
-            self.rows.push(0, 0, canonical).map_err(|error| Refused::Row(row, error.to_string()))?;
+            self.rows.push(0, 0, canonical).map_err(|error| ChunkError::InvalidRow(row, error.to_string()))?;
         }
         Ok(())
     }
 }
 
-/// The declared columns of the rows so far.
-fn declared(rows: &mut rows::Rows) -> Result<Vec<ArrayRef>, ColumnsError> {
+/// Drains the buffered rows and returns their columns without the offset and timestamp.
+fn take_declared_columns(rows: &mut rows::RecordBatchBuilder) -> Result<Vec<ArrayRef>, ParquetCodecError> {
     let batch = rows.finish()?;
     Ok(batch.columns()[1..batch.num_columns() - 1].to_vec())
 }
 
-/// Reads a line with its line feed; false at the end.
-pub(super) fn read_until_newline(input: &mut BufReader<Counted>, line: &mut Vec<u8>) -> Result<bool, String> {
+/// Replaces `line` with the next line, including its line feed. Returns false at the end of the file.
+pub(super) fn read_until_newline(input: &mut BufReader<CountingFile>, line: &mut Vec<u8>) -> Result<bool, String> {
     line.clear();
     append_until_newline(input, line)
 }
 
-/// Appends a line with its line feed; false at the end.
-pub(super) fn append_until_newline(input: &mut BufReader<Counted>, line: &mut Vec<u8>) -> Result<bool, String> {
+/// Appends the next line, including its line feed. Returns false at the end of the file.
+pub(super) fn append_until_newline(input: &mut BufReader<CountingFile>, line: &mut Vec<u8>) -> Result<bool, String> {
     let before = line.len();
     loop {
         let available = match input.fill_buf() {

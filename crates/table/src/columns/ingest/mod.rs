@@ -1,4 +1,5 @@
-//! Bulk sources: files of other programs as batches of a layout's columns, checked as published rows are.
+//! Bulk loading: reads Parquet, Arrow IPC, CSV and NDJSON files as batches in a log's layout, validated like published
+//! rows.
 
 mod ahead;
 mod check;
@@ -12,7 +13,7 @@ mod source;
 mod tables;
 mod writer;
 
-pub use ahead::ReadAhead;
+pub use ahead::IngestReadAhead;
 pub use error::IngestError;
-pub use source::{Chunk, Format, Source};
-pub use writer::ChunkWriter;
+pub use source::{IngestChunk, IngestFormat, IngestSource};
+pub use writer::IngestWriter;

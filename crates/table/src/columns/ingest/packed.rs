@@ -59,7 +59,7 @@ pub(super) struct Packed {
 
 impl Packed {
     /// The packed bytes `start..end` of a file, which become `length` bytes.
-    pub fn new(
+    pub(crate) fn new(
         codec: CompressionType,
         (file, bytes_read): (&Arc<File>, &Arc<AtomicU64>),
         (start, end): (u64, u64),
@@ -86,12 +86,12 @@ impl Packed {
     }
 
     /// How long the buffer is unpacked.
-    pub fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.length
     }
 
     /// The bytes `start..start + length`, which may begin a little before the end of the part before, or behind it.
-    pub fn part(&mut self, start: u64, length: u64) -> Result<Buffer, String> {
+    pub(crate) fn part(&mut self, start: u64, length: u64) -> Result<Buffer, String> {
         if length > MAX_PART_BYTES {
             return Err("it has a buffer of which too much is needed at once".to_owned());
         }

@@ -1,4 +1,4 @@
-//! A file with rows for a stream, in any of the formats that are known.
+//! Opens an input file for bulk loading and detects its format.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -9,111 +9,111 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::ArrayRef;
 
-use super::super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
-use super::check::Checker;
+use super::super::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+use super::check::BatchValidator;
 use super::error::IngestError;
 use super::{csv, lines, tables};
-use crate::guard::guarded;
+use crate::guard::catch_decode_panic;
 
-/// The formats of sources.
+/// File format of a bulk load's input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    /// Parquet.
+pub enum IngestFormat {
+    /// Apache Parquet.
     Parquet,
-    /// An Arrow IPC file, also called Feather.
+    /// Arrow IPC file format, also known as Feather v2.
     ArrowFile,
-    /// An Arrow IPC stream.
+    /// Arrow IPC streaming format.
     ArrowStream,
-    /// Comma-separated values, with a header. An empty cell is null where the column takes null.
+    /// CSV with a header row. An empty cell is null in a nullable column.
     Csv,
-    /// JSON objects, one a line, as they would be published.
+    /// Newline-delimited JSON: one object per line, in the form in which rows are published.
     Ndjson,
 }
 
-/// Some rows of a source.
+/// A batch of validated rows from an input file, without offsets and timestamps.
 #[derive(Debug, Clone)]
-pub struct Chunk {
-    /// The declared columns of the layout, in declared order.
+pub struct IngestChunk {
+    /// One array per declared column, in schema order.
     pub columns: Vec<ArrayRef>,
-    /// How many rows.
+    /// Number of rows in each array.
     pub rows: usize,
 }
 
-/// The most bytes that a chunk is meant to take; a single row may take more.
+/// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.
 pub(super) const CHUNK_BYTES: u64 = 16 << 20;
 
-/// The most rows of a chunk.
+/// Maximum number of rows in a chunk.
 pub(super) const CHUNK_ROWS: usize = 64 << 10;
 
-/// Some rows from a reader, all columns of the layout but offset and stamp.
-pub(super) type Rows = Result<Option<(Vec<ArrayRef>, usize)>, Refused>;
+/// The declared columns and row count of the next chunk, or `None` at the end of the file.
+pub(super) type ChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, ChunkError>;
 
-/// What a reader found wrong.
-pub(super) enum Refused {
-    /// The file.
-    Damaged(String),
-    /// A row of those that were being read, counted from 0.
-    Row(u64, String),
+/// An error of a format reader, before the file path and absolute row number are attached.
+pub(super) enum ChunkError {
+    /// The input file is corrupt.
+    Unreadable(String),
+    /// A row is invalid; its index counts from 0 within the current chunk.
+    InvalidRow(u64, String),
 }
 
-/// Reads chunk after chunk.
-pub(super) trait ReadRows: Send {
-    fn next(&mut self) -> Rows;
+/// Decoder for one input format that yields validated chunks.
+pub(super) trait FormatReader: Send {
+    fn next_chunk(&mut self) -> ChunkResult;
 }
 
-/// A source. It is an iterator over chunks; after an error there are none.
-pub struct Source {
+/// An open input file of a bulk load. Iterates over validated chunks and ends after the first error.
+pub struct IngestSource {
     path: PathBuf,
-    format: Format,
-    reader: Option<Box<dyn ReadRows>>,
+    format: IngestFormat,
+    reader: Option<Box<dyn FormatReader>>,
     next_row: u64,
     rows_total: Option<u64>,
     bytes_total: u64,
     bytes_read: Arc<AtomicU64>,
 }
 
-impl Source {
-    /// Opens a file; without `format` it is recognised.
+impl IngestSource {
+    /// Opens an input file. If `format` is `None`, detects it from the first bytes or the file extension.
     ///
     /// # Errors
-    /// If it cannot be opened, is in no format that is known, or its columns are not those of the layout: all of them,
-    /// in any order, and no others.
-    pub fn open(path: &Path, format: Option<Format>, layout: &Layout) -> Result<Self, IngestError> {
+    /// If the file cannot be read, its format is unknown, or its columns differ from the layout's declared columns.
+    /// Column order does not matter.
+    pub fn open(path: &Path, format: Option<IngestFormat>, layout: &TableLayout) -> Result<Self, IngestError> {
         let io = |action| move |source| IngestError::Io { action, path: path.to_owned(), source };
         let metadata = std::fs::metadata(path).map_err(io("open"))?;
         if metadata.file_type().is_fifo() {
-            let why = "it is a pipe; write its rows to a file first, or use `publish`".to_owned();
-            return Err(IngestError::Damaged { path: path.to_owned(), why });
+            let reason = "it is a pipe; write its rows to a file first, or use `publish`".to_owned();
+            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
         }
         let mut file = File::open(path).map_err(io("open"))?;
         let bytes_total = metadata.len();
         let mut start = [0; 8];
-        let length = read_start(&mut file, &mut start).map_err(io("read"))?;
+        let length = read_prefix(&mut file, &mut start).map_err(io("read"))?;
         file.rewind().map_err(io("read"))?;
-        let Some(format) = format.or_else(|| recognise(path, &start[..length])) else {
-            let why = "it is not recognised; unpack it if it is compressed, else name its format: parquet, arrow, csv or ndjson".to_owned();
-            return Err(IngestError::Damaged { path: path.to_owned(), why });
+        let Some(format) = format.or_else(|| detect_format(path, &start[..length])) else {
+            let reason = "it is not recognised; unpack it if it is compressed, else name its format: parquet, arrow, csv or ndjson".to_owned();
+            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
         };
         let bytes_read = Arc::new(AtomicU64::new(0));
-        let counted = Counted { file, bytes_read: Arc::clone(&bytes_read) };
+        let counted = CountingFile { file, bytes_read: Arc::clone(&bytes_read) };
         let mut rows_total = None;
-        let opened = guarded(|| {
-            let checker = |names: &[String]| Checker::new(layout, names);
+        let opened = catch_decode_panic(|| {
+            let validator = |names: &[String]| BatchValidator::new(layout, names);
             Ok::<_, String>(match format {
-                Format::Parquet => tables::parquet(counted, checker).map(|(reader, rows)| {
+                IngestFormat::Parquet => tables::open_parquet(counted, validator).map(|(reader, rows)| {
                     rows_total = Some(rows);
                     reader
                 }),
-                Format::ArrowFile => tables::arrow(counted, true, checker),
-                Format::ArrowStream => tables::arrow(counted, false, checker),
-                Format::Csv => csv::open(counted, layout),
-                Format::Ndjson => Ok(lines::open(counted, layout)),
+                IngestFormat::ArrowFile => tables::open_arrow(counted, true, validator),
+                IngestFormat::ArrowStream => tables::open_arrow(counted, false, validator),
+                IngestFormat::Csv => csv::open(counted, layout),
+                IngestFormat::Ndjson => Ok(lines::open(counted, layout)),
             })
         });
-        let damaged = |why| IngestError::Damaged { path: path.to_owned(), why };
-        let reader = opened.map_err(damaged)?.map_err(|error| match error {
-            OpenError::Damaged(why) => damaged(why),
-            OpenError::Columns(why) => IngestError::Columns { path: path.to_owned(), why },
+        let unreadable = |reason| IngestError::Unreadable { path: path.to_owned(), reason };
+        let reader = opened.map_err(unreadable)?.map_err(|error| match error {
+            SourceOpenError::Unreadable(reason) => unreadable(reason),
+            SourceOpenError::ColumnMismatch(reason) => IngestError::ColumnMismatch { path: path.to_owned(), reason },
         })?;
         Ok(Self {
             path: path.to_owned(),
@@ -126,112 +126,113 @@ impl Source {
         })
     }
 
-    /// The format that was named or recognised.
+    /// Returns the given or detected format.
     #[cfg(test)]
-    pub(crate) fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> IngestFormat {
         self.format
     }
 
-    /// Its size in bytes.
+    /// Returns the size of the input file in bytes.
     #[must_use]
     pub fn bytes_total(&self) -> u64 {
         self.bytes_total
     }
 
-    /// Bytes that were read so far, for progress; some may be read twice. It goes on while the source is elsewhere.
+    /// Returns a shared counter of bytes read, for progress reports from other threads. Bytes that are read twice count
+    /// twice.
     #[must_use]
     pub fn bytes_read(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.bytes_read)
     }
 }
 
-impl Iterator for Source {
-    type Item = Result<Chunk, IngestError>;
+impl Iterator for IngestSource {
+    type Item = Result<IngestChunk, IngestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            // Taken out, so that nothing goes on after an error or a panic.
+            // Take the reader out, so that iteration ends after an error or a panic.
             let mut reader = self.reader.take()?;
-            let mut refused = None;
-            let read = guarded(|| {
-                reader.next().map_err(|why| match why {
-                    Refused::Damaged(why) => why,
-                    Refused::Row(row, why) => {
-                        refused = Some((row, why));
+            let mut invalid_row = None;
+            let read = catch_decode_panic(|| {
+                reader.next_chunk().map_err(|reason| match reason {
+                    ChunkError::Unreadable(reason) => reason,
+                    ChunkError::InvalidRow(row, reason) => {
+                        invalid_row = Some((row, reason));
                         String::new()
                     }
                 })
             });
             let path = self.path.clone();
-            if let Some((row, why)) = refused {
-                return Some(Err(IngestError::Row { path, row: self.next_row + row + 1, why }));
+            if let Some((row, reason)) = invalid_row {
+                return Some(Err(IngestError::InvalidRow { path, row: self.next_row + row + 1, reason }));
             }
             let (columns, rows) = match read {
-                Err(why) => return Some(Err(IngestError::Damaged { path, why })),
+                Err(reason) => return Some(Err(IngestError::Unreadable { path, reason })),
                 Ok(Some(found)) => found,
                 Ok(None) => {
-                    // No checksum covers the head of a page, by which the reader counts.
+                    // Page headers have no checksum, so compare the decoded row count with the footer's.
                     let total = self.rows_total.filter(|total| *total != self.next_row)?;
-                    let why = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
-                    return Some(Err(IngestError::Damaged { path, why }));
+                    let reason = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
+                    return Some(Err(IngestError::Unreadable { path, reason }));
                 }
             };
             self.reader = Some(reader);
             if rows > 0 {
                 self.next_row += rows as u64;
-                return Some(Ok(Chunk { columns, rows }));
+                return Some(Ok(IngestChunk { columns, rows }));
             }
         }
     }
 }
 
-impl std::fmt::Debug for Source {
+impl std::fmt::Debug for IngestSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Source").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
     }
 }
 
-/// Why a source is not opened.
-pub(super) enum OpenError {
-    Damaged(String),
-    Columns(String),
+/// An error while opening an input file, before the file path is attached.
+pub(super) enum SourceOpenError {
+    Unreadable(String),
+    ColumnMismatch(String),
 }
 
-impl OpenError {
-    pub fn damaged(error: impl std::fmt::Display) -> Self {
-        Self::Damaged(error.to_string())
+impl SourceOpenError {
+    pub(crate) fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::Unreadable(error.to_string())
     }
 }
 
-/// Refuses columns other than those of the layout.
-pub(super) fn check_names(layout: &Layout, names: &[String]) -> Result<(), OpenError> {
-    let refuse = |why: String| Err(OpenError::Columns(why));
+/// Checks that `names` are exactly the layout's declared columns, in any order.
+pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), SourceOpenError> {
+    let mismatch = |reason: String| Err(SourceOpenError::ColumnMismatch(reason));
     let mut seen = std::collections::HashSet::new();
     for name in names {
-        if [OFFSET_COLUMN, STAMP_COLUMN].contains(&name.as_str()) {
-            return refuse(format!("the column {name:?} is written by the log; leave it out"));
+        if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) {
+            return mismatch(format!("the column {name:?} is written by the log; leave it out"));
         }
-        if layout.place(name).is_none() {
-            let way_out = match layout.schema().is_any_object() {
+        if layout.column_index(name).is_none() {
+            let hint = match layout.schema().is_any_object() {
                 true => "; without a schema it takes lines of JSON, or one column `entry` with the text of an object",
                 false if name.is_empty() || name.starts_with("__index_level_") => {
                     "; if it is the index of pandas, write the file with index=False"
                 }
                 false => "",
             };
-            return refuse(format!("the stream has no column {name:?}{way_out}"));
+            return mismatch(format!("the stream has no column {name:?}{hint}"));
         }
         if !seen.insert(name.as_str()) {
-            return refuse(format!("the column {name:?} is there twice"));
+            return mismatch(format!("the column {name:?} is there twice"));
         }
     }
     match layout.schema().columns().iter().find(|column| !seen.contains(column.name.as_str())) {
-        Some(missing) => refuse(format!("the column {:?} is missing", missing.name)),
+        Some(missing) => mismatch(format!("the column {:?} is missing", missing.name)),
         None => Ok(()),
     }
 }
 
-fn read_start(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
+fn read_prefix(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
     let mut length = 0;
     while length < start.len() {
         match file.read(&mut start[length..])? {
@@ -242,34 +243,39 @@ fn read_start(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
     Ok(length)
 }
 
-/// The byte order mark that some programs write first.
-pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
+/// The UTF-8 byte order mark, which some programs write at the start of text files.
+pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
-fn recognise(path: &Path, start: &[u8]) -> Option<Format> {
+fn detect_format(path: &Path, start: &[u8]) -> Option<IngestFormat> {
     if start.starts_with(b"PAR1") {
-        return Some(Format::Parquet);
+        return Some(IngestFormat::Parquet);
     }
     if start.starts_with(b"ARROW1") {
-        return Some(Format::ArrowFile);
+        return Some(IngestFormat::ArrowFile);
     }
     if start.starts_with(&[0xff; 4]) {
-        return Some(Format::ArrowStream);
+        return Some(IngestFormat::ArrowStream);
     }
     match path.extension().and_then(std::ffi::OsStr::to_str).map(str::to_ascii_lowercase).as_deref() {
-        Some("csv") => Some(Format::Csv),
-        Some("ndjson" | "jsonl" | "json") => Some(Format::Ndjson),
-        _ => start.strip_prefix(MARK).unwrap_or(start).trim_ascii_start().starts_with(b"{").then_some(Format::Ndjson),
+        Some("csv") => Some(IngestFormat::Csv),
+        Some("ndjson" | "jsonl" | "json") => Some(IngestFormat::Ndjson),
+        _ => start
+            .strip_prefix(UTF8_BOM)
+            .unwrap_or(start)
+            .trim_ascii_start()
+            .starts_with(b"{")
+            .then_some(IngestFormat::Ndjson),
     }
 }
 
-/// A file that tells how much of it was read.
+/// File wrapper that counts the bytes read, for progress reporting.
 #[derive(Debug)]
-pub(super) struct Counted {
+pub(super) struct CountingFile {
     pub file: File,
     pub bytes_read: Arc<AtomicU64>,
 }
 
-impl std::io::Read for Counted {
+impl std::io::Read for CountingFile {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         let count = self.file.read(out)?;
         self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
@@ -277,7 +283,7 @@ impl std::io::Read for Counted {
     }
 }
 
-impl std::io::Seek for Counted {
+impl std::io::Seek for CountingFile {
     fn seek(&mut self, to: std::io::SeekFrom) -> std::io::Result<u64> {
         self.file.seek(to)
     }

@@ -1,4 +1,4 @@
-//! Sources that have Arrow types: Parquet, and both kinds of Arrow IPC.
+//! Reads the columnar input formats for bulk loading: Parquet and Arrow IPC.
 
 use std::collections::VecDeque;
 use std::io::{BufReader, Read as _};
@@ -16,112 +16,116 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use super::super::merge::batch_bytes;
 use super::super::{footer, plan, source};
-use super::check::Checker;
+use super::check::BatchValidator;
 use super::ipc::{Pieces, whole_messages};
 use super::legacy;
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refused, Rows};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader, SourceOpenError};
 
-/// Rows that are decoded at a time where nobody knows how long their texts are.
-const REPEATED_ROWS: u64 = 1024;
+/// Rows per batch when the footer does not give the decoded size of a dictionary-encoded string column.
+const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;
 
-/// Most rows of a batch that is read whole. Columns of the type null take no bytes, so nothing else bounds what one claims.
+/// Maximum row count of an input batch. Null-typed columns take no bytes, so the file size does not bound the count.
 const MAX_BATCH_ROWS: usize = u32::MAX as usize;
 
-type Opened = Result<Box<dyn ReadRows>, OpenError>;
+type OpenResult = Result<Box<dyn FormatReader>, SourceOpenError>;
 
-/// A Parquet file, and how many rows it has.
-pub(super) fn parquet(
-    file: Counted,
-    checker: impl FnOnce(&[String]) -> Result<Checker, OpenError>,
-) -> Result<(Box<dyn ReadRows>, u64), OpenError> {
-    let pages = Pages {
-        source: source::Source::open_file(file.file).map_err(OpenError::damaged)?,
+/// Opens a Parquet input file; also returns the row count from its footer.
+pub(super) fn open_parquet(
+    file: CountingFile,
+    validator: impl FnOnce(&[String]) -> Result<BatchValidator, SourceOpenError>,
+) -> Result<(Box<dyn FormatReader>, u64), SourceOpenError> {
+    let pages = CountingParquetSource {
+        source: source::ParquetSource::from_file(file.file).map_err(SourceOpenError::unreadable)?,
         bytes_read: file.bytes_read,
     };
-    let metadata = footer::read(&pages.source).map_err(OpenError::Damaged)?;
-    let checker = checker(&names(metadata.schema()))?;
+    let metadata = footer::read(&pages.source).map_err(SourceOpenError::Unreadable)?;
+    let validator = validator(&column_names(metadata.schema()))?;
     metadata.metadata().row_groups().iter().try_for_each(|group| legacy::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
     let groups = builder.metadata().row_groups();
     let rows = groups.iter().map(|group| u64::try_from(group.num_rows()).unwrap_or(0)).sum::<u64>();
-    let widest =
+    let row_bytes_per_group =
         groups.iter().map(|group| plan::decoded_bytes(group) / u64::try_from(group.num_rows()).unwrap_or(0).max(1));
-    // A text that is there many times is in the file once, and some writers do not say how long all of them are.
-    let most = if groups.iter().any(plan::may_repeat_texts) { REPEATED_ROWS } else { CHUNK_ROWS as u64 };
-    let batch_rows = (CHUNK_BYTES / widest.max().unwrap_or(1).max(1)).clamp(1, most);
-    // The reader (parquet 58) makes texts of these too, but does not look whether they are.
+    // A dictionary stores a repeated string once, and some writers omit the total decoded size.
+    let max_rows = if groups.iter().any(plan::has_unsized_dictionary_strings) {
+        UNKNOWN_SIZE_BATCH_ROWS
+    } else {
+        CHUNK_ROWS as u64
+    };
+    let batch_rows = (CHUNK_BYTES / row_bytes_per_group.max().unwrap_or(1).max(1)).clamp(1, max_rows);
+    // parquet 58 decodes JSON-typed columns as strings without validating UTF-8.
     let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
-    let reader = builder.with_batch_size(batch_rows as usize).build().map_err(OpenError::damaged)?;
+    let reader = builder.with_batch_size(batch_rows as usize).build().map_err(SourceOpenError::unreadable)?;
     let batches = reader.map(move |batch| -> Result<RecordBatch, ArrowError> {
         let batch = batch?;
         if has_json {
-            batch.columns().iter().try_for_each(|column| check_texts(&column.to_data()))?;
+            batch.columns().iter().try_for_each(|column| validate_utf8(&column.to_data()))?;
         }
         Ok(batch)
     });
-    Ok((Box::new(Tables::new(batches, checker)), rows))
+    Ok((Box::new(RecordBatchChunker::new(batches, validator)), rows))
 }
 
-/// Refuses texts that are not UTF-8, at any depth.
-fn check_texts(array: &ArrayData) -> Result<(), ArrowError> {
+/// Validates that all strings in the array, at any depth, are UTF-8.
+fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
     match array.data_type() {
         DataType::Utf8 => array.validate_values(),
-        _ => array.child_data().iter().try_for_each(check_texts),
+        _ => array.child_data().iter().try_for_each(validate_utf8),
     }
 }
 
-/// An Arrow IPC file, or a stream.
-pub(super) fn arrow(
-    file: Counted,
+/// Opens an Arrow IPC file if `is_file`, otherwise an Arrow IPC stream.
+pub(super) fn open_arrow(
+    file: CountingFile,
     is_file: bool,
-    checker: impl FnOnce(&[String]) -> Result<Checker, OpenError>,
-) -> Opened {
-    if let Some(pieces) = Pieces::open(&file, is_file).map_err(OpenError::Damaged)? {
-        let checker = checker(&names(pieces.schema()))?;
-        return Ok(Box::new(Tables::new(pieces, checker)));
+    validator: impl FnOnce(&[String]) -> Result<BatchValidator, SourceOpenError>,
+) -> OpenResult {
+    if let Some(split_batch) = Pieces::open(&file, is_file).map_err(SourceOpenError::Unreadable)? {
+        let validator = validator(&column_names(split_batch.schema()))?;
+        return Ok(Box::new(RecordBatchChunker::new(split_batch, validator)));
     }
     if is_file {
-        let reader =
-            FileReader::try_new(BufReader::new(file), None).map_err(|error| OpenError::Damaged(reason(&error)))?;
-        let checker = checker(&names(&reader.schema()))?;
-        return Ok(Box::new(Tables::new(reader, checker)));
+        let reader = FileReader::try_new(BufReader::new(file), None)
+            .map_err(|error| SourceOpenError::Unreadable(reason(&error)))?;
+        let validator = validator(&column_names(&reader.schema()))?;
+        return Ok(Box::new(RecordBatchChunker::new(reader, validator)));
     }
-    let (length, wrong) = whole_messages(&file.file).map_err(OpenError::Damaged)?;
-    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(OpenError::damaged)?;
-    let checker = checker(&names(&reader.schema()))?;
+    let (length, wrong) = whole_messages(&file.file).map_err(SourceOpenError::Unreadable)?;
+    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(SourceOpenError::unreadable)?;
+    let validator = validator(&column_names(&reader.schema()))?;
     let batches = reader.chain(wrong.map(|why| Err(ArrowError::IpcError(why))));
-    Ok(Box::new(Tables::new(batches, checker)))
+    Ok(Box::new(RecordBatchChunker::new(batches, validator)))
 }
 
-fn names(schema: &Schema) -> Vec<String> {
+fn column_names(schema: &Schema) -> Vec<String> {
     schema.fields().iter().map(|field| field.name().clone()).collect()
 }
 
-/// Record batches, in pieces that are not too large.
-struct Tables<R> {
+/// Splits a reader's record batches into validated chunks of bounded size.
+struct RecordBatchChunker<R> {
     batches: R,
-    checker: Checker,
-    pieces: VecDeque<RecordBatch>,
+    validator: BatchValidator,
+    pending: VecDeque<RecordBatch>,
 }
 
-impl<R> Tables<R> {
-    fn new(batches: R, checker: Checker) -> Self {
-        Self { batches, checker, pieces: VecDeque::new() }
+impl<R> RecordBatchChunker<R> {
+    fn new(batches: R, validator: BatchValidator) -> Self {
+        Self { batches, validator, pending: VecDeque::new() }
     }
 }
 
-impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> ReadRows for Tables<R> {
-    fn next(&mut self) -> Rows {
-        while self.pieces.is_empty() {
+impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> FormatReader for RecordBatchChunker<R> {
+    fn next_chunk(&mut self) -> ChunkResult {
+        while self.pending.is_empty() {
             let Some(batch) = self.batches.next() else { return Ok(None) };
-            let batch = batch.map_err(|error| Refused::Damaged(reason(&error)))?;
+            let batch = batch.map_err(|error| ChunkError::Unreadable(reason(&error)))?;
             if batch.num_rows() > MAX_BATCH_ROWS {
-                return Err(Refused::Damaged(format!("it has a batch of over {MAX_BATCH_ROWS} rows")));
+                return Err(ChunkError::Unreadable(format!("it has a batch of over {MAX_BATCH_ROWS} rows")));
             }
-            self.pieces = pieces(&batch);
+            self.pending = split_batch(&batch);
         }
-        let Some(piece) = self.pieces.pop_front() else { return Ok(None) };
-        Ok(Some((self.checker.columns(&piece)?, piece.num_rows())))
+        let Some(slice) = self.pending.pop_front() else { return Ok(None) };
+        Ok(Some((self.validator.columns(&slice)?, slice.num_rows())))
     }
 }
 
@@ -135,30 +139,30 @@ fn reason(error: &ArrowError) -> String {
     text
 }
 
-fn pieces(batch: &RecordBatch) -> VecDeque<RecordBatch> {
+fn split_batch(batch: &RecordBatch) -> VecDeque<RecordBatch> {
     let rows = batch.num_rows();
     let row_bytes = (batch_bytes(batch) / rows.max(1) as u64).max(1);
     let step = (CHUNK_BYTES / row_bytes).clamp(1, CHUNK_ROWS as u64) as usize;
     (0..rows).step_by(step).map(|start| batch.slice(start, step.min(rows - start))).collect()
 }
 
-/// Pages of a Parquet file, counted.
+/// Parquet byte source that counts the page bytes read, for progress reporting.
 #[derive(Debug)]
-struct Pages {
-    source: source::Source,
+struct CountingParquetSource {
+    source: source::ParquetSource,
     bytes_read: std::sync::Arc<std::sync::atomic::AtomicU64>,
 }
 
-impl Length for Pages {
+impl Length for CountingParquetSource {
     fn len(&self) -> u64 {
         self.source.length()
     }
 }
 
-impl ChunkReader for Pages {
-    type T = source::Reader;
+impl ChunkReader for CountingParquetSource {
+    type T = source::SequentialReader;
 
-    fn get_read(&self, start: u64) -> ParquetResult<source::Reader> {
+    fn get_read(&self, start: u64) -> ParquetResult<source::SequentialReader> {
         self.source.get_read(start)
     }
 

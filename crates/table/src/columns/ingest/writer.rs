@@ -1,80 +1,84 @@
-//! Chunks of a bulk load become files of the log.
+//! Writes the chunks of a bulk load to a log's Parquet files.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 
-use super::super::error::ColumnsError;
-use super::super::layout::Layout;
+use super::super::error::ParquetCodecError;
+use super::super::layout::TableLayout;
 use super::super::merge::batch_bytes;
-use super::super::unnamed::Unnamed;
-use super::super::write::{FileName, FileWriter, WriteOptions};
-use super::source::Chunk;
+use super::super::unnamed::StagedFile;
+use super::super::write::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
+use super::source::IngestChunk;
 use crate::DataFile;
 
-/// Writes chunks to one Parquet file. Dropped unfinished, it leaves nothing behind.
+/// Writes [`IngestChunk`]s to one Parquet file. Dropping the writer before it is finished deletes the file.
 #[derive(Debug)]
-pub struct ChunkWriter {
-    layout: Layout,
-    writer: FileWriter,
+pub struct IngestWriter {
+    layout: TableLayout,
+    writer: ParquetFileWriter,
     rows: u64,
 }
 
-impl ChunkWriter {
-    /// Starts a file in `directory`, which is made if it is not there.
+impl IngestWriter {
+    /// Starts a temporary file in `directory`, creating the directory if needed.
     ///
     /// # Errors
-    /// When the file system refuses, or the layout has no such columns to sort by.
-    pub fn create(layout: &Layout, directory: &Path, options: &WriteOptions) -> Result<Self, ColumnsError> {
-        Ok(Self { layout: layout.clone(), writer: FileWriter::create(layout, directory, options)?, rows: 0 })
+    /// If the file cannot be created or a sort column is invalid.
+    pub fn create(
+        layout: &TableLayout,
+        directory: &Path,
+        options: &ParquetWriteOptions,
+    ) -> Result<Self, ParquetCodecError> {
+        Ok(Self { layout: layout.clone(), writer: ParquetFileWriter::create(layout, directory, options)?, rows: 0 })
     }
 
-    /// Takes the rows of a chunk: they get offsets from `first_offset` on, and all the stamp `ts_us` (microseconds).
+    /// Appends a chunk. Its rows get consecutive offsets from `first_offset` and the timestamp `ts_us` (microseconds).
     ///
     /// # Errors
-    /// If the offsets do not rise, or the file cannot be written. The writer is of no use then.
-    pub fn push(&mut self, chunk: &Chunk, first_offset: i64, ts_us: i64) -> Result<(), ColumnsError> {
+    /// If offsets do not increase or the write fails. The writer must then be discarded.
+    pub fn push(&mut self, chunk: &IngestChunk, first_offset: i64, ts_us: i64) -> Result<(), ParquetCodecError> {
         let end = first_offset.saturating_add(chunk.rows as i64);
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(chunk.columns.len() + 2);
         columns.push(Arc::new(Int64Array::from_iter_values(first_offset..end)));
         columns.extend_from_slice(&chunk.columns);
         columns.push(Arc::new(Int64Array::from_value(ts_us, chunk.rows)));
         let batch = RecordBatch::try_new(self.layout.arrow().clone(), columns)
-            .map_err(|error| ColumnsError::Layout(error.to_string()))?;
+            .map_err(|error| ParquetCodecError::InvalidLayout(error.to_string()))?;
         let bytes = batch_bytes(&batch);
         self.writer.write(batch, bytes)?;
         self.rows += chunk.rows as u64;
         Ok(())
     }
 
-    /// How many rows it has taken.
+    /// Returns the number of rows appended so far.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.rows
     }
 
-    /// How large the file is so far, without the row group that is being filled.
+    /// Returns the bytes written so far, excluding the open row group.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.writer.written_bytes()
     }
 
-    /// Ends the file. It is complete and on disk, and waits for its name.
+    /// Writes the footer and syncs the file, which keeps its temporary name.
     ///
     /// # Errors
-    /// [`ColumnsError::Empty`] if there are no rows; otherwise as [`ChunkWriter::push`].
-    pub fn finish(self) -> Result<Unnamed, ColumnsError> {
+    /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`IngestWriter::push`].
+    pub fn finish(self) -> Result<StagedFile, ParquetCodecError> {
         self.writer.finish()
     }
 
-    /// Ends the file and names it after its first row.
+    /// Finishes the file and renames it after its first offset.
     ///
     /// # Errors
-    /// As [`ChunkWriter::finish`], and when the file system refuses the name.
-    pub fn finish_named(self) -> Result<DataFile, ColumnsError> {
-        let unnamed = self.finish()?;
-        let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
-        unnamed.place(&name)
+    /// As for [`IngestWriter::finish`], or if the rename fails.
+    pub fn finish_named(self) -> Result<DataFile, ParquetCodecError> {
+        let staged = self.finish()?;
+        let name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
+        staged.persist(&name)
     }
 }

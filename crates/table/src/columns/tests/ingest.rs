@@ -1,4 +1,4 @@
-//! Bulk sources: every format, and everything that is refused.
+//! Bulk loading of every input format, and rejection of invalid input.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use proptest::prelude::*;
 use streamcast_proto::schema::Schema;
 
 use super::foreign::fixture;
-use super::support::{assert_same, read_file, schema, stored};
-use crate::columns::ingest::{ChunkWriter, Format, IngestError, ReadAhead, Source};
-use crate::columns::{Layout, WriteOptions};
+use super::support::{assert_same, read_file, schema, test_rows};
+use crate::columns::ingest::{IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
+use crate::columns::{ParquetWriteOptions, TableLayout};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"px":{"type":"number"},"n":{"type":["integer","null"],"format":"int32"},
     "s":{"type":"string"},"raw":{"type":["string","null"],"contentEncoding":"base16"}}"#;
 
-fn layout(specs: &str) -> Layout {
-    Layout::new(&schema(specs)).expect("a layout")
+fn layout(specs: &str) -> TableLayout {
+    TableLayout::new(&schema(specs)).expect("a layout")
 }
 
-/// Columns in another order, of other types that can be cast.
-fn table() -> RecordBatch {
+/// Returns a batch whose columns differ from `SPECS` in order and type but can be cast.
+fn sample_batch() -> RecordBatch {
     let keys = DictionaryArray::<Int32Type>::from_iter(["a", "b", "a"]);
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("s", Arc::new(keys)),
@@ -52,12 +52,12 @@ fn write_parquet(path: &Path, batch: &RecordBatch) {
     writer.close().expect("closed");
 }
 
-fn load(layout: &Layout, path: &Path, directory: &Path) -> Result<crate::DataFile, IngestError> {
-    let source = Source::open(path, None, layout)?;
-    let options = WriteOptions { threads: 2, ..WriteOptions::new(&[]) };
-    let mut writer = ChunkWriter::create(layout, directory, &options)?;
+fn load(layout: &TableLayout, path: &Path, directory: &Path) -> Result<crate::DataFile, IngestError> {
+    let source = IngestSource::open(path, None, layout)?;
+    let options = ParquetWriteOptions { threads: 2, ..ParquetWriteOptions::new(&[]) };
+    let mut writer = IngestWriter::create(layout, directory, &options)?;
     let mut next = 101;
-    for chunk in ReadAhead::start(source).expect("a thread") {
+    for chunk in IngestReadAhead::start(source).expect("a thread") {
         let chunk = chunk?;
         writer.push(&chunk, next, 77)?;
         next += chunk.rows as i64;
@@ -66,18 +66,18 @@ fn load(layout: &Layout, path: &Path, directory: &Path) -> Result<crate::DataFil
 }
 
 #[test]
-fn every_format_is_recognised_and_cast() {
+fn every_format_is_detected_and_cast() {
     let directory = tempfile::tempdir().expect("a directory");
     let at = |name: &str| directory.path().join(name);
     let layout = layout(SPECS);
-    write_parquet(&at("a.bin"), &table());
-    let mut writer =
-        FileWriter::try_new(fs::File::create(at("b.bin")).expect("created"), &table().schema()).expect("a writer");
-    writer.write(&table()).expect("written");
+    write_parquet(&at("a.bin"), &sample_batch());
+    let mut writer = FileWriter::try_new(fs::File::create(at("b.bin")).expect("created"), &sample_batch().schema())
+        .expect("a writer");
+    writer.write(&sample_batch()).expect("written");
     writer.finish().expect("finished");
-    let mut writer =
-        StreamWriter::try_new(fs::File::create(at("c.bin")).expect("created"), &table().schema()).expect("a writer");
-    writer.write(&table()).expect("written");
+    let mut writer = StreamWriter::try_new(fs::File::create(at("c.bin")).expect("created"), &sample_batch().schema())
+        .expect("a writer");
+    writer.write(&sample_batch()).expect("written");
     writer.finish().expect("finished");
     fs::write(at("d.csv"), "\u{feff}s,raw,n,px,id\r\na,0102,-1,1,-5\r\n\r\n\"b\",,,2e0,6\r\na,\"\",7,3.0,7")
         .expect("written");
@@ -87,20 +87,20 @@ fn every_format_is_recognised_and_cast() {
     )
     .expect("written");
     let formats = [
-        ("a.bin", Format::Parquet),
-        ("b.bin", Format::ArrowFile),
-        ("c.bin", Format::ArrowStream),
-        ("d.csv", Format::Csv),
-        ("e.bin", Format::Ndjson),
+        ("a.bin", IngestFormat::Parquet),
+        ("b.bin", IngestFormat::ArrowFile),
+        ("c.bin", IngestFormat::ArrowStream),
+        ("d.csv", IngestFormat::Csv),
+        ("e.bin", IngestFormat::Ndjson),
     ];
     for (name, format) in formats {
-        let source = Source::open(&at(name), None, &layout).expect("opens");
+        let source = IngestSource::open(&at(name), None, &layout).expect("opens");
         assert_eq!(source.format(), format, "{name}");
         let file = load(&layout, &at(name), &at("out")).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let rows = stored(101, EXPECTED).into_iter().map(|(offset, _, line)| (offset, 77, line));
+        let rows = test_rows(101, EXPECTED).into_iter().map(|(offset, _, line)| (offset, 77, line));
         let mut rows: Vec<_> = rows.collect();
-        if format == Format::Csv {
-            // An empty cell is null where null may be.
+        if format == IngestFormat::Csv {
+            // An empty CSV cell is null in a nullable column.
             rows[2].2 = rows[2].2.replace("\"raw\":\"\"", "\"raw\":null");
         }
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
@@ -108,7 +108,7 @@ fn every_format_is_recognised_and_cast() {
 }
 
 #[test]
-fn lines_may_begin_with_a_byte_order_mark() {
+fn ndjson_may_begin_with_a_byte_order_mark() {
     let directory = tempfile::tempdir().expect("a directory");
     let (layout, path) = (layout(r#"{"v":{"type":["integer","null"]}}"#), directory.path().join("rows"));
     fs::write(&path, "\u{feff}{\"v\":1}\n").expect("written");
@@ -117,7 +117,7 @@ fn lines_may_begin_with_a_byte_order_mark() {
 }
 
 #[test]
-fn a_line_without_anything_is_a_null_of_a_single_column() {
+fn blank_csv_line_is_null_in_a_single_column() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(r#"{"v":{"type":["integer","null"]}}"#);
     let path = directory.path().join("a.csv");
@@ -129,7 +129,7 @@ fn a_line_without_anything_is_a_null_of_a_single_column() {
 }
 
 #[test]
-fn a_quote_within_a_cell_is_a_character() {
+fn quote_inside_a_csv_cell_is_literal() {
     let directory = tempfile::tempdir().expect("a directory");
     let (layout, path) = (layout(r#"{"a":{"type":"string"},"b":{"type":"string"}}"#), directory.path().join("a.csv"));
     fs::write(&path, "\u{feff}\"a\",b\n\u{feff}5\" nail,\"x\n\n\"\"y\"\n6\" nail,z").expect("written");
@@ -142,9 +142,9 @@ fn a_quote_within_a_cell_is_a_character() {
 }
 
 #[test]
-fn rows_without_columns_are_objects_as_they_are_published() {
+fn schemaless_rows_are_canonicalized() {
     let directory = tempfile::tempdir().expect("a directory");
-    let layout = Layout::new(&Schema::any_object()).expect("a layout");
+    let layout = TableLayout::new(&Schema::any_object()).expect("a layout");
     let texts = |texts: &[&str]| {
         let column: ArrayRef = Arc::new(StringArray::from(texts.to_vec()));
         RecordBatch::try_from_iter([("entry", column)]).expect("a batch")
@@ -165,7 +165,7 @@ fn rows_without_columns_are_objects_as_they_are_published() {
 }
 
 #[test]
-fn values_of_dictionaries_and_decimals_are_kept_or_refused() {
+fn dictionary_and_decimal_casts_are_lossless_or_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("a.arrow");
     let write = |column: ArrayRef| {
@@ -190,7 +190,7 @@ fn values_of_dictionaries_and_decimals_are_kept_or_refused() {
 }
 
 #[test]
-fn large_sources_come_in_pieces() {
+fn large_input_is_split_into_chunks() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(r#"{"id":{"type":"integer"},"l":{"type":"array","items":{"type":"integer"}}}"#);
     let count = 200_000;
@@ -204,16 +204,16 @@ fn large_sources_come_in_pieces() {
     let mut writer = FileWriter::try_new(fs::File::create(&path).expect("created"), &batch.schema()).expect("a writer");
     writer.write(&batch).expect("written");
     writer.finish().expect("finished");
-    let pieces: Vec<usize> =
-        Source::open(&path, None, &layout).expect("opens").map(|chunk| chunk.expect("a chunk").rows).collect();
-    assert!(pieces.len() > 2 && pieces.iter().sum::<usize>() == 200_000, "{pieces:?}");
+    let chunks: Vec<usize> =
+        IngestSource::open(&path, None, &layout).expect("opens").map(|chunk| chunk.expect("a chunk").rows).collect();
+    assert!(chunks.len() > 2 && chunks.iter().sum::<usize>() == 200_000, "{chunks:?}");
     let file = load(&layout, &path, directory.path()).expect("loaded");
     let rows: Vec<_> = (0..count).map(|i| (101 + i, 77, format!("{{\"id\":{i},\"l\":[{i},{}]}}", i + 1))).collect();
     assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
 }
 
-/// What the source of one column `c` is refused for.
-fn refused(spec: &str, column: ArrayRef) -> String {
+/// Loads a Parquet file with the single column `c` and returns the expected error's message.
+fn load_error(spec: &str, column: ArrayRef) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(&format!("{{\"c\":{spec}}}"));
     let path = directory.path().join("a");
@@ -222,7 +222,7 @@ fn refused(spec: &str, column: ArrayRef) -> String {
 }
 
 #[test]
-fn rows_that_do_not_fit_are_told_by_number() {
+fn invalid_parquet_rows_are_reported_by_number() {
     let doubles = |values: &[f64]| -> ArrayRef { Arc::new(Float64Array::from(values.to_vec())) };
     let ints = |values: &[i64]| -> ArrayRef { Arc::new(Int64Array::from(values.to_vec())) };
     let long: Vec<i64> = (0..100_000).map(|i| if i == 90_000 { i64::MAX } else { i }).collect();
@@ -242,7 +242,7 @@ fn rows_that_do_not_fit_are_told_by_number() {
     }
     let integer = r#"{"type":"integer"}"#;
     let number = r#"{"type":"number"}"#;
-    let table: [(&str, ArrayRef, u64, &str); 13] = [
+    let cases: [(&str, ArrayRef, u64, &str); 13] = [
         (number, doubles(&[1.0, f64::NAN]), 2, "finite"),
         (number, doubles(&[f64::INFINITY]), 1, "finite"),
         (number, ints(&[1, (1 << 53) + 1]), 2, "no equal"),
@@ -262,20 +262,20 @@ fn rows_that_do_not_fit_are_told_by_number() {
         ),
         (r#"{"type":"boolean"}"#, Arc::new(StringArray::from(vec!["true", "maybe"])), 2, "maybe"),
     ];
-    for (spec, column, row, why) in table {
-        let text = refused(spec, column);
-        assert!(text.contains(&format!("row {row} of ")) && text.contains(why), "{spec}: {text}");
+    for (spec, column, row, reason) in cases {
+        let text = load_error(spec, column);
+        assert!(text.contains(&format!("row {row} of ")) && text.contains(reason), "{spec}: {text}");
     }
-    let text = refused(r#"{"type":"object","properties":{"a":{"type":"integer"}},"required":["a"]}"#, ints(&[1]));
+    let text = load_error(r#"{"type":"object","properties":{"a":{"type":"integer"}},"required":["a"]}"#, ints(&[1]));
     assert!(text.contains("does not become"), "{text}");
 }
 
 #[test]
-fn lines_and_cells_that_do_not_fit_are_told_by_number() {
+fn invalid_text_input_is_reported_with_its_position() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(SPECS);
     let good = "{\"id\":1,\"px\":1,\"s\":\"\"}\n";
-    let table = [
+    let cases = [
         ("a.ndjson", format!("{good}{good}{{\"id\":1}}\n"), "row 3 of ", "px"),
         ("b.ndjson", format!("{good}[{good}]\n"), "row 2 of ", "object"),
         ("c.ndjson", format!("{good}\n{{\"id\":\n"), "row 2 of ", ""),
@@ -298,11 +298,11 @@ fn lines_and_cells_that_do_not_fit_are_told_by_number() {
         ("r.bin", "PAR1what".to_owned(), "cannot read", ""),
         ("s.bin", "ARROW1what".to_owned(), "cannot read", ""),
     ];
-    for (name, text, place, why) in table {
+    for (name, text, position, reason) in cases {
         let path = directory.path().join(name);
         fs::write(&path, text).expect("written");
         let text = load(&layout, &path, &directory.path().join("out")).expect_err(name).to_string();
-        assert!(text.contains(place) && text.contains(why), "{name}: {text}");
+        assert!(text.contains(position) && text.contains(reason), "{name}: {text}");
     }
     let left = fs::read_dir(directory.path().join("out")).map_or(0, Iterator::count);
     assert_eq!(left, 0, "nothing is left behind");
@@ -313,23 +313,23 @@ fn empty_sources_have_no_rows() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(SPECS);
     let path = |name: &str| -> PathBuf { directory.path().join(name) };
-    write_parquet(&path("a"), &table().slice(0, 0));
+    write_parquet(&path("a"), &sample_batch().slice(0, 0));
     fs::write(path("b.csv"), "id,px,n,s,raw").expect("written");
     fs::write(path("c.ndjson"), "\n").expect("written");
     for name in ["a", "b.csv", "c.ndjson"] {
-        assert_eq!(Source::open(&path(name), None, &layout).expect("opens").count(), 0, "{name}");
+        assert_eq!(IngestSource::open(&path(name), None, &layout).expect("opens").count(), 0, "{name}");
     }
     let nested = self::layout(r#"{"l":{"type":"array","items":{"type":"integer"}}}"#);
     fs::write(path("d.csv"), "l\n").expect("written");
-    let text = Source::open(&path("d.csv"), None, &nested).expect_err("refused").to_string();
+    let text = IngestSource::open(&path("d.csv"), None, &nested).expect_err("refused").to_string();
     assert!(text.contains("nested"), "{text}");
     let empty = RecordBatch::new_empty(Arc::new(ArrowSchema::new(vec![Field::new("l", DataType::Int64, true)])));
     write_parquet(&path("e"), &empty);
-    assert_eq!(Source::open(&path("e"), None, &nested).expect("opens").count(), 0);
+    assert_eq!(IngestSource::open(&path("e"), None, &nested).expect("opens").count(), 0);
 }
 
-/// An Arrow file of one batch with every kind of column, and the lines of its rows.
-fn any_arrow(rows: usize, stream: bool) -> (Layout, Vec<u8>, Vec<String>) {
+/// Returns a layout, a single-batch Arrow IPC file with scalar and nested columns, and its rows as JSON.
+fn sample_arrow(rows: usize, stream: bool) -> (TableLayout, Vec<u8>, Vec<String>) {
     let directory = tempfile::tempdir().expect("a directory");
     let specs = r#"{"b":{"type":["boolean","null"]},"i":{"type":["integer","null"]},"s":{"type":["string","null"]},
         "x":{"type":["string","null"],"contentEncoding":"base16","format":"bytes2"},
@@ -353,7 +353,8 @@ fn any_arrow(rows: usize, stream: bool) -> (Layout, Vec<u8>, Vec<String>) {
     let lines: Vec<String> = lines.collect();
     let path = directory.path().join("a.ndjson");
     fs::write(&path, lines.join("\n")).expect("written");
-    let chunks: Vec<_> = Source::open(&path, None, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
+    let chunks: Vec<_> =
+        IngestSource::open(&path, None, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
     let fields = layout.arrow().fields();
     let schema = Arc::new(ArrowSchema::new(fields[1..fields.len() - 1].to_vec()));
     let batches = chunks.into_iter().map(|chunk| RecordBatch::try_new(schema.clone(), chunk.columns).expect("a batch"));
@@ -373,23 +374,23 @@ fn any_arrow(rows: usize, stream: bool) -> (Layout, Vec<u8>, Vec<String>) {
 }
 
 #[test]
-fn one_huge_batch_is_read_in_pieces() {
+fn large_nested_batch_is_split_into_chunks() {
     let directory = tempfile::tempdir().expect("a directory");
     for stream in [false, true] {
-        let (layout, bytes, lines) = any_arrow(150_000, stream);
+        let (layout, bytes, lines) = sample_arrow(150_000, stream);
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        let pieces = Source::open(&path, None, &layout).expect("opens").count();
-        assert!(pieces > 2, "{pieces}");
+        let chunks = IngestSource::open(&path, None, &layout).expect("opens").count();
+        assert!(chunks > 2, "{chunks}");
         let file = load(&layout, &path, directory.path()).expect("loaded");
         let rows: Vec<_> = (101..).zip(lines).map(|(offset, line)| (offset, 77, line)).collect();
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     }
 }
 
-/// `fixtures/lz4.arrow` and `zstd.arrow` are one batch each, written by pyarrow.
+/// `fixtures/lz4.arrow` and `zstd.arrow` were written by pyarrow and hold one batch each.
 #[test]
-fn compressed_batches_are_unpacked_in_pieces() {
+fn compressed_batches_are_loaded() {
     let null = |i: usize, every: usize, text: String| if i.is_multiple_of(every) { "null".to_owned() } else { text };
     let lines = (0..1_500).map(|i| {
         format!(
@@ -407,7 +408,7 @@ fn compressed_batches_are_unpacked_in_pieces() {
     let directory = tempfile::tempdir().expect("a directory");
     for name in ["lz4.arrow", "zstd.arrow"] {
         let path = fixture(name);
-        assert!(Source::open(&path, None, &layout).expect("opens").count() > 1);
+        assert!(IngestSource::open(&path, None, &layout).expect("opens").count() > 1);
         let file = load(&layout, &path, directory.path()).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     }
@@ -417,20 +418,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn damaged_arrow_is_an_error_or_rows(
+    fn corrupt_arrow_does_not_crash(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in proptest::option::weighted(0.2, any::<prop::sample::Index>()),
         stream in any::<bool>(),
     ) {
         thread_local! {
-            static FILES: [(Layout, Vec<u8>, Vec<String>); 2] = [any_arrow(100, false), any_arrow(100, true)];
+            static FILES: [(TableLayout, Vec<u8>, Vec<String>); 2] = [sample_arrow(100, false), sample_arrow(100, true)];
         }
         FILES.with(|files| {
             let (layout, original, _) = &files[usize::from(stream)];
             let mut bytes = original.clone();
-            for (place, value) in &changes {
-                let place = place.index(bytes.len());
-                bytes[place] = *value;
+            for (position, value) in &changes {
+                let position = position.index(bytes.len());
+                bytes[position] = *value;
             }
             if let Some(cut) = cut {
                 bytes.truncate(cut.index(bytes.len()));
@@ -438,32 +439,32 @@ proptest! {
             let directory = tempfile::tempdir().expect("a directory");
             let path = directory.path().join("a");
             fs::write(&path, bytes).expect("written");
-            let format = if stream { Format::ArrowStream } else { Format::ArrowFile };
-            if let Ok(source) = Source::open(&path, Some(format), layout) {
+            let format = if stream { IngestFormat::ArrowStream } else { IngestFormat::ArrowFile };
+            if let Ok(source) = IngestSource::open(&path, Some(format), layout) {
                 assert!(source.count() < 1000);
             }
         });
     }
 
     #[test]
-    fn any_csv_is_an_error_or_rows(text in "\u{feff}?(id,s|\"s\",id)\r?\n(1,a\n|1[.]0,|[a1,\"\r\n é]){0,12}") {
+    fn arbitrary_csv_does_not_panic(text in "\u{feff}?(id,s|\"s\",id)\r?\n(1,a\n|1[.]0,|[a1,\"\r\n é]){0,12}") {
         let layout = layout(r#"{"id":{"type":["integer","null"]},"s":{"type":"string"}}"#);
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.csv");
         fs::write(&path, text).expect("written");
-        for error in Source::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
-            // That is how a panic is told which was caught.
+        for error in IngestSource::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
+            // This text marks a caught decoder panic.
             assert!(!error.to_string().contains("it is damaged ("), "{error}");
         }
     }
 }
 
 proptest! {
-    // Each case unpacks 25 MB.
+    // Few cases, because each one decompresses 25 MB.
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn damaged_compressed_arrow_is_an_error_or_rows(
+    fn corrupt_compressed_arrow_does_not_crash(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         lz4 in any::<bool>(),
     ) {
@@ -471,14 +472,14 @@ proptest! {
             "l":{"type":["array","null"],"items":{"type":["integer","null"]}}}"#);
         let name = if lz4 { "lz4.arrow" } else { "zstd.arrow" };
         let mut bytes = fs::read(fixture(name)).expect("there");
-        for (place, value) in &changes {
-            let place = place.index(bytes.len());
-            bytes[place] = *value;
+        for (position, value) in &changes {
+            let position = position.index(bytes.len());
+            bytes[position] = *value;
         }
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        if let Ok(source) = Source::open(&path, Some(Format::ArrowFile), &layout) {
+        if let Ok(source) = IngestSource::open(&path, Some(IngestFormat::ArrowFile), &layout) {
             assert!(source.count() < 1000);
         }
     }

@@ -1,4 +1,4 @@
-//! Rows to files and back.
+//! Tests of the Parquet codec and bulk loading.
 
 mod foreign;
 mod hostile;

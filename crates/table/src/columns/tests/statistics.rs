@@ -1,14 +1,16 @@
-//! What is said of the columns of files and logs is what their values are: readers pass over both by it.
+//! File and log statistics match the stored values, since readers prune by them.
 
 use std::cmp::Ordering;
 
 use proptest::prelude::*;
 
-use super::support::{canonical, named, path, schema, seal, stored};
+use super::support::{canonical, path, persist_all, schema, seal, test_rows};
 use crate::DataFile;
-use crate::columns::{Layout, Scalar, Source, WriteOptions, describe, log_statistics, merge};
+use crate::columns::{
+    ParquetSource, ParquetWriteOptions, StatisticValue, TableLayout, log_statistics, merge_files, read_data_file,
+};
 
-/// A column of every type that has bounds.
+/// One column of every type that has bounds.
 const SPECS: &str = r#"{"bool":{"type":["boolean","null"]},"int":{"type":["integer","null"],"format":"int32"},
     "long":{"type":["integer","null"]},"float":{"type":["number","null"],"format":"float"},
     "double":{"type":["number","null"]},"text":{"type":["string","null"]},
@@ -16,14 +18,14 @@ const SPECS: &str = r#"{"bool":{"type":["boolean","null"]},"int":{"type":["integ
     "fixed":{"type":["string","null"],"contentEncoding":"base16","format":"bytes2"}}"#;
 const NAMES: [&str; 8] = ["bool", "int", "long", "float", "double", "text", "bytes", "fixed"];
 
-/// The columns that the statistics of a log have are the first so many.
-const OF_LOGS: usize = 5;
+/// The number of leading test columns that have log-level statistics.
+const PRUNABLE_COLUMNS: usize = 5;
 
-/// Characters or bytes that a bound has at most.
+/// Maximum length of a bound in characters or bytes.
 const BOUND_LENGTH: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, PartialOrd)]
-enum Value {
+enum CellValue {
     Bool(bool),
     Int(i32),
     Long(i64),
@@ -33,9 +35,9 @@ enum Value {
     Bytes(Vec<u8>),
 }
 
-type Row = Vec<Option<Value>>;
+type ModelRow = Vec<Option<CellValue>>;
 
-impl Value {
+impl CellValue {
     fn json(&self) -> String {
         match self {
             Self::Bool(value) => value.to_string(),
@@ -48,8 +50,8 @@ impl Value {
         }
     }
 
-    /// One of the same type, from Iceberg's single-value form.
-    fn like(&self, bytes: Option<&[u8]>) -> Self {
+    /// Decodes an Iceberg single-value bound as the same variant as `self`.
+    fn decode_same_type(&self, bytes: Option<&[u8]>) -> Self {
         let bytes = bytes.expect("a bound");
         match self {
             Self::Bool(_) => Self::Bool(bytes != [0]),
@@ -62,17 +64,17 @@ impl Value {
         }
     }
 
-    fn of(scalar: Scalar) -> Self {
+    fn from_statistic(scalar: StatisticValue) -> Self {
         match scalar {
-            Scalar::Bool(value) => Self::Bool(value),
-            Scalar::Int32(value) => Self::Int(value),
-            Scalar::Int64(value) => Self::Long(value),
-            Scalar::Float32(value) => Self::Float(value),
-            Scalar::Float64(value) => Self::Double(value),
+            StatisticValue::Bool(value) => Self::Bool(value),
+            StatisticValue::Int32(value) => Self::Int(value),
+            StatisticValue::Int64(value) => Self::Long(value),
+            StatisticValue::Float32(value) => Self::Float(value),
+            StatisticValue::Float64(value) => Self::Double(value),
         }
     }
 
-    /// As Iceberg orders them: -0.0 is below 0.0.
+    /// Compares in Iceberg's order, in which -0.0 is less than 0.0.
     fn order(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Float(a), Self::Float(b)) => a.total_cmp(b),
@@ -90,36 +92,36 @@ impl Value {
     }
 }
 
-fn row() -> impl Strategy<Value = Row> {
+fn row() -> impl Strategy<Value = ModelRow> {
     let bytes = |length| prop::collection::vec(prop::sample::select(vec![0_u8, 0x7f, 0x80, 0xff]), length);
     let values = [
-        any::<bool>().prop_map(Value::Bool).boxed(),
-        any::<i32>().prop_map(Value::Int).boxed(),
-        any::<i64>().prop_map(Value::Long).boxed(),
-        prop_oneof![any::<f32>(), Just(0.0), Just(-0.0)].prop_map(Value::Float).boxed(),
-        prop_oneof![4 => any::<f64>(), 1 => Just(0.0), 1 => Just(-0.0)].prop_map(Value::Double).boxed(),
-        prop_oneof!["[azé😀]{0,3}", "[azé😀]{15,40}"].prop_map(Value::Text).boxed(),
-        prop_oneof![bytes(0..4), bytes(15..80)].prop_map(Value::Bytes).boxed(),
-        bytes(2..3).prop_map(Value::Bytes).boxed(),
+        any::<bool>().prop_map(CellValue::Bool).boxed(),
+        any::<i32>().prop_map(CellValue::Int).boxed(),
+        any::<i64>().prop_map(CellValue::Long).boxed(),
+        prop_oneof![any::<f32>(), Just(0.0), Just(-0.0)].prop_map(CellValue::Float).boxed(),
+        prop_oneof![4 => any::<f64>(), 1 => Just(0.0), 1 => Just(-0.0)].prop_map(CellValue::Double).boxed(),
+        prop_oneof!["[azé😀]{0,3}", "[azé😀]{15,40}"].prop_map(CellValue::Text).boxed(),
+        prop_oneof![bytes(0..4), bytes(15..80)].prop_map(CellValue::Bytes).boxed(),
+        bytes(2..3).prop_map(CellValue::Bytes).boxed(),
     ];
     Vec::from(values.map(|value| prop::option::weighted(0.7, value)))
 }
 
-fn line(row: &Row) -> String {
-    let json = |value: &Option<Value>| value.as_ref().map_or_else(|| "null".to_owned(), Value::json);
+fn line(row: &ModelRow) -> String {
+    let json = |value: &Option<CellValue>| value.as_ref().map_or_else(|| "null".to_owned(), CellValue::json);
     let members: Vec<String> =
         NAMES.iter().zip(row).map(|(name, value)| format!("\"{name}\":{}", json(value))).collect();
     format!("{{{}}}", members.join(","))
 }
 
-/// The nulls of a column, and its lowest and highest value.
-fn counted(rows: &[Row], column: usize) -> (usize, Option<(&Value, &Value)>) {
+/// Computes a column's null count, minimum and maximum from the model rows.
+fn expected_stats(rows: &[ModelRow], column: usize) -> (usize, Option<(&CellValue, &CellValue)>) {
     let values = || rows.iter().filter_map(|row| row[column].as_ref());
     (rows.len() - values().count(), values().min_by(|a, b| a.order(b)).zip(values().max_by(|a, b| a.order(b))))
 }
 
 #[track_caller]
-fn assert_bounds((lower, upper): (Value, Value), (lowest, highest): (&Value, &Value)) {
+fn assert_bounds((lower, upper): (CellValue, CellValue), (lowest, highest): (&CellValue, &CellValue)) {
     assert!(lower.order(lowest).is_le(), "{lower:?} is above {lowest:?}");
     assert!(upper.order(highest).is_ge(), "{upper:?} is below {highest:?}");
     for (bound, value) in [(lower, lowest), (upper, highest)] {
@@ -128,78 +130,86 @@ fn assert_bounds((lower, upper): (Value, Value), (lowest, highest): (&Value, &Va
     }
 }
 
-fn field_id(layout: &Layout, name: &str) -> i32 {
-    Layout::field_id(layout.place(name).expect("a column"))
+fn field_id(layout: &TableLayout, name: &str) -> i32 {
+    TableLayout::field_id(layout.column_index(name).expect("a column"))
 }
 
-fn assert_described(layout: &Layout, file: &DataFile, rows: &[Row]) {
+fn assert_file_stats(layout: &TableLayout, file: &DataFile, rows: &[ModelRow]) {
     for (column, name) in NAMES.iter().enumerate() {
         let stats = file.columns.iter().find(|stats| stats.field_id == field_id(layout, name)).expect("described");
-        let (nulls, range) = counted(rows, column);
+        let (nulls, range) = expected_stats(rows, column);
         assert_eq!((stats.nulls, stats.values), (nulls as u64, rows.len() as u64), "{name}");
         let (lower, upper) = (stats.lower.as_deref(), stats.upper.as_deref());
         match range {
-            Some(range) => assert_bounds((range.0.like(lower), range.1.like(upper)), range),
+            Some(range) => assert_bounds((range.0.decode_same_type(lower), range.1.decode_same_type(upper)), range),
             None => assert_eq!((lower, upper), (None, None), "{name}"),
         }
     }
-    assert_eq!(&describe(Source::file(path(file)).expect("opens"), layout, &file.uri).expect("described"), file);
+    assert_eq!(
+        &read_data_file(ParquetSource::from_path(path(file)).expect("opens"), layout, &file.uri).expect("described"),
+        file
+    );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn bounds_and_nulls_of_files_and_logs_are_those_of_their_values(
+    fn file_and_log_statistics_match_the_values(
         parts in prop::collection::vec(prop::collection::vec(row(), 1..10), 2..5),
         row_group_bytes in 1_u64..400,
         sorted: bool,
     ) {
         let directory = tempfile::tempdir().expect("a directory");
         let schema = schema(SPECS);
-        let layout = Layout::new(&schema).expect("a layout");
+        let layout = TableLayout::new(&schema).expect("a layout");
         let sort_by = if sorted { vec!["long".to_owned()] } else { Vec::new() };
-        let options = WriteOptions { row_group_bytes, ..WriteOptions::new(&sort_by) };
+        let options = ParquetWriteOptions { row_group_bytes, ..ParquetWriteOptions::new(&sort_by) };
         let (mut files, mut end) = (Vec::new(), 1);
         for rows in &parts {
             let lines = rows.iter().map(|row| canonical(&schema, &line(row)).expect("a row"));
-            let file = seal(&layout, directory.path(), &options, &stored(end, lines));
-            assert_described(&layout, &file, rows);
+            let file = seal(&layout, directory.path(), &options, &test_rows(end, lines));
+            assert_file_stats(&layout, &file, rows);
             end = file.end;
             files.push(file);
         }
         let all = parts.concat();
-        let sources: Vec<Source> = files.iter().map(|file| Source::file(path(file)).expect("opens")).collect();
-        let merged = named(merge(&sources, &layout, directory.path(), u64::MAX, &options).expect("merged"));
-        assert_described(&layout, &merged[0], &all);
+        let sources: Vec<ParquetSource> = files.iter().map(|file| ParquetSource::from_path(path(file)).expect("opens")).collect();
+        let merged = persist_all(merge_files(&sources, &layout, directory.path(), u64::MAX, &options).expect("merged"));
+        assert_file_stats(&layout, &merged[0], &all);
 
         let log = log_statistics(&layout, "t", 1, Some(end), &files);
         prop_assert_eq!(log.record_count, Some(all.len() as i64));
-        for (column, name) in NAMES[..OF_LOGS].iter().enumerate() {
+        for (column, name) in NAMES[..PRUNABLE_COLUMNS].iter().enumerate() {
             let known = log.columns.iter().find(|known| known.name == *name).expect("known");
-            let (nulls, range) = counted(&all, column);
+            let (nulls, range) = expected_stats(&all, column);
             prop_assert_eq!((known.nulls, known.values), (nulls as i64, all.len() as i64), "{}", name);
             prop_assert_eq!(known.range.is_some(), range.is_some(), "{}", name);
             if let Some(((lower, upper), range)) = known.range.zip(range) {
-                assert_bounds((Value::of(lower), Value::of(upper)), range);
+                assert_bounds((CellValue::from_statistic(lower), CellValue::from_statistic(upper)), range);
             }
         }
     }
 }
 
 #[test]
-fn a_column_of_which_one_file_says_too_little_is_not_known_of_the_log() {
+fn log_omits_a_column_if_one_file_lacks_its_statistics() {
     let directory = tempfile::tempdir().expect("a directory");
-    let layout = Layout::new(&schema(r#"{"a":{"type":"integer"},"b":{"type":"integer"}}"#)).expect("a layout");
+    let layout = TableLayout::new(&schema(r#"{"a":{"type":"integer"},"b":{"type":"integer"}}"#)).expect("a layout");
     let files = [1, 2, 3].map(|n| {
-        seal(&layout, directory.path(), &WriteOptions::new(&[]), &stored(n, [format!(r#"{{"a":{n},"b":{n}}}"#)]))
+        seal(
+            &layout,
+            directory.path(),
+            &ParquetWriteOptions::new(&[]),
+            &test_rows(n, [format!(r#"{{"a":{n},"b":{n}}}"#)]),
+        )
     });
     let mut others = log_statistics(&layout, "t", 1, Some(4), &files).columns;
     assert_eq!(others.remove(0).name, "a");
-    for place in 0..files.len() {
+    for file_index in 0..files.len() {
         for lacking in ["both bounds", "the lower bound", "the upper bound", "the column"] {
             let mut files = files.clone();
-            let columns = &mut files[place].columns;
+            let columns = &mut files[file_index].columns;
             let at = columns.iter().position(|stats| stats.field_id == field_id(&layout, "a")).expect("described");
             match lacking {
                 "both bounds" => (columns[at].lower, columns[at].upper) = (None, None),
@@ -208,7 +218,7 @@ fn a_column_of_which_one_file_says_too_little_is_not_known_of_the_log() {
                 _ => drop(columns.remove(at)),
             }
             let log = log_statistics(&layout, "t", 1, Some(4), &files);
-            assert_eq!(log.columns, others, "file {place} lacks {lacking}");
+            assert_eq!(log.columns, others, "file {file_index} lacks {lacking}");
         }
     }
 }

@@ -1,14 +1,16 @@
-//! Making files of rows, and reading them.
+//! Test helpers that write and read Parquet files.
 
 use std::path::Path;
 
-use streamcast_proto::schema::json::{Json, parse};
-use streamcast_proto::schema::{Schema, push_row};
+use streamcast_proto::schema::json::{JsonValue, parse};
+use streamcast_proto::schema::{Schema, push_canonical_row};
 
 use crate::DataFile;
-use crate::columns::{FileName, FileRows, Layout, Sealer, Source, Unnamed, WriteOptions, footer};
+use crate::columns::{
+    FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, StagedFile, TableLayout, footer,
+};
 
-pub type Stored = (i64, i64, String);
+pub type TestRow = (i64, i64, String);
 
 pub fn schema(properties: &str) -> Schema {
     let required: Vec<String> = serde_json::from_str::<serde_json::Value>(properties)
@@ -24,42 +26,42 @@ pub fn schema(properties: &str) -> Schema {
 }
 
 pub fn canonical(schema: &Schema, row: &str) -> Option<String> {
-    let Ok(Json::Object(members)) = parse(row.as_bytes()) else { return None };
-    let row = Json::Object(members);
-    let streamcast_proto::schema::View::Object(entries) = streamcast_proto::schema::Node::view(&row) else {
+    let Ok(JsonValue::Object(members)) = parse(row.as_bytes()) else { return None };
+    let row = JsonValue::Object(members);
+    let streamcast_proto::schema::JsonView::Object(entries) = streamcast_proto::schema::JsonNode::view(&row) else {
         return None;
     };
     let mut line = Vec::new();
-    push_row::<&Json>(&mut line, schema, entries, false, usize::MAX).ok()?;
+    push_canonical_row::<&JsonValue>(&mut line, schema, entries, false, usize::MAX).ok()?;
     String::from_utf8(line).ok()
 }
 
-/// `lines` from offset `start` on, each with another stamp.
-pub fn stored(start: i64, lines: impl IntoIterator<Item = impl Into<String>>) -> Vec<Stored> {
+/// Gives `lines` consecutive offsets from `start`, and timestamps that advance every third row.
+pub fn test_rows(start: i64, lines: impl IntoIterator<Item = impl Into<String>>) -> Vec<TestRow> {
     (start..).zip(lines).map(|(offset, line)| (offset, 1_700_000_000_000_000 + offset / 3, line.into())).collect()
 }
 
-pub fn seal(layout: &Layout, directory: &Path, options: &WriteOptions, rows: &[Stored]) -> DataFile {
-    let mut sealer = Sealer::create(layout, directory, options).expect("created");
+pub fn seal(layout: &TableLayout, directory: &Path, options: &ParquetWriteOptions, rows: &[TestRow]) -> DataFile {
+    let mut sealer = SealWriter::create(layout, directory, options).expect("created");
     for (offset, ts_us, line) in rows {
         sealer.push(*offset, *ts_us, line.as_bytes()).expect("taken");
     }
-    sealer.finish_named(FileName::Extent).expect("written")
+    sealer.finish_named(FileNameFormat::StartAndEnd).expect("written")
 }
 
 pub fn path(file: &DataFile) -> &Path {
     Path::new(file.uri.strip_prefix("file://").expect("a local file"))
 }
 
-/// The bytes of a file as it would be had its footer no checksum, like those of earlier versions.
-pub fn without_footer_sum(file: &DataFile) -> Vec<u8> {
+/// Returns a file's bytes with the footer checksum key disabled, like a file from an older release.
+pub fn without_footer_checksum(file: &DataFile) -> Vec<u8> {
     let mut bytes = std::fs::read(path(file)).expect("read");
-    let key = memchr::memmem::rfind(&bytes, footer::KEY.as_bytes()).expect("in the footer");
+    let key = memchr::memmem::rfind(&bytes, footer::FOOTER_CHECKSUM_KEY.as_bytes()).expect("in the footer");
     bytes[key] = b'_';
     bytes
 }
 
-pub fn read(mut rows: FileRows) -> Vec<Stored> {
+pub fn read(mut rows: ParquetRowReader) -> Vec<TestRow> {
     let mut all = Vec::new();
     while let Some(row) = rows.peek().expect("readable") {
         all.push((row.offset, row.ts_us, String::from_utf8(row.line.to_vec()).expect("utf-8")));
@@ -68,25 +70,25 @@ pub fn read(mut rows: FileRows) -> Vec<Stored> {
     all
 }
 
-pub fn read_file(layout: &Layout, file: &DataFile, from: i64, until: i64) -> Vec<Stored> {
-    let source = Source::file(path(file)).expect("opens");
-    read(FileRows::open(source, layout, from, until).expect("opens"))
+pub fn read_file(layout: &TableLayout, file: &DataFile, from: i64, until: i64) -> Vec<TestRow> {
+    let source = ParquetSource::from_path(path(file)).expect("opens");
+    read(ParquetRowReader::open(source, layout, from, until).expect("opens"))
 }
 
-/// Compares rows without printing all of them.
+/// Asserts that two row lists are equal, printing only the first difference.
 #[track_caller]
-pub fn assert_same(found: &[Stored], expected: &[Stored]) {
+pub fn assert_same(found: &[TestRow], expected: &[TestRow]) {
     if let Some(at) = found.iter().zip(expected).position(|(a, b)| a != b) {
         panic!("row {at} is {:?} and should be {:?}", found[at], expected[at]);
     }
     assert_eq!(found.len(), expected.len());
 }
 
-/// The files of a merge under their names.
-pub fn named(merged: Vec<Unnamed>) -> Vec<DataFile> {
-    let place = |unnamed: Unnamed| {
-        let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
-        unnamed.place(&name).expect("it gets its name")
+/// Gives the staged outputs of a merge their final names.
+pub fn persist_all(merged: Vec<StagedFile>) -> Vec<DataFile> {
+    let persist = |staged: StagedFile| {
+        let name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
+        staged.persist(&name).expect("it gets its name")
     };
-    merged.into_iter().map(place).collect()
+    merged.into_iter().map(persist).collect()
 }

@@ -1,4 +1,4 @@
-//! Where keys and endpoints come from.
+//! Tests of S3 configuration resolution, request limits and bulk deletes.
 
 use std::time::Duration;
 
@@ -6,31 +6,31 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::super::config::Secret;
-use super::super::turns::UPLOADS_MIB;
+use super::super::config::S3Secret;
+use super::super::turns::UPLOAD_BUDGET_MIB;
 use super::*;
 
-fn settled(config: &S3Config, variables: &[(&str, &str)]) -> Result<Settled, StoreError> {
+fn resolve_with(config: &S3Config, variables: &[(&str, &str)]) -> Result<ResolvedS3Config, StoreError> {
     let files = [(
         "/aws",
         "[default]\naws_access_key_id=FILE\naws_secret_access_key=F\nregion=eu-north-1\n[p]\naws_access_key_id=P\naws_secret_access_key=S\n",
     )];
     let mut all = vec![("AWS_SHARED_CREDENTIALS_FILE", "/aws"), ("HOME", "/nowhere")];
     all.extend_from_slice(variables);
-    settle(config, &Ambient::made_up(&all, &files))
+    resolve_config(config, &AwsEnv::fake(&all, &files))
 }
 
-fn key_id(settled: &Settled) -> Option<&str> {
-    settled.keys.as_ref().map(|keys| keys.0.expose())
+fn key_id(resolved: &ResolvedS3Config) -> Option<&str> {
+    resolved.credentials.as_ref().map(|keys| keys.0.expose())
 }
 
 #[test]
-fn settings_go_before_environment_before_profile() {
+fn config_overrides_environment_overrides_profile() {
     let environment = [("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "E"), ("AWS_REGION", "us-west-2")];
     let plain = S3Config::default();
     let given = S3Config {
-        access_key_id: Some(Secret::new("OWN")),
-        secret_access_key: Some(Secret::new("O")),
+        access_key_id: Some(S3Secret::new("OWN")),
+        secret_access_key: Some(S3Secret::new("O")),
         region: Some("ap-east-1".to_owned()),
         ..S3Config::default()
     };
@@ -43,34 +43,37 @@ fn settings_go_before_environment_before_profile() {
         (&given, &environment[..], Some("OWN"), "ap-east-1"),
         (&chosen, &environment[..], Some("P"), "us-west-2"),
     ] {
-        let settled = settled(config, variables).expect("settled");
-        assert_eq!((key_id(&settled), settled.region.as_str()), (id, region), "{config:?} {variables:?}");
+        let resolved = resolve_with(config, variables).expect("settled");
+        assert_eq!((key_id(&resolved), resolved.region.as_str()), (id, region), "{config:?} {variables:?}");
     }
 }
 
 #[test]
-fn half_a_pair_of_keys_and_an_empty_profile_are_refused() {
-    let half = S3Config { access_key_id: Some(Secret::new("OWN")), ..S3Config::default() };
-    assert!(matches!(settled(&half, &[]), Err(StoreError::Config { .. })));
+fn partial_credentials_and_empty_profile_are_rejected() {
+    let half = S3Config { access_key_id: Some(S3Secret::new("OWN")), ..S3Config::default() };
+    assert!(matches!(resolve_with(&half, &[]), Err(StoreError::InvalidConfig { .. })));
     let empty = S3Config { profile: Some("none".to_owned()), ..S3Config::default() };
-    let error = settled(&empty, &[]).expect_err("refused").to_string();
+    let error = resolve_with(&empty, &[]).expect_err("refused").to_string();
     assert!(error.contains("none"), "{error}");
-    assert!(matches!(settled(&S3Config::default(), &[("AWS_PROFILE", "none")]), Err(StoreError::Config { .. })));
+    assert!(matches!(
+        resolve_with(&S3Config::default(), &[("AWS_PROFILE", "none")]),
+        Err(StoreError::InvalidConfig { .. })
+    ));
 }
 
 #[test]
-fn a_region_or_a_key_that_no_request_can_carry_is_refused() {
+fn malformed_region_or_credential_is_rejected() {
     for (variables, named) in [
         (&[("AWS_REGION", "eu west")][..], "region"),
         (&[("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "hidden\r")], "line end"),
     ] {
-        let error = settled(&S3Config::default(), variables).expect_err("refused").to_string();
+        let error = resolve_with(&S3Config::default(), variables).expect_err("refused").to_string();
         assert!(error.contains(named) && !error.contains("hidden"), "{error}");
     }
 }
 
 #[test]
-fn endpoints_are_encrypted_unless_said_otherwise() {
+fn remote_endpoints_require_https_by_default() {
     for (endpoint, allow_http, unencrypted) in [
         ("https://s3.example", false, Some(false)),
         ("http://127.0.0.1:8333", false, Some(true)),
@@ -102,38 +105,39 @@ fn endpoints_are_encrypted_unless_said_otherwise() {
 }
 
 #[test]
-fn a_bucket_is_in_the_path_or_in_the_host() {
+fn endpoint_supports_path_and_virtual_hosted_style() {
     assert_eq!(bucket_endpoint("https://s3.x/", "b", true), "https://s3.x");
     assert_eq!(bucket_endpoint("https://s3.x/", "b", false), "https://b.s3.x");
     assert_eq!(bucket_endpoint("https://b.s3.x", "b", false), "https://b.s3.x");
 }
 
 #[test]
-fn keys_that_were_changed_are_taken_after_a_denial() {
-    let surroundings = |key: &str| {
+fn rotated_credentials_are_loaded_after_a_denial() {
+    let env_with_key = |key: &str| {
         let profile = format!("[default]\naws_access_key_id=ID\naws_secret_access_key={key}\n");
-        Ambient::made_up(&[("AWS_SHARED_CREDENTIALS_FILE", "/aws"), ("HOME", "/nowhere")], &[("/aws", &profile)])
+        AwsEnv::fake(&[("AWS_SHARED_CREDENTIALS_FILE", "/aws"), ("HOME", "/nowhere")], &[("/aws", &profile)])
     };
-    let (config, old, new) = (S3Config::default(), surroundings("old"), surroundings("new"));
+    let (config, old, new) = (S3Config::default(), env_with_key("old"), env_with_key("new"));
     let bucket = connect("b", &config, &old).expect("connected");
     assert!(!bucket.is_outdated(&config, &new), "what works is kept");
     let deny = || {
         let source = "403: <Error><Code>SignatureDoesNotMatch</Code></Error>".into();
-        bucket.fail(Attempt::Read, "k")(object_store::Error::PermissionDenied { path: "k".to_owned(), source })
+        bucket.map_error(RequestKind::Read, "k")(object_store::Error::PermissionDenied { path: "k".to_owned(), source })
     };
     deny();
     assert!(!bucket.is_outdated(&config, &old), "there are no others");
     deny();
     assert!(bucket.is_outdated(&config, &new));
 
-    let keyless = connect("b", &config, &Ambient::made_up(&[("HOME", "/nowhere")], &[])).expect("connected");
+    let keyless = connect("b", &config, &AwsEnv::fake(&[("HOME", "/nowhere")], &[])).expect("connected");
     let source = "Error performing PUT http://169.254.169.254/latest/api/token".into();
-    keyless.fail(Attempt::Read, "k")(object_store::Error::Generic { store: "S3", source });
+    keyless.map_error(RequestKind::Read, "k")(object_store::Error::Generic { store: "S3", source });
     assert!(keyless.is_outdated(&config, &new), "nor were there any");
 }
 
-/// A bucket that answers nothing but the beginning of an upload, and the first lines of the requests that it keeps waiting.
-async fn silent_bucket() -> (Bucket, mpsc::UnboundedReceiver<(String, TcpStream)>) {
+/// Starts a fake S3 server that only answers multipart initiation. Returns its client and a channel of the pending
+/// requests.
+async fn unresponsive_bucket() -> (S3Bucket, mpsc::UnboundedReceiver<(String, TcpStream)>) {
     const BEGUN: &str = "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>";
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let endpoint = Some(format!("http://{}", listener.local_addr().expect("an address")));
@@ -144,44 +148,44 @@ async fn silent_bucket() -> (Bucket, mpsc::UnboundedReceiver<(String, TcpStream)
             let read = socket.read(&mut head).await.expect("read");
             let line = String::from_utf8_lossy(&head[..read]).lines().next().unwrap_or_default().to_owned();
             if line.contains("?uploads") {
-                let answer =
+                let response =
                     format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
-                socket.write_all(answer.as_bytes()).await.expect("written");
+                socket.write_all(response.as_bytes()).await.expect("written");
             } else {
                 waits.send((line, socket)).expect("somebody looks");
             }
         }
     });
     let keys = [("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "S"), ("HOME", "/nowhere")];
-    let bucket = connect("b", &S3Config { endpoint, ..S3Config::default() }, &Ambient::made_up(&keys, &[]));
+    let bucket = connect("b", &S3Config { endpoint, ..S3Config::default() }, &AwsEnv::fake(&keys, &[]));
     (bucket.expect("connected"), waiting)
 }
 
-/// So many requests, after which no other comes for a while.
-async fn exactly<T>(count: usize, waiting: &mut mpsc::UnboundedReceiver<T>) -> Vec<T> {
-    let mut came = Vec::new();
+/// Receives exactly `count` requests and asserts that no more arrive within 300 ms.
+async fn expect_requests<T>(count: usize, waiting: &mut mpsc::UnboundedReceiver<T>) -> Vec<T> {
+    let mut requests = Vec::new();
     for _ in 0..count {
-        came.extend(timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few requests"));
+        requests.extend(timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few requests"));
     }
     assert!(timeout(Duration::from_millis(300), waiting.recv()).await.is_err(), "too many requests");
-    came
+    requests
 }
 
 #[tokio::test]
-async fn requests_take_turns() {
-    let (bucket, mut waiting) = silent_bucket().await;
-    for number in 0..2 * MAX_REQUESTS {
+async fn concurrent_requests_are_limited() {
+    let (bucket, mut waiting) = unresponsive_bucket().await;
+    for number in 0..2 * MAX_CONCURRENT_REQUESTS {
         let bucket = bucket.clone();
         tokio::spawn(async move { bucket.get(&number.to_string()).await });
     }
-    let mut first = exactly(MAX_REQUESTS, &mut waiting).await;
+    let mut first = expect_requests(MAX_CONCURRENT_REQUESTS, &mut waiting).await;
     first.pop();
-    exactly(1, &mut waiting).await;
+    expect_requests(1, &mut waiting).await;
 }
 
 #[tokio::test]
-async fn so_do_the_parts_of_all_uploads_and_small_or_awaited_files_pass() {
-    let (bucket, mut waiting) = silent_bucket().await;
+async fn upload_budget_limits_parts_but_not_small_or_urgent_files() {
+    let (bucket, mut waiting) = unresponsive_bucket().await;
     let directory = tempfile::tempdir().expect("a directory");
     let upload = |name: &'static str, bytes| {
         let (bucket, path) = (bucket.clone(), directory.path().join(name));
@@ -189,67 +193,67 @@ async fn so_do_the_parts_of_all_uploads_and_small_or_awaited_files_pass() {
         tokio::spawn(async move { bucket.upload(&path, name, name == "awaited").await })
     };
     let large = ["a", "b", "c"].map(|name| upload(name, 100 << 20));
-    let _parts = exactly(UPLOADS_MIB / 8, &mut waiting).await;
+    let _parts = expect_requests(UPLOAD_BUDGET_MIB / 8, &mut waiting).await;
     upload("middle", 1 << 20);
     upload("small", (1 << 20) - 1);
-    let small = exactly(1, &mut waiting).await;
+    let small = expect_requests(1, &mut waiting).await;
     assert!(small[0].0.starts_with("PUT /b/small "), "{}", small[0].0);
     upload("awaited", 2 << 20);
-    let _awaited = exactly(1, &mut waiting).await;
+    let _awaited = expect_requests(1, &mut waiting).await;
     for upload in large {
         upload.abort();
     }
-    assert!(exactly(1, &mut waiting).await[0].0.starts_with("PUT /b/middle "));
+    assert!(expect_requests(1, &mut waiting).await[0].0.starts_with("PUT /b/middle "));
 }
 
 #[tokio::test]
-async fn a_key_that_stays_is_named_and_keeps_no_other() {
-    let (bucket, mut waiting) = silent_bucket().await;
-    // More than the client asks for at the same time.
+async fn bulk_delete_reports_the_failed_key_and_continues() {
+    let (bucket, mut waiting) = unresponsive_bucket().await;
+    // More keys than the client deletes concurrently.
     let keys = Vec::from_iter((0..25_000).map(|number| number.to_string()));
     let deleted = tokio::spawn(async move { bucket.delete(keys).await });
     for _ in 0..25 {
         let (_, mut socket) = timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few").expect("asked");
-        let mut asked = Vec::new();
-        while !asked.ends_with(b"</Delete>") {
-            assert_ne!(socket.read_buf(&mut asked).await.expect("read"), 0);
+        let mut request = Vec::new();
+        while !request.ends_with(b"</Delete>") {
+            assert_ne!(socket.read_buf(&mut request).await.expect("read"), 0);
         }
-        let refusal = "<Error><Key>999</Key><Code>AccessDenied</Code><Message>held</Message></Error>";
-        let refusal = if String::from_utf8_lossy(&asked).contains("<Key>999<") {
-            refusal
+        let entry = "<Error><Key>999</Key><Code>AccessDenied</Code><Message>held</Message></Error>";
+        let entry = if String::from_utf8_lossy(&request).contains("<Key>999<") {
+            entry
         } else {
             "<Deleted><Key>0</Key></Deleted>"
         };
-        let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult>{refusal}</DeleteResult>");
-        socket.write_all(answer.as_bytes()).await.expect("written");
+        let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult>{entry}</DeleteResult>");
+        socket.write_all(response.as_bytes()).await.expect("written");
     }
     let error = deleted.await.expect("ended").expect_err("one stays").to_string();
     assert!(error.contains("s3://b/999"), "{error}");
 }
 
 #[tokio::test]
-async fn a_refusal_of_a_key_that_was_not_sent_is_an_error() {
+async fn delete_error_for_an_unrequested_key_does_not_panic() {
     const BODY: &str = "<DeleteResult><Error><Key>other</Key><Code>AccessDenied</Code><Message>held</Message></Error>\
                         </DeleteResult>";
-    let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
+    let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
     for count in [1, 2] {
-        let (bucket, mut waiting) = silent_bucket().await;
+        let (bucket, mut waiting) = unresponsive_bucket().await;
         let keys = Vec::from_iter((0..count).map(|number| format!("k{number}")));
         let deleted = tokio::spawn(async move { bucket.delete(keys).await });
         let (_, mut socket) = waiting.recv().await.expect("asked");
-        socket.write_all(answer.as_bytes()).await.expect("written");
+        socket.write_all(response.as_bytes()).await.expect("written");
         let error = deleted.await.expect("ended").expect_err("refused");
         assert!(error.is_transient() && error.to_string().contains("s3://b/k0: the store's answer"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_long_range_is_fetched_in_pieces() {
-    let (bucket, mut waiting) = silent_bucket().await;
-    let end = DOWNLOAD_BYTES + 9;
+async fn large_range_is_split_into_requests() {
+    let (bucket, mut waiting) = unresponsive_bucket().await;
+    let end = MAX_RANGE_BYTES + 9;
     let fetched = tokio::spawn(async move { bucket.get_range("k", 7..end).await });
-    // The client takes no answer with another range than it has asked for.
-    for (first, last, byte) in [(7, DOWNLOAD_BYTES + 6, 1), (DOWNLOAD_BYTES + 7, end - 1, 2)] {
+    // The client rejects a response whose range differs from the request's.
+    for (first, last, byte) in [(7, MAX_RANGE_BYTES + 6, 1), (MAX_RANGE_BYTES + 7, end - 1, 2)] {
         let (_, mut socket) = waiting.recv().await.expect("asked");
         let length = last + 1 - first;
         let head = format!(

@@ -1,4 +1,4 @@
-//! A small table, and files for it that no one reads.
+//! Test helpers: a small Iceberg table and placeholder data files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,9 +7,9 @@ use std::sync::Arc;
 use iceberg::spec::{ListType, NestedField, PrimitiveType, Schema, Type};
 
 use crate::data_file::{ColumnStats, DataFile};
-use crate::store::Store;
-use crate::table::index::Live;
-use crate::table::{Commit, Table, TableSpec, manifests};
+use crate::store::ObjectStoreClient;
+use crate::table::index::LiveFile;
+use crate::table::{CommitOptions, IcebergTable, TableSpec, manifests};
 
 pub(super) fn schema() -> Schema {
     let long = || Type::Primitive(PrimitiveType::Long);
@@ -33,16 +33,16 @@ pub(super) fn spec(directory: &Path) -> TableSpec {
     }
 }
 
-pub(super) async fn table(directory: &Path) -> Table {
-    Table::create(&Store::default(), &spec(directory)).await.expect("created")
+pub(super) async fn table(directory: &Path) -> IcebergTable {
+    IcebergTable::create(&ObjectStoreClient::default(), &spec(directory)).await.expect("created")
 }
 
-/// A file with the offsets `start..end` that is there, and one byte long.
-pub(super) fn file(table: &Table, start: i64, end: i64) -> DataFile {
-    named(table, &format!("sealed/{start}-{end}-{:08x}", start * 31 + end), start, end)
+/// Creates a one-byte placeholder data file for the offsets `start..end`.
+pub(super) fn file(table: &IcebergTable, start: i64, end: i64) -> DataFile {
+    named_file(table, &format!("sealed/{start}-{end}-{:08x}", start * 31 + end), start, end)
 }
 
-pub(super) fn named(table: &Table, name: &str, start: i64, end: i64) -> DataFile {
+pub(super) fn named_file(table: &IcebergTable, name: &str, start: i64, end: i64) -> DataFile {
     let uri = format!("{}/data/{name}.parquet", table.location());
     let path = uri.strip_prefix("file://").expect("a local table");
     std::fs::create_dir_all(Path::new(path).parent().expect("a parent")).expect("made");
@@ -67,26 +67,26 @@ pub(super) fn named(table: &Table, name: &str, start: i64, end: i64) -> DataFile
     }
 }
 
-pub(super) fn at(now_ms: i64) -> Commit {
-    Commit { now_ms: Some(now_ms), ..Commit::default() }
+pub(super) fn commit_at(now_ms: i64) -> CommitOptions {
+    CommitOptions { now_ms: Some(now_ms), ..CommitOptions::default() }
 }
 
-/// The live files of a state that has not expired, as a reader finds them.
-pub(super) async fn files_at(table: &Table, snapshot_id: i64) -> Vec<DataFile> {
+/// Reads the live data files of a retained snapshot from its manifests.
+pub(super) async fn files_at(table: &IcebergTable, snapshot_id: i64) -> Vec<DataFile> {
     let snapshot = table.metadata().snapshot_by_id(snapshot_id).expect("not expired");
     let listed = manifests::read_list(&table.store, &table.location, snapshot).await.expect("a list");
     let index = manifests::read_index(&table.store, table.metadata(), listed).await.expect("manifests");
-    index.files.iter().map(Live::data_file).collect()
+    index.files.iter().map(LiveFile::to_data_file).collect()
 }
 
-/// The names of the files below a directory.
-pub(super) fn names(directory: &Path) -> Vec<String> {
+/// Returns the sorted names of all files under `directory`, recursively.
+pub(super) fn file_names(directory: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let Ok(entries) = std::fs::read_dir(directory) else { return found };
     for entry in entries {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            found.extend(names(&path));
+            found.extend(file_names(&path));
         } else {
             found.push(path.file_name().expect("a name").to_string_lossy().into_owned());
         }

@@ -1,4 +1,4 @@
-//! Tables on a local disk.
+//! Tests of Iceberg tables on a local disk.
 
 mod changes;
 mod damage;
