@@ -7,12 +7,10 @@ use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::schema::Schema;
-use streamcast_proto::wire::{PublishFrameParser, PublishMode};
-use streamcast_table::DataFile;
-use streamcast_table::columns::ingest::{IngestReadAhead, IngestWriter};
-use streamcast_table::columns::{
-    FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, TableLayout, ingest, merge_files,
+use streamcast_proto::{PublishFrameParser, PublishMode, Schema};
+use streamcast_table::{
+    DataFile, FileNameFormat, IngestError, IngestReadAhead, IngestSource, IngestWriter, ParquetRowReader,
+    ParquetSource, ParquetWriteOptions, SealWriter, TableLayout, merge_files,
 };
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
@@ -121,7 +119,7 @@ fn read(layout: &TableLayout, file: &DataFile) -> usize {
             bytes += row.line.len();
             rows.advance();
         }
-        Ok::<_, streamcast_table::columns::ParquetCodecError>(bytes)
+        Ok::<_, streamcast_table::ParquetCodecError>(bytes)
     };
     run().unwrap_or_else(|error| panic!("{error}"))
 }
@@ -146,7 +144,7 @@ fn write_input_files(layout: &TableLayout, lines: &[Vec<u8>], path: &Path, times
     let mut ipc = arrow::ipc::writer::FileWriter::try_new(ipc, &schema).unwrap_or_else(|e| panic!("{e}"));
     let mut rows = 0;
     for _ in 0..times {
-        let source = ingest::IngestSource::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
+        let source = IngestSource::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
         for chunk in source {
             let chunk = chunk.unwrap_or_else(|error| panic!("{error}"));
             rows += chunk.rows as u64;
@@ -167,7 +165,7 @@ fn load(layout: &TableLayout, path: &Path, directory: &Path, threads: usize) -> 
         let options = ParquetWriteOptions { threads, ..ParquetWriteOptions::new(&[]) };
         let mut writer = IngestWriter::create(layout, directory, &options)?;
         let mut next = 1;
-        let source = ingest::IngestSource::open(path, None, layout)?;
+        let source = IngestSource::open(path, None, layout)?;
         let ahead = IngestReadAhead::start(source).unwrap_or_else(|error| panic!("{error}"));
         for chunk in ahead {
             let chunk = chunk?;
@@ -177,7 +175,7 @@ fn load(layout: &TableLayout, path: &Path, directory: &Path, threads: usize) -> 
         let rows = writer.rows();
         let file = writer.finish_named()?;
         let _ = std::fs::remove_file(file.uri.trim_start_matches("file://"));
-        Ok::<_, ingest::IngestError>(rows)
+        Ok::<_, IngestError>(rows)
     };
     run().unwrap_or_else(|error| panic!("{error}"))
 }

@@ -7,9 +7,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use spread::{PERCENTILE_HEADERS, format_percentiles};
-use streamcast_proto::schema::{CompiledFilter, RowFilter, RowIndex, Schema};
-use streamcast_proto::wire::row::{RowFramer, build_block};
-use streamcast_proto::wire::{PublishFrameParser, PublishMode, RowBatch, reply};
+use streamcast_proto::{
+    CompiledFilter, PublishFrameParser, PublishMode, RowBatch, RowFilter, RowFramer, RowIndex, Schema, build_block,
+    push_ok_reply,
+};
 
 #[path = "../shards/benches/common/spread.rs"]
 mod spread;
@@ -102,7 +103,7 @@ fn main() {
     });
     measure("push_ok of 100, per row", 100, || {
         out.clear();
-        reply::push_ok_reply(&mut out, &[], Some(1_000_000), 100);
+        push_ok_reply(&mut out, &[], Some(1_000_000), 100);
         black_box(&out);
     });
 

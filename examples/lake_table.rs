@@ -11,11 +11,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamcast_table::DataFile;
-use streamcast_table::store::{ObjectStoreClient, StoreConfig};
-use streamcast_table::table::{
-    CommitOptions, ExpiryOptions, IcebergTable, OrphanScanOptions, RetirementMarker, TableCommitResult, TableError,
-    TableSpec, delete_table,
+use streamcast_table::{
+    CommitOptions, DataFile, ExpiryOptions, IcebergTable, ObjectStoreClient, OrphanScanOptions, RetirementMarker,
+    StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,
 };
 
 #[derive(Deserialize)]

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Output,
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use streamcast_sys::cores::{allowed_cores, parse_core_list};
+use streamcast_sys::{allowed_cores, parse_core_list};
 
 #[path = "cli_broker/clients.rs"]
 mod clients;

@@ -15,8 +15,7 @@ use futures_lite::AsyncWriteExt;
 use glommio::{LocalExecutorBuilder, Placement};
 use sockets::{drain, init_bench, socket_pairs, thread_cpu_ns};
 use spread::{PERCENTILE_HEADERS, format_percentiles};
-use streamcast_shards::mirror::SendfileBuffer;
-use streamcast_shards::{BatchSender, MAX_BATCH_SENDS};
+use streamcast_shards::{BatchSender, MAX_BATCH_SENDS, SendfileBuffer};
 
 #[path = "common/sockets.rs"]
 mod sockets;

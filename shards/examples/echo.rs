@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicIsize;
 use std::time::Duration;
 
-use streamcast_proto::frame;
-use streamcast_shards::inbound::WebSocketViolation;
+use streamcast_proto::{opcode, push_frame};
 use streamcast_shards::{
-    App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, UpgradeRequest, inbox, listen, probe, shard,
+    App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSetup, UpgradeRequest,
+    WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
 };
 
 struct EchoApp;
@@ -27,11 +27,7 @@ impl App for EchoApp {
 
     fn message(&mut self, engine: &mut ShardEngine<()>, id: ConnId, payload: &mut [u8], text: bool) {
         let mut bytes = Vec::with_capacity(payload.len() + 10);
-        frame::push_frame(
-            &mut bytes,
-            if text { frame::opcode::OPCODE_TEXT } else { frame::opcode::OPCODE_BINARY },
-            payload,
-        );
+        push_frame(&mut bytes, if text { opcode::OPCODE_TEXT } else { opcode::OPCODE_BINARY }, payload);
         engine.queue(id, bytes);
     }
 
@@ -59,13 +55,13 @@ impl App for EchoApp {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address: SocketAddr = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:9001".to_owned()).parse()?;
-    probe::probe_io_uring()?;
-    let listener = listen::open_listeners(address, 1)?.remove(0);
+    probe_io_uring()?;
+    let listener = open_listeners(address, 1)?.remove(0);
     println!("echo on ws://{}", listener.local_addr()?);
-    let (sender, receiver) = inbox::shard_inbox()?;
-    let cores = streamcast_sys::cores::allowed_cores();
-    let accept_notifier = streamcast_shards::doorbell::AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
-    let setup = shard::ShardSetup {
+    let (sender, receiver) = shard_inbox()?;
+    let cores = streamcast_sys::allowed_cores();
+    let accept_notifier = streamcast_shards::AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
+    let setup = ShardSetup {
         index: 0,
         core: cores[0],
         listeners: vec![listener],
@@ -78,7 +74,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         http_connections: Box::new(|| 0),
         shared: None,
     };
-    let thread = shard::spawn_shard(setup, |_| EchoApp)?;
+    let thread = spawn_shard(setup, |_| EchoApp)?;
     thread.join().map_err(|_| "the shard panicked")??;
     Ok(())
 }

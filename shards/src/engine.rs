@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use slab::Slab;
-use streamcast_proto::frame;
+use streamcast_proto::{push_close_frame, push_frame};
 
-use crate::buffers::ConnectionBufferBudget;
-use crate::chunk::OutputChunk;
-use crate::conn::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
-use crate::deflate::ShardDeflateState;
-use crate::feed::FrameRing;
-use crate::flush::FeedSubscriberSend;
-use crate::linger::LingerQueue;
+use crate::connection::buffers::ConnectionBufferBudget;
+use crate::connection::chunk::OutputChunk;
+use crate::connection::linger::LingerQueue;
+use crate::connection::state::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
+use crate::connection::timer_wheel::TimerWheel;
+use crate::fanout::deflate::ShardDeflateState;
+use crate::fanout::flush::FeedSubscriberSend;
+use crate::fanout::pace::{BroadcastFeed, FanoutPacer};
+use crate::fanout::ring::FrameRing;
 use crate::meter::MemoryMeter;
-use crate::mirror::SendfileBuffer;
-use crate::pace::{BroadcastFeed, FanoutPacer};
-use crate::sender::BatchSender;
-use crate::wheel::TimerWheel;
+use crate::net::batch_sender::BatchSender;
+use crate::net::sendfile::SendfileBuffer;
 
 /// Limits and timeouts of a shard.
 #[derive(Debug, Clone)]
@@ -341,7 +341,7 @@ impl<S> ShardEngine<S> {
             && (conn.phase == ConnectionPhase::Open || conn.first_unstarted_rows().is_some())
         {
             let mut bytes = Vec::with_capacity(payload.len() + 2);
-            frame::push_frame(&mut bytes, opcode, payload);
+            push_frame(&mut bytes, opcode, payload);
             conn.push_control(bytes);
             self.schedule_send(id);
         }
@@ -475,7 +475,7 @@ impl<S> ShardEngine<S> {
         if lagging.held {
             let mut final_chunks: Vec<OutputChunk> = runs.into_iter().map(OutputChunk::Feed).collect();
             let mut close = Vec::new();
-            frame::push_close_frame(&mut close, code, reason);
+            push_close_frame(&mut close, code, reason);
             final_chunks.push(OutputChunk::Private(close));
             conn.final_chunks = Some(final_chunks.into_boxed_slice());
             conn.sent_close = Some(code);
@@ -495,7 +495,7 @@ impl<S> ShardEngine<S> {
             return;
         }
         let mut close = Vec::new();
-        frame::push_close_frame(&mut close, code, reason);
+        push_close_frame(&mut close, code, reason);
         conn.push(OutputChunk::Private(close));
         conn.final_chunks = None;
         conn.phase = ConnectionPhase::Closing;
@@ -531,7 +531,7 @@ impl<S> ShardEngine<S> {
         }
         self.unsubscribe(id);
         let mut conn = self.conns.remove(id.index as usize);
-        crate::cipher::send_close_notify(&mut conn);
+        crate::tls::cipher::send_close_notify(&mut conn);
         self.counters.tls_shard_connections -= u64::from(conn.tls.is_some());
         self.counters.tls_kernel_connections -= u64::from(conn.ktls.is_some());
         self.polls_to_cancel.push((id, conn.polls_writable));

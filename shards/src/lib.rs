@@ -5,50 +5,35 @@
 //! with connections is an [`App`]'s business, which acts on the shard's [`ShardEngine`]. Other threads reach a shard
 //! through its inbox and in no other way.
 
-mod backlog;
-mod buffers;
-mod chunk;
-mod cipher;
-#[cfg(test)]
-mod closing_tests;
-mod conn;
-mod core;
-mod crowd;
-pub mod deflate;
-mod distance;
-pub mod doorbell;
+mod connection;
+mod driver;
 mod engine;
-pub mod extension;
-mod feed;
-mod flush;
-mod following;
-pub mod head;
-pub mod inbound;
-pub mod inbox;
-mod kernel;
-mod linger;
-pub mod listen;
-#[cfg(test)]
-mod loopback_tests;
+mod fanout;
+mod inbox;
 mod meter;
-pub mod mirror;
-mod pace;
-pub mod probe;
-mod reactor;
+mod net;
 mod returning;
-mod sender;
-pub mod shard;
-mod shedding;
-mod timers;
-mod wheel;
+mod shard;
+#[cfg(test)]
+mod test_support;
+mod tls;
+mod websocket;
 
-pub use core::{App, HttpHandoff, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};
-
-pub use buffers::REPLAY_PAGE_BYTES;
-pub use cipher::{TlsMode, TlsRecordLayer};
-pub use conn::{ConnId, DisconnectCause};
+pub use connection::buffers::REPLAY_PAGE_BYTES;
+pub use connection::state::{ConnId, DisconnectCause};
+pub use driver::{App, HttpHandoff, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};
 pub use engine::{EngineCounters, FeedId, FeedLimits, LaggingSubscriber, ShardEngine, ShardSettings};
-pub use head::{UpgradeAuthContext, UpgradeRequest};
+pub use fanout::deflate::deflate_page;
+pub use fanout::shedding::LoadSheddingState;
+pub use inbox::{ShardInbox, ShardInboxSender, shard_inbox};
 pub use meter::{MemoryCharge, MemoryMeter};
-pub use sender::{BatchSender, MAX_BATCH_SENDS, SendOutcome};
-pub use shedding::LoadSheddingState;
+pub use net::accept_notifier::AcceptNotifier;
+pub use net::batch_sender::{BatchSender, MAX_BATCH_SENDS, SendOutcome};
+pub use net::listen::{BoundListeners, ListenError, bind_listeners, inherited_listeners, open_listeners};
+pub use net::probe::{IoUringProbeError, probe_io_uring};
+pub use net::sendfile::SendfileBuffer;
+pub use shard::{ShardSetup, spawn_shard};
+pub use tls::cipher::{TlsMode, TlsRecordLayer};
+pub use websocket::decoder::WebSocketViolation;
+pub use websocket::extension::negotiate_deflate;
+pub use websocket::handshake::{ParsedRequestHead, UpgradeAuthContext, UpgradeRequest, parse_request_head};

@@ -13,19 +13,20 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use streamcast_sys::shared::SharedCoreSignals;
+use streamcast_sys::SharedCoreSignals;
 
-use crate::conn::{ConnId, DisconnectCause};
-use crate::core::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
-use crate::crowd::AcceptPollState;
-use crate::doorbell::AcceptNotifier;
+use crate::connection::state::{ConnId, DisconnectCause};
+use crate::driver::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
 use crate::engine::{ShardEngine, ShardSettings};
 use crate::inbox::ShardInbox;
-use crate::kernel::{self, ReceivedTlsRecord};
-use crate::listen::LISTEN_BACKLOG;
-use crate::reactor::{IoUringReactor, ReactorEvent};
+use crate::net::accept_notifier::AcceptNotifier;
+use crate::net::accept_polling::AcceptPollState;
+use crate::net::batch_sender::SendOutcome;
+use crate::net::listen::LISTEN_BACKLOG;
+use crate::net::reactor::{IoUringReactor, ReactorEvent};
 use crate::returning::Returning;
-use crate::sender::SendOutcome;
+use crate::tls::ktls;
+use crate::tls::ktls::ReceivedTlsRecord;
 
 /// Maximum bytes per socket read.
 const READ_BYTES: usize = 64 * 1024;
@@ -103,11 +104,11 @@ pub fn spawn_shard<A: App>(
                 let error = explain_memlock(error.into());
                 io::Error::other(format!("the executor of core {} cannot start: {error}", setup.core))
             })?;
-        if !streamcast_sys::cores::pin_current_thread(setup.core) {
+        if !streamcast_sys::pin_current_thread(setup.core) {
             let error = io::Error::last_os_error();
             return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
         }
-        streamcast_sys::cores::request_time_slice(SLICE_NS);
+        streamcast_sys::request_time_slice(SLICE_NS);
         executor.run(async { ShardEventLoop::new(setup, make_app).map_err(explain_memlock)?.run() })
     })
 }
@@ -515,7 +516,7 @@ impl<A: App> ShardEventLoop<A> {
             let mut scratch = std::mem::take(&mut self.driver.read_buffer);
             let is_ktls = conn.ktls.is_some();
             let received = match is_ktls {
-                true => kernel::receive_record(conn.fd(), &mut scratch[..limit]),
+                true => ktls::receive_record(conn.fd(), &mut scratch[..limit]),
                 false => receive(conn.fd(), &mut scratch[..limit]).map(ReceivedTlsRecord::Data),
             };
             match received {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use streamcast_sys::quota::{CgroupCpuQuota, cgroup_cpu_quota};
+use streamcast_sys::{CgroupCpuQuota, cgroup_cpu_quota};
 
 use crate::config::BrokerConfig;
 

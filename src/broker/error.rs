@@ -1,18 +1,13 @@
 //! The broker's error type.
 
-use streamcast_api::http::HttpServerError;
-use streamcast_api::registry::RegistryError;
+use streamcast_api::{HttpServerError, RegistryError};
 use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
-use streamcast_lake::MetadataError;
-use streamcast_lake::life::LifecycleError;
-use streamcast_lake::mover::MaintenanceError;
-use streamcast_proto::schema::SchemaError;
-use streamcast_shards::listen::ListenError;
-use streamcast_shards::probe::IoUringProbeError;
-use streamcast_sys::cores::CorePlanError;
-use streamcast_sys::pem::TlsConfigError;
-use streamcast_table::columns::ParquetCodecError;
+use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError};
+use streamcast_proto::SchemaError;
+use streamcast_shards::{IoUringProbeError, ListenError};
+use streamcast_sys::{CorePlanError, TlsConfigError};
+use streamcast_table::ParquetCodecError;
 
 use crate::config::SettingError;
 

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use super::exit::{CliExit, EXIT_CODES};
-use super::{
+use super::commands::{
     accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
     retire, schema, serve, show, streams, subscribe, undeclare,
 };
+use super::exit::{CliExit, EXIT_CODES};
 
 /// A durable fan-out server: rows are fsynced, then sent to every WebSocket subscriber. Without a command, runs
 /// `serve`.
@@ -68,10 +68,10 @@ pub fn main() -> ExitCode {
         )
     };
     if !app.command.as_ref().is_none_or(handles_signals) {
-        super::common::exit_on_signals_as_pid_1();
+        super::options::exit_on_signals_as_pid_1();
     }
     if !matches!(app.command, None | Some(CliCommand::Serve(_) | CliCommand::Demo(_))) {
-        super::common::exit_on_thread_spawn_panic();
+        super::options::exit_on_thread_spawn_panic();
     }
     let exit = match app.command {
         None => serve::run(app.serve),

@@ -8,7 +8,7 @@ use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
 use streamcast_lake::MetadataError;
 
-use super::tell::print_stderr;
+use super::print::print_stderr;
 use crate::broker::BrokerError;
 use crate::config::ConfigError;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_client::RejectedLine;
 
-use super::tell::{pluralize, print_stderr, write_stderr};
+use super::print::{pluralize, print_stderr, write_stderr};
 
 /// Minimum interval between two redraws of the progress line.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
@@ -13,7 +13,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_REPORTED_REJECTIONS: u64 = 20;
 
 /// Row counters of a `publish` run, shown on stderr.
-pub struct PublishProgress {
+pub(crate) struct PublishProgress {
     quiet: bool,
     terminal: bool,
     started: Instant,
@@ -37,7 +37,7 @@ pub struct PublishProgress {
 
 impl PublishProgress {
     /// Starts the clock. With `quiet`, only errors and rejected or skipped rows are printed.
-    pub fn new(quiet: bool) -> Self {
+    pub(crate) fn new(quiet: bool) -> Self {
         let terminal = std::io::stderr().is_terminal();
         Self {
             quiet,
@@ -56,7 +56,7 @@ impl PublishProgress {
     }
 
     /// Redraws the progress line, if stderr is a terminal and a redraw is due.
-    pub fn refresh(&mut self) {
+    pub(crate) fn refresh(&mut self) {
         if self.quiet || !self.terminal || self.shown.is_some_and(|shown| shown.elapsed() < REFRESH_INTERVAL) {
             return;
         }
@@ -66,14 +66,14 @@ impl PublishProgress {
     }
 
     /// Prints a message on its own line, unless `--quiet` was given.
-    pub fn note(&mut self, text: &str) {
+    pub(crate) fn note(&mut self, text: &str) {
         if !self.quiet {
             self.always_note(text);
         }
     }
 
     /// Counts a rejected row, and prints the first [`MAX_REPORTED_REJECTIONS`].
-    pub fn reject(&mut self, refused: &RejectedLine) {
+    pub(crate) fn reject(&mut self, refused: &RejectedLine) {
         self.rejected += 1;
         if self.rejected <= MAX_REPORTED_REJECTIONS {
             self.always_note(&format!("line {}: refused: {}", refused.line.number, refused.detail));
@@ -83,7 +83,7 @@ impl PublishProgress {
     }
 
     /// Prints the final counts, unless the run never connected.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if !self.quiet && self.connected {
             let counts = self.counts();
             self.always_note(&counts);
@@ -91,7 +91,7 @@ impl PublishProgress {
     }
 
     /// Prints a message on its own line, even with `--quiet`.
-    pub fn always_note(&mut self, text: &str) {
+    pub(crate) fn always_note(&mut self, text: &str) {
         if std::mem::take(&mut self.line_open) {
             write_stderr("\r\x1b[K");
         }

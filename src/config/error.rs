@@ -75,7 +75,7 @@ pub(super) struct SourceFile<'a> {
 
 impl SourceFile<'_> {
     /// An error at a byte range of the text. Offsets are clamped to the text and rounded down to a character boundary.
-    pub fn error(&self, span: Range<usize>, message: impl Into<String>) -> ConfigError {
+    pub(super) fn error(&self, span: Range<usize>, message: impl Into<String>) -> ConfigError {
         let start = floor_boundary(self.text, span.start);
         let line_start = self.text[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = self.text[start..].find('\n').map_or(self.text.len(), |newline| start + newline);
@@ -89,7 +89,7 @@ impl SourceFile<'_> {
     }
 
     /// An error at a 1-based line and byte column, as `serde_json` reports them.
-    pub fn error_at(&self, line: usize, column_bytes: usize, message: impl Into<String>) -> ConfigError {
+    pub(super) fn error_at(&self, line: usize, column_bytes: usize, message: impl Into<String>) -> ConfigError {
         let line_start = self.text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
         let start = (line_start + column_bytes.saturating_sub(1)).min(self.text.len());
         self.error(start..start + 1, message)

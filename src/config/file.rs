@@ -7,8 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamcast_sys::cores;
-use streamcast_sys::cores::CoreOptions;
+use streamcast_sys::{CoreOptions, parse_core_list};
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, SourceFile};
@@ -161,7 +160,7 @@ fn core_list(top: &mut Table<'_>, key: &'static str) -> Result<Option<String>, C
 /// # Errors
 /// The message for somebody who wrote something else.
 pub fn parse_cores(text: &str) -> Result<String, String> {
-    match cores::parse_core_list(text, &[]) {
+    match parse_core_list(text, &[]) {
         Ok(_) => Ok(text.trim().to_owned()),
         Err(error) => Err(error.to_string()),
     }

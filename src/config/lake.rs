@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamcast_proto::stream::place::{check_bucket_name, check_object_key, split_s3_uri};
+use streamcast_proto::{check_bucket_name, check_object_key, split_s3_uri};
 use toml::de::DeValue;
 
 use super::error::ConfigError;

@@ -1,20 +1,19 @@
 //! Broker configuration: the `streamcast.toml` parser and the typed [`BrokerConfig`] that it produces.
 
-mod access;
-mod check;
-mod error;
-mod file;
-mod lake;
-mod memory;
-mod model;
-mod registry;
-mod schema;
-mod setting;
-mod stream;
-mod table;
+pub(crate) mod access;
+pub(crate) mod error;
+pub(crate) mod file;
+pub(crate) mod lake;
+pub(crate) mod memory;
+pub(crate) mod model;
+pub(crate) mod registry;
+pub(crate) mod schema;
+pub(crate) mod setting;
+pub(crate) mod stream;
+pub(crate) mod table;
+pub(crate) mod validate;
 
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
-pub use check::{EXAMPLE_CONFIG, load_schema};
 pub use error::ConfigError;
 pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
 pub use lake::{LakeMaintenanceConfig, S3AccessConfig};
@@ -25,7 +24,8 @@ pub use model::{
 };
 pub use registry::{HistoryGuard, RegistryConfig, StorageProfile};
 pub use setting::{ConfigFile, ConfigKey, SettingError};
-pub use streamcast_sys::cores::CoreOptions;
+pub use streamcast_sys::CoreOptions;
+pub use validate::{EXAMPLE_CONFIG, load_schema};
 
 #[cfg(test)]
 mod tests;

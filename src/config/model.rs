@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use streamcast_sys::cores::CoreOptions;
+use streamcast_sys::CoreOptions;
 
 use super::access::{AuthConfig, TlsFilesConfig};
 use super::lake::{LakeMaintenanceConfig, S3AccessConfig};

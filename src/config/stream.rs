@@ -4,8 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use streamcast_proto::schema::Schema;
-use streamcast_proto::stream::name::check_durable_name;
+use streamcast_proto::{Schema, check_durable_name};
 use toml::Spanned;
 use toml::de::DeValue;
 

@@ -28,34 +28,34 @@ pub(super) struct At<T> {
 }
 
 impl<'s> Table<'s> {
-    pub fn new(source: SourceFile<'s>, what: &'static str, span: Range<usize>, entries: DeTable<'s>) -> Self {
+    pub(super) fn new(source: SourceFile<'s>, what: &'static str, span: Range<usize>, entries: DeTable<'s>) -> Self {
         Self { source, what, span, entries, known: Vec::new(), above: Vec::new() }
     }
 
     /// The same table, which can tell a key of `top` that stands too far down from one that there is not.
-    pub fn below(self, top: &Table<'_>) -> Self {
+    pub(super) fn below(self, top: &Table<'_>) -> Self {
         Self { above: top.known.clone(), ..self }
     }
 
     /// An error about the table as a whole.
-    pub fn error(&self, message: impl Into<String>) -> ConfigError {
+    pub(super) fn error(&self, message: impl Into<String>) -> ConfigError {
         self.source.error(self.span.clone(), message)
     }
 
     /// The value of `key`, which becomes a known key whether it is there or not.
-    pub fn take(&mut self, key: &'static str) -> Option<Spanned<DeValue<'s>>> {
+    pub(super) fn take(&mut self, key: &'static str) -> Option<Spanned<DeValue<'s>>> {
         self.known.push(key);
         self.entries.remove(key)
     }
 
-    pub fn text(&mut self, key: &'static str) -> Result<Option<At<String>>, ConfigError> {
+    pub(super) fn text(&mut self, key: &'static str) -> Result<Option<At<String>>, ConfigError> {
         self.scalar(key, "a string in quotes", |value| match value {
             DeValue::String(text) => Some(text.clone().into_owned()),
             _ => None,
         })
     }
 
-    pub fn boolean(&mut self, key: &'static str) -> Result<Option<bool>, ConfigError> {
+    pub(super) fn boolean(&mut self, key: &'static str) -> Result<Option<bool>, ConfigError> {
         let found = self.scalar(key, "true or false", |value| match value {
             DeValue::Boolean(value) => Some(*value),
             _ => None,
@@ -64,7 +64,7 @@ impl<'s> Table<'s> {
     }
 
     /// A whole number of `unit` (which may be empty) in `range`.
-    pub fn whole<N>(
+    pub(super) fn whole<N>(
         &mut self,
         key: &'static str,
         range: RangeInclusive<N>,
@@ -77,7 +77,7 @@ impl<'s> Table<'s> {
     }
 
     /// As [`Table::whole`], with the place.
-    pub fn whole_at<N>(
+    pub(super) fn whole_at<N>(
         &mut self,
         key: &'static str,
         range: RangeInclusive<N>,
@@ -92,7 +92,7 @@ impl<'s> Table<'s> {
     }
 
     /// The first error if a key was never asked for: the way to find spelling mistakes.
-    pub fn finish(&mut self) -> Result<(), ConfigError> {
+    pub(super) fn finish(&mut self) -> Result<(), ConfigError> {
         let Some((key, _)) = self.entries.iter().min_by_key(|(key, _)| key.span().start) else { return Ok(()) };
         let name = key.get_ref();
         let hint = match nearest(name, &self.known) {
@@ -121,7 +121,7 @@ impl<'s> Table<'s> {
     }
 
     /// "`key` must be …, not …".
-    pub fn mismatch(&self, key: &str, wanted: &str, found: &Spanned<DeValue<'_>>) -> ConfigError {
+    pub(super) fn mismatch(&self, key: &str, wanted: &str, found: &Spanned<DeValue<'_>>) -> ConfigError {
         self.source.error(found.span(), format!("`{key}` must be {wanted}, not {}", describe(found.get_ref())))
     }
 }

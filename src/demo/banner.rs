@@ -8,7 +8,7 @@ use super::root::DemoRoot;
 use super::streams::{HOST, TRADES, table as table_of};
 
 /// Renders the banner for a broker that listens on `address`.
-pub fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot) -> String {
+pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
     let kept = if root.is_temporary() { "removed at the end" } else { "kept" };
@@ -63,7 +63,7 @@ fn program() -> String {
 }
 
 /// Replaces a wildcard listen address with loopback, so that a local client can connect.
-pub fn reachable(address: SocketAddr) -> SocketAddr {
+pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
         IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),

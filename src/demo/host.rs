@@ -1,25 +1,25 @@
 //! The demo's `host` stream: this machine's kernel counters as rates, four times a second.
 
-mod reading;
 mod row;
+mod sample;
 
 use std::time::Instant;
 
-use self::reading::HostSample;
-use super::feed::RowSource;
+use self::sample::HostSample;
+use super::publisher::RowSource;
 
 /// Interval between rows, in microseconds.
 const PERIOD_US: i64 = 250_000;
 
 /// Generates rows from successive samples of the kernel's counters.
-pub struct HostSource {
+pub(crate) struct HostSource {
     due_us: i64,
     before: (Instant, HostSample),
 }
 
 impl HostSource {
     /// Takes the baseline sample for the first row.
-    pub fn new(now_us: i64) -> Self {
+    pub(crate) fn new(now_us: i64) -> Self {
         Self { due_us: now_us.saturating_add(PERIOD_US), before: (Instant::now(), HostSample::take()) }
     }
 }

@@ -14,7 +14,7 @@ use self::arrivals::TradeArrivalProcess;
 use self::instruments::{INSTRUMENTS, Instrument, VENUES};
 use self::price::PricePath;
 use self::random::MarketRng;
-use super::feed::RowSource;
+use super::publisher::RowSource;
 
 /// Probability that a trade repeats the side of the instrument's previous trade; otherwise the side is random.
 const SIGN_PERSISTENCE: f64 = 0.72;

@@ -9,10 +9,10 @@ use streamcast_client::{ClientError, StreamAddress};
 use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
-use super::feed::{DemoClock, publish};
 use super::host::HostSource;
 use super::market::MarketSimulator;
 use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
+use super::publisher::{DemoClock, publish};
 use super::root::DemoRoot;
 use super::streams::{HOST, TRADES, config};
 use crate::config::BrokerConfig;

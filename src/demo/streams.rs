@@ -9,9 +9,9 @@ use super::options::DemoOptions;
 use crate::config::{BrokerConfig, LakeMaintenanceConfig, SlowSubscriberMode, StreamConfig};
 
 /// Name of the stream of simulated trades.
-pub const TRADES: &str = "trades";
+pub(crate) const TRADES: &str = "trades";
 /// Name of the stream of this machine's telemetry.
-pub const HOST: &str = "host";
+pub(crate) const HOST: &str = "host";
 
 /// Flush interval; short, so that the demo's Iceberg tables grow visibly.
 const FLUSH_EVERY: Duration = Duration::from_secs(10);
@@ -19,12 +19,12 @@ const FLUSH_EVERY: Duration = Duration::from_secs(10);
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
 /// Default path of a stream's Iceberg table (docs/internals/storage-format.md#data-root-layout).
-pub fn table(root: &Path, stream: &str) -> PathBuf {
+pub(crate) fn table(root: &Path, stream: &str) -> PathBuf {
     root.join(format!("{stream}/{stream}/published/{stream}"))
 }
 
 /// The broker's configuration for a demo in `root`.
-pub fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
+pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
     BrokerConfig {
         listen: options.listen,
         root,
@@ -109,7 +109,7 @@ mod tests {
         for stream in &config.streams {
             assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberMode::Replay);
             let schema = stream.schema.as_ref().expect("a schema");
-            streamcast_proto::schema::Schema::compile(schema, true).expect("a schema of the wire");
+            streamcast_proto::Schema::compile(schema, true).expect("a schema of the wire");
             assert!(schema["properties"].get(&*stream.sort_by[0]).is_some());
         }
     }

@@ -90,7 +90,7 @@ class InboundLimits(AsyncTestCase):
 
             async def held() -> float:
                 figures = await broker.metrics()
-                return sum(figure for name, figure in figures.items() if name.startswith("streamcast_held_bytes"))
+                return sum(figure for name, figure in figures.items() if name.startswith("streamcast_backpressured_bytes"))
 
             most = 0
             async with asyncio.timeout(4 * TIMEOUT_S):

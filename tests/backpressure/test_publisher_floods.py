@@ -113,7 +113,7 @@ class PublisherFloods(AsyncTestCase):
         async with Broker(stream("r", A, durable=False), args=SHARDS["one shard"]) as broker:
 
             async def turns() -> float:
-                return sum(count for name, count in (await broker.metrics()).items() if "turns_total" in name)
+                return sum(count for name, count in (await broker.metrics()).items() if "loop_iterations_total" in name)
 
             peer, _ = await broker.attach("r", receive_buffer=4096)
             peer.transport.pause_reading()

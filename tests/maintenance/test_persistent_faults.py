@@ -68,7 +68,7 @@ class PersistentFaultTests(AsyncCase):
             broker.stop()
             for lost in broker.root, *mount.glob("t/.documents-*"):
                 shutil.rmtree(lost)
-            self.assertEqual(command(broker, "restore", "t", "--published", f"file://{mount}", "--table-alone").returncode, 0)
+            self.assertEqual(command(broker, "restore", "t", "--published", f"file://{mount}", "--table-only").returncode, 0)
             away = (mount / "t").rename(broker.home / "away")
             self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
             self.assertEqual(list(mount.iterdir()), [])

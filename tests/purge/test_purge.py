@@ -227,7 +227,7 @@ class MultiLogPurgeTests(unittest.TestCase):
         erasures = self.api.get("/v1/streams/t/erasures").json["erasures"]
         names = {self.erased[erasure["batchId"]] for erasure in erasures if erasure["purgedAt"]}
         for name in names:
-            self.assertEqual(self.holders(name), [], name)
+            self.assertEqual(self.files_containing(name), [], name)
         return names
 
     def in_tables(self) -> list[list[int]]:
@@ -242,7 +242,7 @@ class MultiLogPurgeTests(unittest.TestCase):
         until(self.purged, "the first is not purged")
         # After the first is purged, the rest arrive concurrently, also for the log that has no files to wait for.
         entries = [self.insert(name, "kept")[0] for name in "cdefgh"]
-        self.assertTrue(all(map(self.holders, "abcdefgh")), "the test would find nothing")
+        self.assertTrue(all(map(self.files_containing, "abcdefgh")), "the test would find nothing")
         with ThreadPoolExecutor(8) as pool:
             erasing = [pool.submit(self.erase, name, 1, entryIds=[entry["id"]]) for name, entry in zip("cdefgh", entries)]
             erasing += [pool.submit(self.erase, name, 1) for name in "ab"]

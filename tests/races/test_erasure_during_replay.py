@@ -27,7 +27,7 @@ LAST = ROWS + 2
 MOST_STEPS = 10_000
 
 
-def held_bytes(port: int) -> dict[int, int]:
+def backpressured_bytes(port: int) -> dict[int, int]:
     """Returns the bytes in the socket buffers of both ends for each peer of the broker, keyed by peer port."""
     found: dict[int, int] = {}
     for (local, remote), (unsent, unread) in tcp_queues().items():
@@ -40,7 +40,7 @@ def held_bytes(port: int) -> dict[int, int]:
 async def settled(broker: Broker) -> None:
     """Waits until the socket buffers stop changing."""
     before = None
-    while before != (before := held_bytes(broker.port)):
+    while before != (before := backpressured_bytes(broker.port)):
         await asyncio.sleep(0.2)
 
 
@@ -117,7 +117,7 @@ class ErasureDuringReplay(AsyncTestCase):
         self.assertEqual(await erased(broker, entryIds=self.ids[::2]), ROWS // 2)
         # Once the shard acknowledges this row, it has seen the erasure.
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [LAST]}])
-        return held_bytes(broker.port)
+        return backpressured_bytes(broker.port)
 
     def rows_before_the_erasure(self, start: int, offsets: list[int]) -> int:
         """Returns how many rows were delivered as if not erased, and asserts that only surviving rows follow."""
@@ -233,7 +233,7 @@ class ErasureDuringReplay(AsyncTestCase):
             self.assertEqual(await erased(broker, entryIds=ids), len(ids))
             # Once the shard acknowledges this row, it has seen the erasure.
             await broker.publish("r", row(0))
-            in_sockets = held_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
+            in_sockets = backpressured_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
             StalledSubscriber.wake(peer)
             offsets, end = await drain(peer, len(ids))
             self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + IN_FLIGHT_BYTES)
@@ -251,7 +251,7 @@ class ErasureDuringReplay(AsyncTestCase):
             await asyncio.sleep(8)
             self.assertEqual(await erased(broker, entryIds=ids), len(ids))
             await broker.publish("r", row(0))
-            in_sockets = held_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
+            in_sockets = backpressured_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
             StalledSubscriber.wake(peer)
             offsets, end = await drain(peer)
             self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + IN_FLIGHT_BYTES)

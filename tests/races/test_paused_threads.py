@@ -387,11 +387,11 @@ class PausedWriter(PausedThreadTestCase):
             flood, *publishers = [(await broker.attach(name, "?publish"))[0] for name in "r" + others]
             with paused_thread(broker, "sc-writer"):
                 flood.transport.write(frame(TEXT, text.encode()) * 60)
-                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > 0)
+                await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > 0)
                 for publisher in publishers:
                     publisher.send(text.encode())
                 # The flood takes 45 of the 52 frames that fit. Each stream that does not fit has one frame backpressured.
-                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found >= 2 * len(text))
+                await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found >= 2 * len(text))
                 figures = await broker.metrics()
             self.assertEqual(sum(figures[QUEUED_ROWS.replace('"r"', f'"{name}"')] for name in others), 7)
             self.assertLessEqual(figures["streamcast_queued_bytes"], 1 << 20)
@@ -405,7 +405,7 @@ class PausedWriter(PausedThreadTestCase):
             with paused_thread(broker, "sc-writer"):
                 for count, publisher in enumerate(publishers):
                     publisher.send(text.encode())
-                    await wait_for_metric(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
+                    await wait_for_metric(broker, "streamcast_backpressured_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
             for publisher in publishers:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)))
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
@@ -425,10 +425,10 @@ class PausedWriter(PausedThreadTestCase):
                 younger.send(rows(0, 5).encode())
                 await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 5)
                 elder.send(rows(0, 16).encode())
-                elders = await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > 0)
+                elders = await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > 0)
                 await asyncio.sleep(1.1)
                 younger.transport.write(frame(TEXT, row(1).encode()) * 20)
-                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > elders)
+                await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > elders)
                 self.assertEqual((await broker.metrics())[QUEUED_ROWS], 10)
                 # HTTP inserts are exempt: they get no capacity notifications and could never become the oldest waiter.
                 entries = b'{"entries":%s}' % rows(0, 1).encode()

@@ -328,7 +328,7 @@ class DataLoss(AsyncTestCase):
             shutil.copy(earlier, broker.root)
             self.assertIn(f"the next row gets {5 + FENCE}", broker.tool("accept-loss"))
             shutil.rmtree(broker.root)
-            broker.tool("restore", "r", "--published", tables, "--table-alone")
+            broker.tool("restore", "r", "--published", tables, "--table-only")
             await broker.start()
             self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + 2 * FENCE]}])
 
@@ -339,7 +339,7 @@ class DataLoss(AsyncTestCase):
             await broker.publish("r", '{"any":1}')
             await flushed(broker)
             shutil.rmtree(broker.root)
-            broker.tool("restore", "r", "--published", tables, "--table-alone")
+            broker.tool("restore", "r", "--published", tables, "--table-only")
             await broker.start()
             self.assertIn("ok", (await broker.publish("r", '{"other":2}'))[0])
             self.assertEqual([row for _, _, row in await broker.log_of("r")], [{"any": 1}, {"other": 2}])

@@ -434,7 +434,7 @@ class TableLocationClaim(AsyncTestCase):
             await broker.restart()
 
     async def test_deleting_a_restored_stream_removes_its_claim(self):
-        for source, options in ("data", []), ("tables", ["--table-alone"]):
+        for source, options in ("data", []), ("tables", ["--table-only"]):
             with self.subTest(source):
                 async with publishing() as broker:
                     await broker.publish("r", row(1))

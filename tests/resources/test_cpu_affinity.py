@@ -109,7 +109,7 @@ class CpuAffinityAndShardMetrics(CliTestCase):
             peer, _ = await StalledSubscriber.open(broker, "r")
             await broker.publish("r", *[rows(0, 100, WIDE)] * 50)
             await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 0 < found <= 5000)
-            await wait_for_metric(broker, 'streamcast_longest_turn_seconds{shard="0"}', bool)
+            await wait_for_metric(broker, 'streamcast_loop_iteration_max_seconds{shard="0"}', bool)
             peer.abort()
             await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
 

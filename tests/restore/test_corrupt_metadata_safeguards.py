@@ -252,7 +252,7 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             shutil.rmtree(broker.root)
             words = "restore", "t", "--published", f"file://{broker.home}/backup"
             self.assertRegex(command(broker, *words).stderr, "error: .*holes.json")
-            self.assert_succeeds(broker, *words, "--table-alone")
+            self.assert_succeeds(broker, *words, "--table-only")
 
     async def test_restore_refuses_truncated_or_malformed_manifests(self):
         with self.served() as broker:

@@ -190,7 +190,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             await publish_and_back_up(broker)
             (broker.home / "backup/t/t.metadata/holes.json").write_text("{")
             shutil.rmtree(broker.root)
-            told = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-alone")
+            told = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-only")
             self.assertRegex(told.stderr, "error: .*holes.json")
             self.assertNotEqual(told.returncode, 0)
 

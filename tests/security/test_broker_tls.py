@@ -146,7 +146,7 @@ class TlsService(TlsTestCase):
         while counted < 21:
             self.assertLess(made, 21 + 2 * TIMEOUT_S, "they are not counted")
             await asyncio.sleep(0.5)
-            found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
+            found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_loop_iterations_total")).decode())
             made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
         self.assertLessEqual(counted, made)
 

@@ -55,7 +55,7 @@ class TlsTestCase(AuthTestCase):
 
     async def makers(self) -> tuple[int, int]:
         """Returns the number of connections encrypted by the kernel and by shards."""
-        found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
+        found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_loop_iterations_total")).decode())
         by = [sum(v for k, v in found.items() if k.startswith(f"streamcast_tls_{maker}_connections{{")) for maker in ("kernel", "shard")]
         return int(by[0]), int(by[1])
 

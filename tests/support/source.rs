@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-pub struct Source {
+pub(crate) struct Source {
     /// Path from the repository's root, with `/`.
     pub path: String,
     pub text: String,
@@ -11,7 +11,7 @@ pub struct Source {
 }
 
 impl Source {
-    pub fn read(home: &Path, path: &Path) -> Self {
+    pub(crate) fn read(home: &Path, path: &Path) -> Self {
         let text = std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let path = path.strip_prefix(home).expect("below the root").to_string_lossy().into_owned();
         let code = without_tests(&without_literals(&text));
@@ -19,19 +19,19 @@ impl Source {
     }
 
     /// Whether the file is compiled for tests only.
-    pub fn is_test(&self) -> bool {
+    pub(crate) fn is_test(&self) -> bool {
         let stem = self.path.rsplit('/').next().unwrap_or_default().trim_end_matches(".rs");
         stem == "tests" || stem.ends_with("_tests") || self.path.contains("/tests/")
     }
 
     /// The module of `src/` the file belongs to; none for the crate's own `lib.rs` and `main.rs`.
-    pub fn room(&self) -> Option<String> {
+    pub(crate) fn room(&self) -> Option<String> {
         let name = self.path.strip_prefix("src/")?.split('/').next()?.trim_end_matches(".rs");
         (!matches!(name, "lib" | "main")).then(|| name.to_owned())
     }
 
     /// Names that follow `base::`, with their line: `crate::a::b` and `use crate::{a, b::c}` give `a` and `b`.
-    pub fn paths_below(&self, base: &str) -> Vec<(usize, String)> {
+    pub(crate) fn paths_below(&self, base: &str) -> Vec<(usize, String)> {
         let mut found = Vec::new();
         for at in self.mentions(base) {
             let Some(rest) = self.code[at + base.len()..].trim_start().strip_prefix("::") else { continue };
@@ -46,7 +46,7 @@ impl Source {
     }
 
     /// Lines on which the code names `name` as the start of a path.
-    pub fn lines_naming(&self, name: &str) -> Vec<usize> {
+    pub(crate) fn lines_naming(&self, name: &str) -> Vec<usize> {
         let named = |at: &usize| {
             let after = self.code[at + name.len()..].trim_start();
             let used = self.code[..*at].ends_with("use ") && (after.starts_with(';') || after.starts_with("as "));

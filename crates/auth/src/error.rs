@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::keys::is_api_key;
+use crate::api_key::is_api_key;
 
 /// Error from loading or saving a policy file or key file. Messages never include secrets.
 #[derive(Debug, thiserror::Error)]

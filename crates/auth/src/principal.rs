@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::action::{AuthAction, AuthResource};
-use super::grants::GrantSet;
+use crate::policy::grants::GrantSet;
 
 /// Name of the principal for requests without credentials, if the policy allows them.
 pub const ANONYMOUS_PRINCIPAL: &str = "anonymous";

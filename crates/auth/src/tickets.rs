@@ -20,7 +20,7 @@ const MAX_TICKETS_PER_PRINCIPAL: usize = 256;
 
 /// In-memory store of unexpired tickets.
 #[derive(Default)]
-pub struct TicketStore(Mutex<IssuedTickets>);
+pub(crate) struct TicketStore(Mutex<IssuedTickets>);
 
 type TicketHash = [u8; 32];
 
@@ -78,8 +78,8 @@ impl TicketStore {
 
 #[cfg(test)]
 mod tests {
-    use super::super::grants::GrantSet;
     use super::*;
+    use crate::policy::grants::GrantSet;
 
     #[test]
     fn ticket_is_single_use_and_expires() {

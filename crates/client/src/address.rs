@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use streamcast_proto::wire::target::percent_decode;
+use streamcast_proto::percent_decode;
 
 use super::error::ClientError;
 

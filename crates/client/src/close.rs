@@ -1,7 +1,7 @@
 //! Decoding of close frames from the broker (docs/reference/protocol.md#close-codes).
 
 use serde_json::{Map, Value};
-use streamcast_proto::schema::json;
+use streamcast_proto::json;
 
 /// A WebSocket close frame received from the broker.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]

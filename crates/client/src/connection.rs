@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use streamcast_proto::wire::{PublisherRun, RUN_HEADER};
+use streamcast_proto::{PublisherRun, RUN_HEADER};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
@@ -73,7 +73,7 @@ pub(super) struct BrokerConnection {
 
 impl BrokerConnection {
     /// Connects to the broker and reads its greeting.
-    pub async fn open(
+    pub(crate) async fn open(
         address: &StreamAddress,
         target: &str,
         options: &ConnectionOptions,
@@ -99,17 +99,17 @@ impl BrokerConnection {
     }
 
     /// Queues a text frame. It is written while [`BrokerConnection::next`] is being polled.
-    pub fn queue(&mut self, text: String) {
+    pub(crate) fn queue(&mut self, text: String) {
         self.outbox.push_back(Message::text(text));
     }
 
     /// Receives the next data frame, meanwhile answering pings and writing queued frames. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Utf8Bytes, ClientError> {
+    pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, ClientError> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     /// Closes the connection with code 1000, and waits up to `close_timeout` for the broker's close frame.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let reason = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
         self.outbox.push_back(Message::Close(Some(reason)));
         let limit = self.options.close_timeout;

@@ -10,7 +10,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_M
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use streamcast_proto::schema::json;
+use streamcast_proto::json;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::Value;
-use streamcast_proto::schema::json;
+use streamcast_proto::json;
 
 use super::error::ClientError;
 

@@ -74,7 +74,7 @@ pub(super) struct SendProgress {
 impl SendProgress {
     /// Returns whether a send backlog has made progress since `before`. Acknowledged bytes alone prove nothing: the
     /// kernel of a hung broker still acknowledges small writes.
-    pub fn is_draining(self, before: Self) -> bool {
+    pub(crate) fn is_draining(self, before: Self) -> bool {
         self.acked_bytes > before.acked_bytes && (self.has_backlog || before.has_backlog)
     }
 }
@@ -86,7 +86,7 @@ enum MaybeTlsStream {
 
 impl BrokerSocket {
     /// Connects to the broker, with a TLS handshake for `wss://`.
-    pub async fn open(address: &StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+    pub(crate) async fn open(address: &StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
         let (host, port) = address.host_and_port();
         let at = || if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let unreachable = |source| ClientError::Connect { authority: at(), source };
@@ -108,7 +108,7 @@ impl BrokerSocket {
     }
 
     /// Returns the socket's send progress; all zero if `TCP_INFO` is unavailable.
-    pub fn send_progress(&self) -> SendProgress {
+    pub(crate) fn send_progress(&self) -> SendProgress {
         let socket = match &self.socket {
             MaybeTlsStream::Plain(socket) => socket,
             MaybeTlsStream::Tls(socket) => socket.get_ref().0,

@@ -15,9 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::SharedCoreSignals;
-
-use super::thread::{only_when_idle, try_pin_current_thread};
+use streamcast_sys::{SharedCoreSignals, only_when_idle, try_pin_current_thread};
 
 /// Transactions follow each other closely when they begin less than this apart, on average.
 const DENSE: Duration = Duration::from_micros(700);
@@ -171,7 +169,7 @@ mod tests {
 
     #[test]
     fn the_thread_is_awake_as_long_as_it_is_wanted_and_ends_with_the_writer() {
-        let core = streamcast_sys::cores::allowed_cores().first().copied();
+        let core = streamcast_sys::allowed_cores().first().copied();
         let mut awake = Awake::start(core, Arc::default());
         let rests = |awake: &Awake| {
             let begun = Instant::now();

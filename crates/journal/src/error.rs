@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use streamcast_proto::stream::name::StreamNameError;
+use streamcast_proto::StreamNameError;
 
-use super::ends::LostOffsets;
+use crate::storage::high_watermark::LostOffsets;
 
 /// Whether a SQLite error means a full disk. SQLite reports a failure to create or grow the WAL index as an I/O error.
 fn is_disk_full(error: &rusqlite::Error) -> bool {
@@ -64,7 +64,7 @@ pub enum JournalError {
         holder: String,
     },
     /// A file system operation failed.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::disk::enospc_hint(.source))]
+    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
     Io {
         /// The failed operation, as a verb phrase.
         action: &'static str,

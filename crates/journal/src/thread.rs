@@ -1,6 +1,7 @@
 //! Scheduler time slices of the journal's threads.
 
-pub(super) use streamcast_sys::cores::{PriorityBoost, only_when_idle, request_time_slice, try_pin_current_thread};
+#[cfg(test)]
+use streamcast_sys::{request_time_slice, try_pin_current_thread};
 
 /// Time slice that the writer requests, which is the kernel's minimum of 0.1 ms.
 pub(super) const WRITER_SLICE_NS: u64 = 100_000;

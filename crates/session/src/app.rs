@@ -7,30 +7,25 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_auth::Authenticator;
-use streamcast_journal::reader::ReaderPoolHandle;
-use streamcast_journal::{AppendRequest, JobSender, WriterJob};
-use streamcast_proto::frame;
-use streamcast_proto::schema::RowIndex;
-use streamcast_proto::wire::close::MAX_CLOSE_REASON_BYTES;
-use streamcast_proto::wire::{
-    CloseReason, InvalidTarget, PublishFrameParser, PublisherRun, RUN_HEADER, RequestTarget, target,
+use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
+use streamcast_proto::{
+    CloseReason, InvalidTarget, MAX_CLOSE_REASON_BYTES, PublishFrameParser, PublisherRun, RUN_HEADER, RequestTarget,
+    RowIndex, is_managed_name, opcode, parse_target, push_frame, target_access,
 };
-use streamcast_shards::inbound::WebSocketViolation;
-use streamcast_shards::inbox::ShardInboxSender;
 use streamcast_shards::{
-    App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, UpgradeDecision, UpgradeRequest,
-    extension,
+    App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
+    UpgradeRequest, WebSocketViolation, negotiate_deflate,
 };
-use streamcast_sys::telemetry::{BrokerTelemetry, CloseCause, LogRateLimiter, ShardCounters};
+use streamcast_sys::{BrokerTelemetry, CloseCause, LogRateLimiter, ShardCounters};
 
-use super::filter_room::FilterMemoryBudget;
 use super::hub::{BlockSubscriptionState, StreamHub};
-use super::outbox::WriterJobBatch;
-use super::passes::ConnectionGrants;
 use super::publisher::PublisherSession;
-use super::remote::{ConnectionToken, LIVE_ORIGIN_NONE, SessionMessage};
-use super::served::{ServedStream, SharedStreamTable, StreamTable};
 use super::subscriber::{STALL_TIMEOUT, SubscriberSession};
+use crate::filter_budget::FilterMemoryBudget;
+use crate::grants::ConnectionGrants;
+use crate::job_batch::WriterJobBatch;
+use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, SessionMessage};
+use crate::stream_table::{ServedStream, SharedStreamTable, StreamTable};
 
 /// A loop iteration longer than this is counted as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
@@ -229,7 +224,7 @@ impl SessionApp {
         if self.streams.is_reserved(&target.name) {
             return Err(CloseReason::StreamStopping);
         }
-        if !target::is_managed_name(&target.name) {
+        if !is_managed_name(&target.name) {
             let detail =
                 if target.name.is_empty() { "the address names no stream" } else { "this is not a stream's name" };
             return Err(CloseReason::BadRequest { detail: detail.to_owned() });
@@ -405,11 +400,8 @@ impl App for SessionApp {
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
         let admission = self.authorize_upgrade(engine, id, head);
-        if self.context.compression
-            && matches!(admission, UpgradeDecision::Accept)
-            && !target::target_access(&head.target).1
-        {
-            head.extension = extension::negotiate_deflate(head.values("sec-websocket-extensions"));
+        if self.context.compression && matches!(admission, UpgradeDecision::Accept) && !target_access(&head.target).1 {
+            head.extension = negotiate_deflate(head.values("sec-websocket-extensions"));
         }
         admission
     }
@@ -422,7 +414,7 @@ impl App for SessionApp {
     ) -> ConnectionSession {
         self.grants.insert(id, head);
         let run = head.values(RUN_HEADER).find_map(PublisherRun::parse).unwrap_or_default();
-        ConnectionSession::Opening(Box::new((target::parse_target(&head.target), run)))
+        ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }
 
     fn started(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
@@ -635,6 +627,6 @@ impl App for SessionApp {
 /// Encodes `payload` as a WebSocket text frame.
 pub(super) fn text_frame(payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(payload.len() + 10);
-    frame::push_frame(&mut bytes, frame::opcode::OPCODE_TEXT, payload);
+    push_frame(&mut bytes, opcode::OPCODE_TEXT, payload);
     bytes
 }

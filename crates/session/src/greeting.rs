@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::schema::Schema;
-use streamcast_proto::wire::GreetingRef;
+use streamcast_proto::{GreetingRef, Schema};
 use streamcast_shards::{ConnId, ShardEngine};
 
 use super::app::{ConnectionSession, text_frame};
-use super::served::ServedStream;
+use crate::stream_table::ServedStream;
 
 impl ServedStream {
     /// Returns the greeting fields that are the same for all connections to the stream.

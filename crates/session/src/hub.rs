@@ -7,14 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::FrameBlock;
-use streamcast_proto::schema::{CompiledFilter, FilterIndex, RowIndex};
-use streamcast_proto::wire::row::row_of_frame;
+use streamcast_proto::{CompiledFilter, FilterIndex, FrameBlock, RowIndex, row_of_frame};
 use streamcast_shards::{ConnId, FeedId, FeedLimits, LaggingSubscriber, MemoryCharge, ShardEngine};
 
 use super::app::ConnectionSession;
-use super::conflated::{ConflationBuffer, ConflationSpec};
-use super::served::ServedStream;
+use crate::conflation::{ConflationBuffer, ConflationSpec};
+use crate::stream_table::ServedStream;
 
 /// Seconds for which a shard keeps receiving a stream's blocks after its last subscriber has left.
 const INTEREST_LINGER_S: u8 = 5;

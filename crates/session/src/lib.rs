@@ -5,22 +5,29 @@
 
 mod app;
 mod append;
-mod arrears;
-mod chores;
-mod conflated;
-mod filter_room;
+mod backpressure;
+mod conflation;
+mod erasure;
+mod filter_budget;
+mod grants;
 mod greeting;
 mod hub;
-mod late;
-mod outbox;
-mod passes;
+mod job_batch;
+mod message;
+mod periodic;
 mod publisher;
-mod remote;
-mod served;
+mod stream_table;
 mod subscriber;
-pub mod tls;
+mod tls;
 
-pub use app::{SessionApp, SessionContext};
-pub use passes::attach_grant;
-pub use remote::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
-pub use served::{ServedStream, SharedStreamTable, StreamSettings, StreamTable, StreamTableLimits, load_end_offset};
+pub use app::{ConnectionSession, SessionApp, SessionContext};
+pub use erasure::ErasureWatermark;
+pub use grants::attach_grant;
+pub use message::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
+pub use publisher::PublisherSession;
+pub use stream_table::{
+    CapacityWaiters, ServedStream, SharedStreamTable, StreamSettings, StreamTable, StreamTableLimits, load_end_offset,
+};
+pub use subscriber::SubscriberSession;
+pub use tls::ktls::KernelTlsError;
+pub use tls::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles, TlsRecordTracker};

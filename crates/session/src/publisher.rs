@@ -7,20 +7,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
-use streamcast_proto::frame;
-use streamcast_proto::frame::opcode;
-use streamcast_proto::wire::row::build_block;
-use streamcast_proto::wire::{
-    CloseReason, GreetingRef, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef, PublisherRun, reply,
+use streamcast_proto::{
+    CloseReason, GreetingRef, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef, PublisherRun,
+    build_block, opcode, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply,
+    push_rejected_reply,
 };
 use streamcast_shards::{ConnId, ShardEngine};
-use streamcast_sys::telemetry::now_us;
+use streamcast_sys::now_us;
 
 use super::app::{ConnectionSession, SessionApp, text_frame};
 use super::greeting::EncodedGreeting;
 use super::hub::BlockSubscriptionState;
-use super::remote::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
-use super::served::{ServedStream, load_end_offset};
+use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
+use crate::stream_table::{ServedStream, load_end_offset};
 
 /// A publisher yields to other connections after its short frames have expanded to this many bytes of canonical rows.
 const MAX_EXPANDED_BYTES: usize = 256 * 1024;
@@ -109,7 +108,7 @@ impl PublisherSession {
     /// Adds a reply that does not depend on the writer, after all outstanding replies.
     fn reply(&mut self, payload: &[u8]) {
         if self.pending_replies.is_empty() {
-            frame::push_frame(&mut self.replies, opcode::OPCODE_TEXT, payload);
+            push_frame(&mut self.replies, opcode::OPCODE_TEXT, payload);
         } else {
             self.pending_replies.push_back(PendingReply::Ready(text_frame(payload)));
         }
@@ -122,7 +121,7 @@ impl PublisherSession {
             scratch.clear();
             reply(scratch, rows);
             if !scratch.is_empty() {
-                frame::push_frame(&mut self.replies, opcode::OPCODE_TEXT, scratch);
+                push_frame(&mut self.replies, opcode::OPCODE_TEXT, scratch);
             }
             if !merged_with_next {
                 break;
@@ -272,8 +271,8 @@ impl SessionApp {
                 session.stream.counters.refused_frames_total.fetch_add(1, Relaxed);
                 self.scratch.clear();
                 match refusal {
-                    PublishFrameError::BadFrame(detail) => reply::push_bad_frame_reply(&mut self.scratch, &detail),
-                    PublishFrameError::Rejected(detail) => reply::push_rejected_reply(&mut self.scratch, &detail),
+                    PublishFrameError::BadFrame(detail) => push_bad_frame_reply(&mut self.scratch, &detail),
+                    PublishFrameError::Rejected(detail) => push_rejected_reply(&mut self.scratch, &detail),
                 }
                 session.reply(&self.scratch);
                 // The reply may be queued behind others and overflow the window.
@@ -462,15 +461,15 @@ impl SessionApp {
                     let mut next = session.stream.durable().then_some(first);
                     session.complete_oldest(scratch, |out, rows| {
                         let count = rows - prior.len() as u32;
-                        reply::push_ok_reply(out, &prior, next, count);
+                        push_ok_reply(out, &prior, next, count);
                         next = next.map(|first| first + i64::from(count));
                     });
                 }
                 AppendOutcome::Gap { expected, got } => {
-                    session.complete_oldest(scratch, |out, _| reply::push_gap_reply(out, expected, &got));
+                    session.complete_oldest(scratch, |out, _| push_gap_reply(out, expected, &got));
                 }
                 AppendOutcome::CommitFailed(detail) => {
-                    session.complete_oldest(scratch, |out, _| reply::push_commit_failed_reply(out, &detail));
+                    session.complete_oldest(scratch, |out, _| push_commit_failed_reply(out, &detail));
                 }
                 // Another connection now owns the publisher id. Later replies could not be matched to frames, and any
                 // other close code would imply that all frames were answered.

@@ -5,21 +5,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::reader::{ReplayFilter, ReplayPage, ReplayPageRequest};
-use streamcast_proto::schema::{CompiledFilter, ConflationKey, RowFilter, Schema};
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
-use streamcast_proto::wire::row::{frame_bytes_below, offset_of_frame};
-use streamcast_proto::wire::{CloseReason, ConflationParams, GreetingRef, OffsetParam, RequestTarget};
-use streamcast_shards::deflate::deflate_page;
-use streamcast_shards::{ConnId, LaggingSubscriber, MemoryCharge, REPLAY_PAGE_BYTES, ShardCommand, ShardEngine};
-use streamcast_sys::telemetry::CloseCause;
+use streamcast_journal::{ReplayFilter, ReplayPage, ReplayPageRequest};
+use streamcast_proto::{
+    CloseReason, CompiledFilter, ConflationKey, ConflationParams, GreetingRef, OffsetParam, ReplayDecision,
+    ReplayRefusal, ReplayStartRequest, RequestTarget, RequestedOffset, RowFilter, Schema, frame_bytes_below,
+    offset_of_frame,
+};
+use streamcast_shards::{
+    ConnId, LaggingSubscriber, MemoryCharge, REPLAY_PAGE_BYTES, ShardCommand, ShardEngine, deflate_page,
+};
+use streamcast_sys::CloseCause;
 
 use super::app::{ConnectionSession, SessionApp};
-use super::conflated::{ConflatingRowFilter, ConflationSpec, conflate_page};
 use super::greeting::EncodedGreeting;
 use super::hub::{BlockSubscriptionState, FeedSelector};
-use super::remote::SessionMessage;
-use super::served::{ServedStream, load_end_offset};
+use crate::conflation::{ConflatingRowFilter, ConflationSpec, conflate_page};
+use crate::message::SessionMessage;
+use crate::stream_table::{ServedStream, load_end_offset};
 
 /// A replay larger than this, a default socket buffer, runs with `TCP_NOTSENT_LOWAT`. A slow reader's pong would
 /// otherwise be stuck behind megabytes of rows.

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::sync::OnceLock;
 
-use crate::manner;
+use crate::throttling;
 
 /// Core placement options, as given on the command line or in the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -293,7 +293,7 @@ pub fn lower_thread_priority(class: BackgroundClass) {
         let error = io::Error::last_os_error();
         tracing::debug!(%error, "a background thread does not stand back");
     }
-    manner::enable_throttle();
+    throttling::enable_throttle();
 }
 
 /// Guard that raises the calling thread's scheduler weight ninefold (nice -10).

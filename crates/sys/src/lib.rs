@@ -1,13 +1,37 @@
-pub mod cores;
-pub mod disk;
-pub mod manner;
-pub mod pem;
-pub mod quota;
-pub mod roots;
-pub mod runtime;
-pub mod shared;
-pub mod steps;
-pub mod telemetry;
-pub mod writeback;
+mod cgroup;
+mod cores;
+mod disk;
+mod failpoints;
+mod pem;
+mod runtime;
+mod shared_core;
+mod telemetry;
+mod throttling;
+mod tls_roots;
+mod writeback;
 
-pub use shared::SharedCoreSignals;
+pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
+pub use cores::{
+    BackgroundClass, CoreOptions, CorePlan, CorePlanError, CoreRole, PriorityBoost, allowed_cores,
+    confine_current_thread, format_core_list, lower_thread_priority, only_when_idle, parse_core_list,
+    pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
+};
+pub use disk::{
+    chown_to_parent_owner, create_dir_durable, create_dir_durable_below, enospc_hint, ignore_not_found,
+    is_absent_or_inaccessible, is_empty_directory, is_missing_or_empty, may_exist, nofollow_options, remove_durable,
+    sync_directory,
+};
+pub use failpoints::failpoint;
+pub use pem::{
+    TlsConfigError, invalid_pem_error, load_certificates, parse_certificates, read_pem_file, tls_file_error,
+};
+pub use runtime::{ErasedBlockingTask, ErasedResult, block_on, spawn_blocking};
+pub use shared_core::SharedCoreSignals;
+pub use telemetry::{
+    BrokerTelemetry, CloseCause, FineHistogramBuckets, LOST_LOG_LINES_TOTAL, LakeCounters, LakeFileStats,
+    Log2Histogram, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters, WriterCounters, now_us,
+    should_log_blocker,
+};
+pub use throttling::{Priority, disable_throttle, enable_throttle, mind, throttle, with_priority};
+pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};
+pub use writeback::{IncrementalWriteback, WritebackWriter, copy_with_writeback};

@@ -4,10 +4,10 @@ use std::io::Read;
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use streamcast_sys::cores;
+use streamcast_sys::{allowed_cores, pin_current_thread};
 
 /// CPU time of the calling thread, user and system, in nanoseconds.
-pub fn thread_cpu_ns() -> u64 {
+pub(crate) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a valid, writable `timespec`.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
@@ -15,7 +15,7 @@ pub fn thread_cpu_ns() -> u64 {
 }
 
 /// Returns `count` loopback connections as (writers with `TCP_NODELAY`, non-blocking readers).
-pub fn socket_pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
+pub(crate) fn socket_pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a loopback port");
     let address = listener.local_addr().expect("an address");
     (0..count)
@@ -30,8 +30,8 @@ pub fn socket_pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
 }
 
 /// Reads and discards data from all sockets until `stop` is set.
-pub fn drain(mut readers: Vec<TcpStream>, core: usize, stop: &AtomicBool) {
-    cores::pin_current_thread(core);
+pub(crate) fn drain(mut readers: Vec<TcpStream>, core: usize, stop: &AtomicBool) {
+    pin_current_thread(core);
     let mut buffer = vec![0; 256 * 1024];
     while !stop.load(Ordering::Relaxed) {
         for reader in &mut readers {
@@ -43,13 +43,13 @@ pub fn drain(mut readers: Vec<TcpStream>, core: usize, stop: &AtomicBool) {
 /// Parses the arguments `[SOCKETS [ROUNDS]]`, pins the calling thread as the sender and prints the setup.
 ///
 /// Returns `(sockets, rounds, sender core, reader core)`. The two cores differ if more than one is available.
-pub fn init_bench(default_rounds: usize) -> (usize, usize, usize, usize) {
+pub(crate) fn init_bench(default_rounds: usize) -> (usize, usize, usize, usize) {
     let numbers: Vec<usize> = std::env::args().skip(1).filter_map(|text| text.parse().ok()).collect();
     let (sockets, rounds) =
         (numbers.first().copied().unwrap_or(200), numbers.get(1).copied().unwrap_or(default_rounds));
-    let allowed = cores::allowed_cores();
+    let allowed = allowed_cores();
     let (sending, reading) = (allowed[0], *allowed.last().expect("a core"));
-    cores::pin_current_thread(sending);
+    pin_current_thread(sending);
     println!(
         "{sockets} sockets, {rounds} rounds, sender on core {sending}, readers on core {reading}; ns of CPU a send"
     );

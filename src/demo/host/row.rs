@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::reading::{CpuTicks, HostSample, RunQueueStats};
+use super::sample::{CpuTicks, HostSample, RunQueueStats};
 
 /// The `host` row for the interval between two samples taken `elapsed_s` seconds apart.
-pub fn row(event_us: i64, elapsed_s: f64, before: &HostSample, after: &HostSample) -> Value {
+pub(super) fn row(event_us: i64, elapsed_s: f64, before: &HostSample, after: &HostSample) -> Value {
     let elapsed_s = elapsed_s.max(1e-3);
     let per_s = |before: u64, after: u64| rounded(after.saturating_sub(before) as f64 / elapsed_s, 1);
     let (run_queue_us, waiting_tasks) = waits(elapsed_s, before.run_queue, after.run_queue);
@@ -63,8 +63,8 @@ fn rounded(value: f64, decimals: i32) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::reading::NetworkCounters;
     use super::*;
+    use crate::demo::host::sample::NetworkCounters;
 
     #[test]
     fn counters_become_rates_and_shares() {

@@ -19,7 +19,7 @@ const NEWS_DECAY_S: f64 = 1.2;
 const BRANCHING_RATIO: f64 = 0.45;
 
 /// State of the arrival process at the time of the last trade.
-pub struct TradeArrivalProcess {
+pub(super) struct TradeArrivalProcess {
     base_per_s: f64,
     now_s: f64,
     step_ends_s: f64,
@@ -31,7 +31,7 @@ pub struct TradeArrivalProcess {
 
 impl TradeArrivalProcess {
     /// Creates a process with a mean of `rate_per_s` trades per second.
-    pub fn new(rate_per_s: f64) -> Self {
+    pub(super) fn new(rate_per_s: f64) -> Self {
         let mean_news = NEWS_PER_S * NEWS_SIZE * NEWS_DECAY_S;
         Self {
             base_per_s: rate_per_s * (1.0 - BRANCHING_RATIO) / (1.0 + mean_news),
@@ -46,7 +46,7 @@ impl TradeArrivalProcess {
     }
 
     /// Advances to the next trade and returns its time, in seconds since the start.
-    pub fn next(&mut self, random: &mut MarketRng) -> f64 {
+    pub(super) fn next(&mut self, random: &mut MarketRng) -> f64 {
         loop {
             // Sample by thinning: the rate only decays within a step, so the current rate is an upper bound.
             let bound_per_s = self.steady_per_s() + self.excitement_per_s;
@@ -65,7 +65,7 @@ impl TradeArrivalProcess {
     }
 
     /// Current intensity of news events; near 0 in a quiet market.
-    pub fn stress(&self) -> f64 {
+    pub(super) fn stress(&self) -> f64 {
         self.news
     }
 

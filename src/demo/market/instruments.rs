@@ -1,10 +1,10 @@
 //! The instruments and venues of the simulated market.
 
 /// Names of fictional exchanges.
-pub const VENUES: [&str; 4] = ["NORTH", "HARBOR", "MERIDIAN", "DELTA"];
+pub(super) const VENUES: [&str; 4] = ["NORTH", "HARBOR", "MERIDIAN", "DELTA"];
 
 /// Simulation parameters of one traded instrument.
-pub struct Instrument {
+pub(super) struct Instrument {
     pub symbol: &'static str,
     /// Opening price.
     pub price: f64,
@@ -24,19 +24,19 @@ pub struct Instrument {
 
 impl Instrument {
     /// The tick size: the smallest price increment.
-    pub fn tick(&self) -> f64 {
+    pub(super) fn tick(&self) -> f64 {
         self.tick_units as f64 / 10f64.powi(self.price_decimals)
     }
 
     /// Rounds a price to the nearest tick, and to at least one tick.
-    pub fn to_tick(&self, price: f64) -> f64 {
+    pub(super) fn to_tick(&self, price: f64) -> f64 {
         let ticks = (price / self.tick()).round().max(1.0);
         // A single division of integers yields the float nearest to the decimal value, which prints as that decimal.
         ticks * self.tick_units as f64 / 10f64.powi(self.price_decimals)
     }
 
     /// Rounds a quantity to the nearest lot, and to at least one lot.
-    pub fn to_lot(&self, amount: f64) -> f64 {
+    pub(super) fn to_lot(&self, amount: f64) -> f64 {
         let scale = 10f64.powi(self.amount_decimals);
         (amount * scale).round().max(1.0) / scale
     }
@@ -44,7 +44,7 @@ impl Instrument {
 
 /// The simulated instruments. Arguments follow the order of the fields of [`Instrument`].
 #[rustfmt::skip]
-pub const INSTRUMENTS: [Instrument; 8] = [
+pub(super) const INSTRUMENTS: [Instrument; 8] = [
     instrument("BTC-USD", 64_250.0,  (5, 1), (4, 0.05),     0.030,  0.75, 30.0, [5.0, 3.0, 2.0, 1.0]),
     instrument("ETH-USD", 3_180.0,   (1, 2), (3, 0.6),      0.036,  0.75, 22.0, [3.0, 4.0, 2.0, 1.0]),
     instrument("SOL-USD", 148.0,     (1, 2), (2, 8.0),      0.050,  0.65, 14.0, [2.0, 4.0, 1.0, 2.0]),

@@ -17,7 +17,7 @@ const PRICE_REVERSION_PER_S: f64 = 1.0 / (8.0 * 3_600.0);
 const MAX_STEP_S: f64 = 30.0;
 
 /// State of one instrument's price at the time of its last trade.
-pub struct PricePath {
+pub(super) struct PricePath {
     opening_log: f64,
     log_price: f64,
     at_s: f64,
@@ -28,7 +28,7 @@ pub struct PricePath {
 
 impl PricePath {
     /// Creates a path that starts at `price`, with a random initial variance.
-    pub fn new(price: f64, daily_volatility: f64, random: &mut MarketRng) -> Self {
+    pub(super) fn new(price: f64, daily_volatility: f64, random: &mut MarketRng) -> Self {
         let baseline_variance = daily_volatility * daily_volatility / DAY_S;
         let variance = baseline_variance * (0.5 * random.normal()).exp();
         Self { opening_log: price.ln(), log_price: price.ln(), at_s: 0.0, baseline_variance, variance }
@@ -36,7 +36,7 @@ impl PricePath {
 
     /// Advances the price to time `at_s`. `common` is this instrument's share of the market-wide Brownian increment,
     /// `common_share` its correlation with the market, and `stress` scales the variance up during news.
-    pub fn advance(&mut self, random: &mut MarketRng, at_s: f64, common: f64, common_share: f64, stress: f64) {
+    pub(super) fn advance(&mut self, random: &mut MarketRng, at_s: f64, common: f64, common_share: f64, stress: f64) {
         let passed_s = (at_s - self.at_s).max(0.0);
         self.at_s = at_s;
         let seconds = passed_s.min(MAX_STEP_S);
@@ -59,17 +59,17 @@ impl PricePath {
     }
 
     /// The mid price.
-    pub fn price(&self) -> f64 {
+    pub(super) fn price(&self) -> f64 {
         self.log_price.exp()
     }
 
     /// Half the bid-ask spread: at least half a tick, and wider when volatility is high.
-    pub fn half_spread(&self, tick: f64) -> f64 {
+    pub(super) fn half_spread(&self, tick: f64) -> f64 {
         (tick / 2.0).max(0.25 * self.price() * self.variance.sqrt())
     }
 
     /// Applies the market impact of a trade of `medians` times the median size.
-    pub fn apply_impact(&mut self, side: f64, medians: f64) {
+    pub(super) fn apply_impact(&mut self, side: f64, medians: f64) {
         self.log_price += side * 0.02 * self.baseline_variance.sqrt() * medians.min(100.0).sqrt();
     }
 }

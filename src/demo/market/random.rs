@@ -1,14 +1,14 @@
 //! Seeded random numbers and the distributions that the market simulation needs.
 
 /// Deterministic random number generator for the market simulation.
-pub struct MarketRng {
+pub(super) struct MarketRng {
     state: [u64; 4],
     spare_normal: Option<f64>,
 }
 
 impl MarketRng {
     /// Creates a generator from any seed.
-    pub fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let mut mixed = seed;
         let state = std::array::from_fn(|_| {
             mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -29,27 +29,27 @@ impl MarketRng {
     }
 
     /// Samples uniformly from `[0, 1)`.
-    pub fn uniform(&mut self) -> f64 {
+    pub(super) fn uniform(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Samples an integer uniformly from `0..bound`.
-    pub fn below(&mut self, bound: usize) -> usize {
+    pub(super) fn below(&mut self, bound: usize) -> usize {
         ((self.uniform() * bound as f64) as usize).min(bound.saturating_sub(1))
     }
 
     /// Returns 1 or -1 with equal probability.
-    pub fn sign(&mut self) -> i32 {
+    pub(super) fn sign(&mut self) -> i32 {
         if self.next() >> 63 == 0 { 1 } else { -1 }
     }
 
     /// Samples the exponential distribution with mean 1.
-    pub fn exponential(&mut self) -> f64 {
+    pub(super) fn exponential(&mut self) -> f64 {
         -(1.0 - self.uniform()).ln()
     }
 
     /// Samples the standard normal distribution by the Marsaglia polar method.
-    pub fn normal(&mut self) -> f64 {
+    pub(super) fn normal(&mut self) -> f64 {
         if let Some(spare) = self.spare_normal.take() {
             return spare;
         }
@@ -65,7 +65,7 @@ impl MarketRng {
     }
 
     /// Picks one of `items`, which must not be empty, with probability proportional to its weight.
-    pub fn weighted<'a, T>(&mut self, items: &'a mut [T], weight: impl Fn(&T) -> f64) -> &'a mut T {
+    pub(super) fn weighted<'a, T>(&mut self, items: &'a mut [T], weight: impl Fn(&T) -> f64) -> &'a mut T {
         let total: f64 = items.iter().map(&weight).sum();
         let mut left = self.uniform() * total;
         let last = items.len() - 1;
@@ -77,7 +77,7 @@ impl MarketRng {
     }
 
     /// Picks an index with probability proportional to its weight; `None` if there are no weights.
-    pub fn weighted_index(&mut self, weights: &[f64]) -> Option<usize> {
+    pub(super) fn weighted_index(&mut self, weights: &[f64]) -> Option<usize> {
         let mut left = self.uniform() * weights.iter().sum::<f64>();
         weights.iter().position(|weight| {
             left -= weight;

@@ -6,10 +6,8 @@
 use std::collections::HashSet;
 
 use serde_json::Value;
-use streamcast_proto::schema::json::JsonValue;
-use streamcast_proto::schema::{Schema, json};
-use streamcast_proto::wire::reply::truncate_detail;
-use streamcast_proto::wire::{PublishFrameError, PublishFrameParser, PublishMode, RowBatch};
+use streamcast_proto::json::JsonValue;
+use streamcast_proto::{PublishFrameError, PublishFrameParser, PublishMode, RowBatch, Schema, json, truncate_detail};
 
 use super::error::BatchApiError;
 use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES, MAX_KEY_CHARS, MAX_STORED_BYTES};
@@ -20,7 +18,7 @@ const CHUNK_BYTES: usize = 48 << 10;
 
 /// A parsed and schema-checked insert request.
 #[derive(Debug, PartialEq, Eq)]
-pub struct InsertBody {
+pub(crate) struct InsertBody {
     /// The `idempotencyKey` member, if given.
     pub key: Option<String>,
     /// Whether the response lists the id, cursor and offset of every entry.
@@ -30,13 +28,13 @@ pub struct InsertBody {
 }
 
 /// Entries that failed validation, as pairs of zero-based index in the batch and reason.
-pub type InvalidEntries = Vec<(usize, String)>;
+pub(crate) type InvalidEntries = Vec<(usize, String)>;
 
 /// Parses the body of an insert and checks its entries against `schema`.
 ///
 /// # Errors
 /// 400 for a malformed body, 413 if a size limit is exceeded, 422 listing the invalid entries.
-pub fn parse_insert(
+pub(crate) fn parse_insert(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
@@ -52,7 +50,7 @@ pub fn parse_insert(
 ///
 /// # Errors
 /// As [`parse_insert`], except that 422 is returned only once [`MAX_FAILURES`] entries are invalid.
-pub fn parse_insert_partial(
+pub(crate) fn parse_insert_partial(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
@@ -279,7 +277,7 @@ fn append(rows: &mut RowBatch, more: &RowBatch) {
 ///
 /// # Errors
 /// 400 if the body is not a JSON object or has a duplicate top-level key.
-pub fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, BatchApiError> {
+pub(crate) fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, BatchApiError> {
     let parsed = json::parse(body).map_err(|error| BatchApiError::invalid_json(error.to_string()))?;
     for_each_member(body, &mut JsonScanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(syntax_error))?;
     // Parsed twice: the strict parser decides what is valid JSON, and serde builds the tree that callers need.

@@ -6,11 +6,11 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use streamcast_journal::DeletedStream;
-use streamcast_proto::schema::CompiledFilter;
+use streamcast_proto::CompiledFilter;
 use streamcast_session::{ServedStream, StreamTable};
 
 use super::error::BatchApiError;
-use super::retention::RetentionStatus;
+use super::write::retention::RetentionStatus;
 
 /// Validator that is stored together with a new stream.
 pub struct InitialValidator {

@@ -1,7 +1,7 @@
 //! Error responses of the batch API (`docs/reference/http-api.md`, "Batch API errors").
 
 use serde_json::{Value, json};
-use streamcast_proto::wire::reply::truncate_detail;
+use streamcast_proto::truncate_detail;
 
 /// An error response of the batch API: HTTP status, stable code, message and optional details.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]

@@ -1,19 +1,19 @@
 //! Stream names and `str_` ids in the batch API (`docs/reference/http-api.md`, "Streams").
 
-use streamcast_proto::wire::target::is_managed_name;
+use streamcast_proto::is_managed_name;
 
 const PREFIX: &str = "str_";
 
 /// Returns true if a stream can be created under `name`: a letter or digit, then letters, digits, `_`, `.` or `-`, at
 /// most 128 characters, and not shaped like a stream id.
 #[must_use]
-pub fn is_valid_stream_name(name: &str) -> bool {
+pub(crate) fn is_valid_stream_name(name: &str) -> bool {
     is_managed_name(name) && uuid_from_id(name).is_none()
 }
 
 /// Formats a stream's UUID as its API id: `str_` followed by 32 hex digits.
 #[must_use]
-pub fn id_from_uuid(stream_id: &str) -> String {
+pub(crate) fn id_from_uuid(stream_id: &str) -> String {
     let mut id = String::with_capacity(36);
     id.push_str(PREFIX);
     id.extend(stream_id.chars().filter(|character| *character != '-'));
@@ -22,7 +22,7 @@ pub fn id_from_uuid(stream_id: &str) -> String {
 
 /// Parses a `str_` id into the hyphenated UUID of its stream. Returns `None` if `id` is malformed.
 #[must_use]
-pub fn uuid_from_id(id: &str) -> Option<String> {
+pub(crate) fn uuid_from_id(id: &str) -> Option<String> {
     let digits = id.strip_prefix(PREFIX)?;
     let lower = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     if digits.len() != 32 || !digits.bytes().all(lower) {

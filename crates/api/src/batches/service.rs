@@ -7,34 +7,34 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use serde_json::json;
-use streamcast_journal::reader::ReaderPoolHandle;
 use streamcast_journal::{
-    AdminCommand, IdempotentOperation, JobSender, JournalError, RecordedStreamState, WriterContext, WriterJob,
+    AdminCommand, IdempotentOperation, JobSender, JournalError, ReaderPoolHandle, RecordedStreamState, WriterContext,
+    WriterJob,
 };
-use streamcast_proto::schema::json;
+use streamcast_proto::json;
 use streamcast_session::ServedStream;
-use streamcast_sys::telemetry::BrokerTelemetry;
-use streamcast_table::columns::{ParquetCodecError, TableLayout};
+use streamcast_sys::BrokerTelemetry;
+use streamcast_table::{ParquetCodecError, TableLayout};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::answers::CommitWaiters;
+use super::blocking::{BlockingPool, panic_error};
 use super::directory::StreamDirectory;
 use super::error::BatchApiError;
-use super::helper::{BlockingPool, panic_error};
 use super::limits::{
     INLINE_BODY_BYTES, MAX_COMPILING, MAX_CREATING, MAX_DELETING, MAX_LARGE_ERASURES, MAX_PARSING, MAX_REMOVING,
     MAX_STORE_TASKS, MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
+use super::memory_budget::MemoryBudget;
 use super::name;
-use super::purge::PurgeTasks;
-use super::room::MemoryBudget;
-use super::shared::{CommitRateTracker, ReadCache, ReadTicker};
-use super::signature::RequestFingerprint;
+use super::read::coalesce::{CommitRateTracker, ReadCache, ReadTicker};
 use super::token::CursorCodec;
 use super::validator::CelValidator;
+use super::waiters::CommitWaiters;
+use super::write::fingerprint::RequestFingerprint;
+use super::write::purge::PurgeTasks;
 
 /// A served durable stream together with its batch API state (ids, validator, concurrency limits).
-pub struct BatchStream {
+pub(crate) struct BatchStream {
     /// The broker's handle to the stream.
     pub served: Arc<ServedStream>,
     /// Numeric id of the stream in the journal.
@@ -64,7 +64,7 @@ struct RetainedStreamState {
 }
 
 /// One version of a stream's validator, compiled on demand.
-pub struct VersionedValidator {
+pub(crate) struct VersionedValidator {
     /// Incremented on every change; 0 if the stream has never had a validator.
     pub version: u64,
     /// CEL source, or `None` if the stream has no validator.

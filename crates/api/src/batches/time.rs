@@ -1,10 +1,10 @@
 //! Timestamp format of the batch API.
 
-use streamcast_proto::stream::calendar::Civil;
+use streamcast_proto::Civil;
 
 /// Formats microseconds since the Unix epoch as `2026-10-30T12:00:00.123Z`. Negative values are clamped to the epoch.
 #[must_use]
-pub fn rfc3339_millis(ts_us: i64) -> String {
+pub(crate) fn rfc3339_millis(ts_us: i64) -> String {
     let ts_us = ts_us.max(0);
     let Civil { year, month, day, hour, minute, second } = Civil::of(ts_us);
     let milli = ts_us / 1000 % 1000;

@@ -23,7 +23,7 @@ const STREAM_BITS: u32 = 11;
 
 /// Encodes and decodes the cursors, entry ids and batch ids of one stream.
 #[derive(Debug, Clone)]
-pub struct CursorCodec {
+pub(crate) struct CursorCodec {
     mac_key: Key,
     cipher_key: Key,
     stream_bits: u64,

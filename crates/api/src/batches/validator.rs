@@ -13,18 +13,16 @@ use std::time::Instant;
 use cel::common::ast::{EntryExpr, Expr, LiteralValue};
 use cel::objects::{Key, Map};
 use cel::{Context, Env, IdedExpr, Program, Value};
-use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::JsonValue;
-use streamcast_proto::wire::RowBatch;
+use streamcast_proto::json::JsonValue;
+use streamcast_proto::{RowBatch, json};
 
+use self::pattern::CompiledRegexes;
 use super::body::InvalidEntries;
 use super::error::BatchApiError;
 use super::limits::MAX_FAILURES;
-use super::pattern::{self, CompiledRegexes};
-use super::{duration, growth, utc};
 
 /// Maximum length of a validator's source in bytes.
-pub const MAX_EXPRESSION_BYTES: usize = 4096;
+pub(crate) const MAX_EXPRESSION_BYTES: usize = 4096;
 
 /// Maximum number of nodes in a validator's syntax tree.
 const MAX_NODES: u64 = 512;
@@ -95,7 +93,7 @@ const QUALIFIED_TYPES: [&str; 2] = ["google.protobuf.Duration", "google.protobuf
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
     pattern::register(&mut env);
-    utc::register(&mut env);
+    timestamp::register(&mut env);
     duration::register(&mut env);
     Arc::new(env)
 });
@@ -105,7 +103,7 @@ const INLINE_STEPS: u64 = 64 << 10;
 
 /// A compiled CEL expression that inserted entries must satisfy.
 #[derive(Debug)]
-pub struct CelValidator {
+pub(crate) struct CelValidator {
     program: Program,
     complexity: ExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
@@ -252,7 +250,7 @@ impl CelValidator {
         // Skip the estimate for a short row and a simple expression, which traverses or copies the entry at most once
         // per node.
         if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
-            let cost = growth::estimate_cost(self.program.expression(), VARIABLE, &entry);
+            let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
             if cost.memory_bytes > MAX_MEMORY_BYTES {
                 return Err(format!("the validator would make over {} MiB of it", MAX_MEMORY_BYTES >> 20));
             }
@@ -330,7 +328,7 @@ impl ExpressionAnalyzer {
             Expr::Select(select) => self.visit(&select.operand, depth),
             Expr::Call(call) => {
                 let name = call.func_name.as_str();
-                self.complexity.allocates |= !(growth::returns_scalar(name) || ["_?_:_", "_[_]"].contains(&name));
+                self.complexity.allocates |= !(cost::returns_scalar(name) || ["_?_:_", "_[_]"].contains(&name));
                 let text = match call.args.last().map(|last| &last.expr) {
                     Some(Expr::Literal(LiteralValue::String(text))) => Some(text.inner()),
                     _ => None,
@@ -412,5 +410,11 @@ fn path(expression: &IdedExpr) -> Option<String> {
     }
 }
 
+pub(crate) mod cost;
+pub(crate) mod duration;
+pub(crate) mod macros;
+pub(crate) mod pattern;
+pub(crate) mod regex_cost;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timestamp;

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Limited};
 ///
 /// # Errors
 /// [`http_body_util::LengthLimitError`] if the body is too long, or the connection's error.
-pub async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes, BoxError> {
+pub(crate) async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes, BoxError> {
     let (mut body, mut whole) = (Limited::new(body, max_bytes), Vec::new());
     while let Some(frame) = body.frame().await {
         if let Some(chunk) = frame?.data_ref() {

@@ -1,5 +1,12 @@
 //! Serves one HTTP connection, from its hand-off by a shard until it closes or upgrades.
 
+pub(crate) mod activity;
+pub(crate) mod chunked_body;
+pub(crate) mod drain;
+pub(crate) mod escape;
+pub(crate) mod limiter;
+pub(crate) mod socket;
+pub(crate) mod upgrade;
 use std::convert::Infallible;
 use std::net::{IpAddr, TcpStream};
 use std::pin::pin;
@@ -18,18 +25,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use super::activity::ConnectionActivity;
-use super::caller::PeerAddress;
-use super::handed::PrefixedSocket;
-use super::lent::track_body;
-use super::pieces::limit_chunk_size;
-use super::places::ConnectionPermit;
+use self::activity::ConnectionActivity;
+use self::chunked_body::limit_chunk_size;
+use self::drain::track_body;
+use self::escape::TargetEscapingStream;
+use self::limiter::ConnectionPermit;
+use self::socket::PrefixedSocket;
+use self::upgrade::is_websocket_upgrade;
+use super::auth::caller::PeerAddress;
 use super::routes::HttpApp;
-use super::spelled::TargetEscapingStream;
-use super::upgrade::is_websocket_upgrade;
 
 /// A connection handed from a shard or the control listener to the HTTP thread.
-pub struct AdoptedConnection {
+pub(crate) struct AdoptedConnection {
     pub socket: TcpStream,
     pub already_read: Vec<u8>,
     pub permit: ConnectionPermit,
@@ -68,14 +75,14 @@ impl ConnectionPermitKind {
 
 /// Request extension that marks requests received on the control API's separate listener.
 #[derive(Debug, Clone, Copy)]
-pub struct FromControlListener;
+pub(crate) struct FromControlListener;
 
 /// Response extension that marks a response that continues until the client disconnects.
 #[derive(Debug, Clone, Copy)]
-pub struct LongLivedResponse;
+pub(crate) struct LongLivedResponse;
 
 /// Serves a connection until it closes, upgrades or times out, or the broker shuts down.
-pub async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stopping: watch::Receiver<Option<Duration>>) {
+pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stopping: watch::Receiver<Option<Duration>>) {
     let limits = app.settings.limits;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
     // The peer has reset the connection, but its request is still readable. Drop it, since failed logins and mutations

@@ -8,11 +8,12 @@ mod sample;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use history::{HISTORY_PATH, SampleHistory};
-pub use sample::{MAX_LISTED_STREAMS, PreviousSample, sample};
-use streamcast_sys::telemetry::BrokerTelemetry;
+use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
+
+pub(crate) use self::history::{HISTORY_PATH, SampleHistory};
+pub(crate) use self::sample::{PreviousSample, sample};
 
 /// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
 /// listing.
@@ -29,7 +30,7 @@ pub fn is_internal_stream(name: &str) -> bool {
 
 /// Spawns a task that samples the telemetry every second, appends the sample to `history` and passes it to `publish`.
 /// Each sample also carries `stats_path`.
-pub fn spawn_sampler(
+pub(crate) fn spawn_sampler(
     runtime: &Handle,
     telemetry: Arc<BrokerTelemetry>,
     history: Arc<SampleHistory>,

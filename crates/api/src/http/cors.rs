@@ -7,13 +7,13 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use streamcast_auth::Authenticator;
 
-use super::upgrade::is_websocket_upgrade;
+use super::connection::upgrade::is_websocket_upgrade;
 
 /// How long a browser may go by the answer to a preflight request, in seconds.
 const PERMITTED_S: u32 = 600;
 
 /// The origin of a page that may call.
-pub struct Page(HeaderValue);
+pub(crate) struct Page(HeaderValue);
 
 impl Page {
     /// The page that has sent a request, if it is of one of `origins`. WebSockets need no permission.
@@ -33,7 +33,7 @@ impl Page {
 
 /// The answer to a browser that asks whether a call may be made; `None` for any other request. It comes without credentials, and the
 /// answer is the same for every path: the call itself is judged as all others are.
-pub fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
+pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
     let asked = request.headers();
     let method = asked.get(header::ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
     let mut response = Response::new(Body::empty());

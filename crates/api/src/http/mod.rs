@@ -3,41 +3,27 @@
 //! Shards accept all connections and pass those that are not WebSocket upgrades to [`HttpServerHandle::adopt`]. A
 //! connection that upgrades later returns to a shard through [`HttpSettings::on_upgrade`].
 
-mod access;
-mod activity;
-mod audit;
-mod batches;
-mod body;
-mod caller;
-mod coding;
-mod connection;
-pub mod console;
-mod control;
-mod cors;
-mod errors;
-mod handed;
-mod health;
-mod lent;
-mod lookout;
-mod metrics;
-mod openapi;
-mod page;
-mod pieces;
-mod places;
-mod plain;
-mod process;
-mod routes;
-mod server;
-mod settings;
-mod spelled;
-mod stats;
-mod upgrade;
+pub(crate) mod auth;
+pub(crate) mod batches;
+pub(crate) mod body;
+pub(crate) mod connection;
+pub(crate) mod console;
+pub(crate) mod content_encoding;
+pub(crate) mod control;
+pub(crate) mod cors;
+pub(crate) mod monitoring;
+pub(crate) mod normalize;
+pub(crate) mod openapi;
+pub(crate) mod page;
+pub(crate) mod response;
+pub(crate) mod routes;
+pub(crate) mod server;
+pub(crate) mod settings;
 
 #[cfg(test)]
 mod tests;
 
-pub use caller::HttpCaller;
-pub use errors::HttpServerError;
+pub use response::HttpServerError;
 pub use routes::is_reserved_path;
-pub use server::{AdoptError, HttpServerHandle, start_http_server};
-pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};
+pub use server::{HttpServerHandle, start_http_server};
+pub use settings::{HttpSettings, HttpUpgradeRequest};

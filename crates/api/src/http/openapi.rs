@@ -13,16 +13,16 @@ use utoipa::openapi::{
     SecurityRequirement,
 };
 
-use super::access::AccessApiDoc;
+use super::auth::access::AccessApiDoc;
 use super::batches::BatchApiDoc;
 use super::control::ControlApiDoc;
-use super::errors::{internal_error, json};
+use super::response::{internal_error, json};
 
 /// Path of the OpenAPI document.
-pub const OPENAPI_PATH: &str = "/openapi.json";
+pub(crate) const OPENAPI_PATH: &str = "/openapi.json";
 
 /// Builds the router for the OpenAPI document. Any authenticated caller may read it.
-pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new().route(OPENAPI_PATH, get(document))
 }
 
@@ -52,12 +52,12 @@ fn build_document() -> Document {
 }
 
 /// Statuses and codes with which authentication can reject any request.
-pub const AUTHENTICATION_ERRORS: &[(u16, &str)] =
+pub(crate) const AUTHENTICATION_ERRORS: &[(u16, &str)] =
     &[(401, "authentication_required"), (403, "forbidden"), (429, "too_many_failures"), (503, "broker_unavailable")];
 
 /// Builds one OpenAPI response per status. Its description lists the error codes, and its body refers to the schema
 /// named `envelope`.
-pub fn error_responses(envelope: &str, codes: &[(u16, &str)]) -> BTreeMap<String, RefOr<ApiResponse>> {
+pub(crate) fn error_responses(envelope: &str, codes: &[(u16, &str)]) -> BTreeMap<String, RefOr<ApiResponse>> {
     let mut by_status: BTreeMap<u16, BTreeSet<&str>> = BTreeMap::new();
     for (status, code) in codes {
         by_status.entry(*status).or_default().insert(code);

@@ -6,7 +6,7 @@ use axum::http::header::{
 };
 use axum::http::{HeaderValue, Response, StatusCode};
 
-use super::errors::{json, with_content_type};
+use super::response::{json, with_content_type};
 
 /// HTML template with `{{name}}` placeholders for the stylesheet, the script and their CSP nonce.
 const TEMPLATE: &str = include_str!("page/console.html");
@@ -32,7 +32,7 @@ const SCRIPT: &str = concat!(
 
 /// Renders the console. Its Content-Security-Policy allows only the inline stylesheet and script (by nonce), `data:`
 /// images and same-origin connections. `managed` is true if streams can be declared at run time.
-pub fn console(managed: bool) -> Response<Body> {
+pub(crate) fn console(managed: bool) -> Response<Body> {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; \

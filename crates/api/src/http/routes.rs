@@ -15,22 +15,24 @@ use http_body_util::Limited;
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
-use streamcast_sys::telemetry::BrokerTelemetry;
+use streamcast_sys::BrokerTelemetry;
 use tower::ServiceExt;
 
-use super::access::{self, ACCESS_PATH};
-use super::activity::ConnectionActivity;
-use super::caller::HttpCaller;
-use super::connection::FromControlListener;
-use super::errors::{
+use super::auth::access::ACCESS_PATH;
+use super::auth::caller::HttpCaller;
+use super::auth::{access, audit};
+use super::connection::activity::ConnectionActivity;
+use super::connection::drain::DrainableBody;
+use super::connection::limiter::ConnectionLimiter;
+use super::connection::{FromControlListener, upgrade};
+use super::monitoring::health::{BrokerReadiness, ReadinessState};
+use super::monitoring::{metrics, stats};
+use super::response::{
     HttpServerError, authentication_required, error_envelope, internal_error, json, json_chunked, method_not_allowed,
     not_found, text, with_content_type, with_header,
 };
-use super::health::{BrokerReadiness, ReadinessState};
-use super::lent::DrainableBody;
-use super::places::ConnectionLimiter;
 use super::settings::HttpSettings;
-use super::{audit, batches, console, control, cors, metrics, openapi, page, plain, stats, upgrade};
+use super::{batches, console, control, cors, normalize, openapi, page};
 use crate::batches::BatchApiError;
 
 /// Default path of the statistics. If statistics are disabled, this path returns a JSON `not_found` error.
@@ -40,7 +42,7 @@ const DEFAULT_STATS_PATH: &str = "/stats";
 const TICKETS_PATH: &str = "/v1/tickets";
 
 /// State shared by all HTTP connections: settings, limits, counters and the router.
-pub struct HttpApp {
+pub(crate) struct HttpApp {
     pub settings: HttpSettings,
     pub telemetry: Arc<BrokerTelemetry>,
     pub health: ReadinessState,
@@ -104,7 +106,7 @@ impl HttpApp {
 
     /// Produces the response to one request.
     pub(crate) async fn respond(&self, mut request: Request<DrainableBody>) -> Response<Body> {
-        plain::normalize_path(request.uri_mut());
+        normalize::normalize_path(request.uri_mut());
         let route = self.route_label(&request);
         let page = cors::Page::of(&request, &self.settings.authenticator);
         let deferred = upgrade::DeferredUpgradeReject::of(&request);

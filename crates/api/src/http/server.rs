@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::telemetry::{BrokerTelemetry, LogRateLimiter};
+use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
 
+use super::connection::upgrade::immediate_upgrade_reject;
 use super::connection::{AdoptedConnection, serve};
 use super::console;
-use super::errors::HttpServerError;
-use super::health::BrokerReadiness;
+use super::monitoring::health::BrokerReadiness;
+use super::response::HttpServerError;
 use super::routes::HttpApp;
 use super::settings::HttpSettings;
-use super::upgrade::immediate_upgrade_reject;
 
 /// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
 const BUSY_RESPONSE: &[u8] =

@@ -6,10 +6,11 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_session::tls::{ReloadableTlsConfig, TlsFiles};
-use streamcast_sys::telemetry::{BrokerTelemetry, StreamCounters};
+use streamcast_session::{ReloadableTlsConfig, TlsFiles};
+use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use super::{AdoptError, HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
+use super::server::AdoptError;
+use super::{HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
 type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
 

@@ -1,14 +1,14 @@
 //! Pagination cursor of `GET /control/v1/streams`.
 
 use data_encoding::BASE64URL;
-use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::JsonValue;
+use streamcast_proto::json;
+use streamcast_proto::json::JsonValue;
 
 use super::definition::text;
 
 /// Position in the list of declared streams, valid for one revision of the collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListCursor {
+pub(crate) struct ListCursor {
     /// Revision of the collection for which the cursor was issued.
     pub collection: u64,
     /// Last stream name on the previous page.

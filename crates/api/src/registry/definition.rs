@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use streamcast_proto::schema::Schema;
-use streamcast_proto::schema::json::JsonValue;
+use streamcast_proto::Schema;
+use streamcast_proto::json::JsonValue;
 
-use super::fault::ControlApiError;
+use super::api_error::ControlApiError;
 use super::profile::StorageProfile;
 
 /// Default value of `max_replay`.
@@ -264,7 +264,7 @@ impl DefinitionParser<'_> {
 
 /// Returns the member `key` of a JSON object, or `None` if it is absent or `json` is not an object.
 #[must_use]
-pub fn json_member<'a>(json: &'a JsonValue, key: &str) -> Option<&'a JsonValue> {
+pub(crate) fn json_member<'a>(json: &'a JsonValue, key: &str) -> Option<&'a JsonValue> {
     let JsonValue::Object(members) = json else { return None };
     members.iter().find(|(known, _)| known == key).map(|(_, value)| value)
 }

@@ -17,7 +17,7 @@ pub enum RegistryError {
     },
     /// The WAL left by the previous process could not be made durable.
     #[error(transparent)]
-    Unsynced(#[from] streamcast_journal::vfs::WalSyncError),
+    Unsynced(#[from] streamcast_journal::WalSyncError),
     /// The file is not a registry, or has a newer format.
     #[error("{} is not a registry that this program can read: {what}", .path.display())]
     NotARegistry {

@@ -3,36 +3,33 @@
 //! A mutation is validated, stored with its idempotency receipt and acknowledged. A worker thread then carries it out
 //! by calling the broker through [`StreamRuntime`].
 
-mod book;
-mod cursor;
-mod definition;
-mod error;
-mod fault;
-mod judge;
-mod owner;
-mod profile;
-mod record;
-mod runtime;
-mod settings;
-mod store;
+pub(crate) mod api_error;
+pub(crate) mod cursor;
+pub(crate) mod definition;
+pub(crate) mod error;
+pub(crate) mod handle;
+pub(crate) mod profile;
+pub(crate) mod record;
+pub(crate) mod runtime;
+pub(crate) mod settings;
+pub(crate) mod state;
+pub(crate) mod store;
 #[cfg(test)]
 pub(crate) mod tests;
-mod worker;
+pub(crate) mod validate;
+pub(crate) mod worker;
 
-pub use cursor::ListCursor;
-pub use definition::{DefinitionRules, InitializationMode, StreamDefinition, StreamDefinitionLimits, json_member};
+pub use api_error::ControlApiError;
+pub(crate) use cursor::ListCursor;
+pub use definition::StreamDefinition;
 pub use error::RegistryError;
-pub use fault::ControlApiError;
-pub use judge::{AcceptedMutation, MutationContext, StreamMutation, revision_etag, validate_mutation};
-pub use owner::{MutationRequest, StreamRegistry};
+pub(crate) use handle::MutationRequest;
+pub use handle::StreamRegistry;
 pub use profile::{HistoryGuard, StorageProfile};
-pub use record::{
-    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
-    StreamObservation,
-};
+pub(crate) use record::OperationKind;
+pub use record::{DesiredStreamState, RegistryRecord};
 pub use runtime::{DeclaredStreamSpec, StartedStream, StreamAdmission, StreamRuntime, TransitionError};
 pub use settings::RegistrySettings;
-pub use store::{
-    MutationReceipt, REGISTRY_FILE, RETAINED_OPERATIONS, read_declaration, read_declarations, rebind_stream,
-    undeclare_stream,
-};
+pub(crate) use store::MutationReceipt;
+pub use store::{REGISTRY_FILE, read_declaration, read_declarations, rebind_stream, undeclare_stream};
+pub(crate) use validate::{StreamMutation, revision_etag};

@@ -1,6 +1,6 @@
 //! Storage profiles: named storage locations that declarations refer to without seeing the location.
 
-use streamcast_proto::schema::json::JsonValue;
+use streamcast_proto::json::JsonValue;
 
 use super::definition::{object, text};
 

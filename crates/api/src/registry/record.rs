@@ -2,10 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use streamcast_proto::schema::json::JsonValue;
+use streamcast_proto::json::JsonValue;
 
+use super::api_error::ControlApiError;
 use super::definition::{DefinitionRules, StreamDefinition, json_member, object, text};
-use super::fault::ControlApiError;
 use super::profile::StorageProfile;
 
 /// The state that a client has requested for a declared stream.
@@ -74,7 +74,7 @@ impl RegistryRecord {
 
 /// The aspect of a stream that a control operation changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OperationKind {
+pub(crate) enum OperationKind {
     /// Creates or replaces the declaration.
     Definition,
     /// Sets the desired state.
@@ -101,7 +101,7 @@ impl OperationKind {
 
 /// Progress of a control operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OperationStatus {
+pub(crate) enum OperationStatus {
     /// Stored but not yet started.
     Accepted,
     /// Being carried out by the worker.
@@ -133,7 +133,7 @@ impl OperationStatus {
 
 /// An accepted control API mutation and its progress.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ControlOperation {
+pub(crate) struct ControlOperation {
     /// Unique id of 32 hexadecimal digits.
     pub id: String,
     /// Name of the affected stream.
@@ -166,7 +166,7 @@ impl ControlOperation {
 
 /// The actual state of a declared stream (`docs/reference/http-api.md`, "Stream states").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ObservedStreamState {
+pub(crate) enum ObservedStreamState {
     /// Not yet examined since the broker started or the stream was declared.
     Unknown,
     /// Not served.
@@ -221,7 +221,7 @@ impl ObservedStreamState {
 
 /// The observed state of a declared stream at one point in time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct StreamObservation {
+pub(crate) struct StreamObservation {
     /// The state that was observed.
     pub state: ObservedStreamState,
     /// Number of stream starts in this process up to and including this one; `None` while the stream is not served.

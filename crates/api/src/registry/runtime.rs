@@ -1,7 +1,7 @@
 //! The interface between the registry, which decides on state changes, and the broker, which carries them out.
 
+use super::api_error::ControlApiError;
 use super::definition::StreamDefinition;
-use super::fault::ControlApiError;
 use super::profile::{HistoryGuard, StorageProfile};
 
 /// Everything the broker needs to open a declared stream.

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
-use streamcast_journal::vfs::{
+use streamcast_journal::{
     checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close, open_existing_sqlite_database,
     open_sqlite_database, rewrite_wal, sync_wal,
 };
-use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::JsonValue;
-use streamcast_sys::disk::may_exist;
+use streamcast_proto::json;
+use streamcast_proto::json::JsonValue;
+use streamcast_sys::may_exist;
 
 use super::definition::StreamDefinition;
 use super::error::RegistryError;
@@ -26,7 +26,7 @@ const FORMAT_VERSION: i32 = 1;
 
 /// Number of most recent operations, with their receipts, that the registry retains. Pending operations are never
 /// dropped.
-pub const RETAINED_OPERATIONS: i64 = 10_000;
+pub(crate) const RETAINED_OPERATIONS: i64 = 10_000;
 
 const SCHEMA_SQL: &str = "
     CREATE TABLE broker (
@@ -61,7 +61,7 @@ const SCHEMA_SQL: &str = "
 
 /// The response to an accepted mutation, stored so that a retry with the same idempotency key gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MutationReceipt {
+pub(crate) struct MutationReceipt {
     /// True if nothing had to change, which makes the status 200 instead of 202.
     pub no_op: bool,
     /// Id of the operation that the mutation created.
@@ -72,7 +72,7 @@ pub struct MutationReceipt {
 
 /// The lookup key of an idempotency receipt, and the digest of its request.
 #[derive(Debug, Clone, Copy)]
-pub struct ReceiptKey<'a> {
+pub(crate) struct ReceiptKey<'a> {
     /// Name of the calling principal.
     pub principal: &'a str,
     /// Value of the `Idempotency-Key` header.
@@ -82,7 +82,7 @@ pub struct ReceiptKey<'a> {
 }
 
 /// The records and pending operations read from the registry database at startup.
-pub struct RegistryContents {
+pub(crate) struct RegistryContents {
     /// Declared streams, sorted by name.
     pub records: Vec<RegistryRecord>,
     /// Pending operations in acceptance order.
@@ -92,7 +92,7 @@ pub struct RegistryContents {
 }
 
 /// An open connection to the registry database.
-pub struct RegistryStore {
+pub(crate) struct RegistryStore {
     connection: Connection,
     path: PathBuf,
 }

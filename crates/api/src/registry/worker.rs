@@ -7,15 +7,15 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::stream::place::is_s3_uri;
+use streamcast_proto::is_s3_uri;
 
 use super::error::RegistryError;
-use super::judge::revision_etag;
-use super::owner::RegistryShared;
+use super::handle::RegistryShared;
 use super::record::{
     ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
 };
 use super::runtime::{DeclaredStreamSpec, StreamRuntime, TransitionError};
+use super::validate::revision_etag;
 
 /// Delay before a failed write to the registry database is retried.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -3,10 +3,11 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use proptest::prelude::*;
+use streamcast_proto::StreamSpec;
 
 use super::support::{SinkEvent, TestJournal, rows, settings, spec};
-use crate::group::{BackfillQueue, CommitGroup};
-use crate::{AdminCommand, AppendOutcome, AppendRequest, JournalSettings, StreamSpec, WriterJob};
+use crate::writer::group::{BackfillQueue, CommitGroup};
+use crate::{AdminCommand, AppendOutcome, AppendRequest, JournalSettings, WriterJob};
 
 /// Collects the connection tokens of each transaction until `count` frames were answered.
 fn transactions(rig: &TestJournal, count: usize) -> Vec<Vec<u64>> {

@@ -6,15 +6,13 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use streamcast_faults::{FaultyCall, inject_fault_after};
-use streamcast_proto::wire::publish::SequenceNumber;
+use streamcast_proto::{SequenceNumber, StreamSpec};
 use streamcast_sys::SharedCoreSignals;
 
 use super::support::{
     SinkEvent, TEST_TIMEOUT, TestJournal, UNSUBSCRIBED_STREAM, block_texts, ok, rows, run_admin, settings, spec,
 };
-use crate::{
-    AdminCommand, AppendOutcome, AppendRequest, JOURNAL_FILE, JournalSettings, StreamSpec, WriterJob, open_journal,
-};
+use crate::{AdminCommand, AppendOutcome, AppendRequest, JOURNAL_FILE, JournalSettings, WriterJob, open_journal};
 
 /// Submits a large frame, which keeps the writer busy while the following jobs are queued.
 fn occupy_writer(rig: &TestJournal) {

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use streamcast_faults::power;
+use streamcast_proto::StreamSpec;
 
 use super::support::{SinkEvent, TestJournal, block_texts, settings, spec, texts};
-use crate::{AppendOutcome, JournalSettings, StreamSpec, open_journal};
+use crate::{AppendOutcome, JournalSettings, open_journal};
 
 const ROOT: &str = "JOURNAL_CRASH_ROOT";
 const ROUNDS: u64 = 12;

@@ -1,9 +1,10 @@
 //! Tests of declaring streams and of opening invalid journals.
 
 use rusqlite::Connection;
+use streamcast_proto::{StreamRecord, StreamSpec};
 
 use super::support::{TestJournal, settings, spec};
-use crate::{JOURNAL_FILE, JournalError, StreamRecord, StreamSpec, open_journal};
+use crate::{JOURNAL_FILE, JournalError, open_journal};
 
 #[test]
 fn stream_keeps_its_id_and_uuid() {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use proptest::prelude::*;
 use rusqlite::Connection;
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
 use super::support::{SinkEvent, TestJournal, run_admin, settings, spec, texts};
 use crate::{
@@ -243,7 +243,7 @@ fn purge_preserves_batch_size_and_corruption() {
     purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
     assert_eq!(bytes(), Ok(before));
     assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
-    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::reader::ReplayPage::Failed(_)));
+    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::read::pool::ReplayPage::Failed(_)));
     rig.stop();
 }
 

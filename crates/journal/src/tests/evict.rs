@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
-use crate::reader::ReplayPage;
+use crate::read::pool::ReplayPage;
 use crate::{AppendRequest, JournalError, JournalRowReader, RowArchive, WriterJob, open_journal};
 
 /// In-memory archive that maps an offset to its timestamp and row.

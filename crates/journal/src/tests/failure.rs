@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_faults::{FaultyCall, inject_fault};
-use streamcast_sys::telemetry::StreamCounters;
+use streamcast_proto::StreamRecord;
+use streamcast_sys::StreamCounters;
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, run_admin, settings, spec, texts, wait_for_checkpoint};
-use crate::{
-    AppendOutcome, DeletedStream, JOURNAL_FILE, Journal, JournalSettings, PurgeCursor, StreamRecord, open_journal,
-};
+use crate::{AppendOutcome, DeletedStream, JOURNAL_FILE, Journal, JournalSettings, PurgeCursor, open_journal};
 
 const ALWAYS: usize = usize::MAX;
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayStartRequest, RequestedOffset};
-use streamcast_sys::telemetry::BrokerTelemetry;
+use streamcast_proto::{ReplayDecision, ReplayStartRequest, RequestedOffset, StreamSpec};
+use streamcast_sys::BrokerTelemetry;
 
 use super::support::{
     RecordingSink, SinkEvent, TEST_TIMEOUT, TestJournal, ok, request, settings, spec, texts, wait_for_checkpoint,
 };
-use crate::reader::{MAX_QUEUED_READS, ReplayPage, ReplayPageRequest};
+use crate::read::pool::{MAX_QUEUED_READS, ReplayPage, ReplayPageRequest};
 use crate::{
-    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
-    StreamSpec, WriterJob, open_journal,
+    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings, WriterJob,
+    open_journal,
 };
 
 fn wal_bytes(rig: &TestJournal) -> u64 {

@@ -10,6 +10,6 @@ mod failure;
 mod insert;
 mod limits;
 mod loss;
-mod plans;
+mod query_plans;
 mod replay;
 mod support;

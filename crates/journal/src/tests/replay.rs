@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, request, settings, spec, texts};
-use crate::reader::ReplayPage;
+use crate::read::pool::ReplayPage;
 use crate::{JournalSettings, open_journal};
 
 /// Publishes a few hundred rows in frames of varying size, and returns the live frames.

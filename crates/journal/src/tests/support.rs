@@ -6,25 +6,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use streamcast_proto::stream::replay::{ReplayDecision, ReplayStartRequest};
-use streamcast_proto::wire::batch::RowBatch;
-use streamcast_proto::wire::publish::SequenceNumber;
-use streamcast_proto::wire::run::PublisherRun;
-use streamcast_proto::{FrameBlock, frame};
-use streamcast_sys::telemetry::{BrokerTelemetry, StreamCounters};
+use streamcast_proto::{
+    FrameBlock, PublisherRun, ReplayDecision, ReplayStartRequest, RowBatch, SequenceNumber, StreamSpec, frame_payload,
+    split_first_frame,
+};
+use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use crate::reader::{ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest};
+use crate::read::pool::{ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest};
 use crate::{
     AdminCommand, AppendOutcome, AppendRequest, CommitSink, EmptyArchive, GroupCommitResult, JobSender, Journal,
-    JournalSettings, JournalWriter, RowArchive, StreamSpec, WriterContext, WriterJob, open_journal,
+    JournalSettings, JournalWriter, RowArchive, WriterContext, WriterJob, open_journal,
 };
 
 /// Generous timeout that only a failing test reaches.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One call to the commit sink, as recorded by [`RecordingSink`].
 #[derive(Debug)]
-pub enum SinkEvent {
+pub(super) enum SinkEvent {
     Commit(GroupCommitResult),
     Claimed { token: u64, last_seq: u64, last_offset: Option<i64> },
     ClaimFailed,
@@ -33,9 +32,9 @@ pub enum SinkEvent {
 }
 
 /// Id of the stream for which the recording sink reports no subscribers.
-pub const UNSUBSCRIBED_STREAM: u32 = 7;
+pub(super) const UNSUBSCRIBED_STREAM: u32 = 7;
 
-pub struct RecordingSink(pub Sender<SinkEvent>);
+pub(super) struct RecordingSink(pub Sender<SinkEvent>);
 
 impl CommitSink for RecordingSink {
     fn wants_frames(&self, stream: u32) -> bool {
@@ -63,7 +62,7 @@ impl CommitSink for RecordingSink {
     }
 }
 
-pub fn spec(name: &str) -> StreamSpec {
+pub(super) fn spec(name: &str) -> StreamSpec {
     StreamSpec {
         name: name.to_owned(),
         schema_canonical: r#"{"type":"object","properties":{},"required":[]}"#.to_owned(),
@@ -74,7 +73,7 @@ pub fn spec(name: &str) -> StreamSpec {
 }
 
 /// Runs `work` as an admin command and returns its result.
-pub fn run_admin<T: Send + 'static>(
+pub(super) fn run_admin<T: Send + 'static>(
     rig: &TestJournal,
     work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
 ) -> T {
@@ -84,17 +83,17 @@ pub fn run_admin<T: Send + 'static>(
 }
 
 /// Waits until no background checkpoint is running. The checkpoint thread can be descheduled for any number of commits.
-pub fn wait_for_checkpoint(rig: &TestJournal) {
+pub(super) fn wait_for_checkpoint(rig: &TestJournal) {
     run_admin(rig, |context| context.checkpointer.wait());
 }
 
 /// Settings with a small WAL, so that tests reach its limits quickly.
-pub fn settings() -> JournalSettings {
+pub(super) fn settings() -> JournalSettings {
     JournalSettings { wal_reserve_bytes: 1 << 20, ..JournalSettings::default() }
 }
 
 /// Builds an unfiltered page request for `offsets`.
-pub fn request(
+pub(super) fn request(
     stream: u32,
     offsets: std::ops::Range<i64>,
     reply: Box<dyn FnOnce(ReplayPage) + Send>,
@@ -103,7 +102,7 @@ pub fn request(
     ReplayPageRequest { stream, from, until, max_bytes: 1 << 20, budget: None, filter: None, requester: None, reply }
 }
 
-pub fn rows<T: AsRef<str>>(rows: &[T]) -> RowBatch {
+pub(super) fn rows<T: AsRef<str>>(rows: &[T]) -> RowBatch {
     let mut batch = RowBatch::default();
     for row in rows {
         batch.body.extend_from_slice(row.as_ref().as_bytes());
@@ -114,7 +113,7 @@ pub fn rows<T: AsRef<str>>(rows: &[T]) -> RowBatch {
 }
 
 /// A running journal with its writer, reader pool and recorded sink events.
-pub struct TestJournal {
+pub(super) struct TestJournal {
     pub writer: JournalWriter,
     pub jobs: JobSender,
     pub events: Receiver<SinkEvent>,
@@ -305,22 +304,22 @@ impl TestJournal {
 }
 
 /// Splits `bytes` into WebSocket frames and returns their payloads.
-pub fn texts(mut bytes: &[u8]) -> Vec<String> {
+pub(super) fn texts(mut bytes: &[u8]) -> Vec<String> {
     let mut texts = Vec::new();
     while !bytes.is_empty() {
-        let (frame, rest) = frame::split_first_frame(bytes).expect("a whole frame");
-        texts.push(String::from_utf8(frame::frame_payload(frame).to_vec()).expect("text"));
+        let (frame, rest) = split_first_frame(bytes).expect("a whole frame");
+        texts.push(String::from_utf8(frame_payload(frame).to_vec()).expect("text"));
         bytes = rest;
     }
     texts
 }
 
-pub fn block_texts(block: &FrameBlock) -> Vec<String> {
+pub(super) fn block_texts(block: &FrameBlock) -> Vec<String> {
     (0..block.count())
-        .map(|index| String::from_utf8(frame::frame_payload(block.frame(index)).to_vec()).expect("text"))
+        .map(|index| String::from_utf8(frame_payload(block.frame(index)).to_vec()).expect("text"))
         .collect()
 }
 
-pub fn ok(first: i64, count: u32) -> AppendOutcome {
+pub(super) fn ok(first: i64, count: u32) -> AppendOutcome {
     AppendOutcome::Ok { prior: Vec::new(), first, count }
 }

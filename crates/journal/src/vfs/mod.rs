@@ -1,10 +1,9 @@
-pub(crate) mod emptied;
-pub(crate) mod index;
-pub(crate) mod layer;
-mod log;
+pub(crate) mod checkpoint_buffer;
+pub(crate) mod checkpoint_io;
+pub(crate) mod read_ahead;
+pub(crate) mod shim;
+pub(crate) mod truncation_guard;
+pub(crate) mod wal_coalescing;
+pub(crate) mod wal_index;
 
-pub use index::{open_existing_sqlite_database, open_sqlite_database};
-pub use log::{
-    WalSyncError, check_database_writable, checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close,
-    rewrite_wal, sync_wal, wal_index_path, wal_path,
-};
+pub use wal_index::{open_existing_sqlite_database, open_sqlite_database};

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use super::WriterThread;
-use crate::gather::GroupCommitDelay;
-use crate::group::CommitGroup;
-use crate::job::WriterJob;
-use crate::sender::WriterMessage;
+use super::commit_delay::GroupCommitDelay;
+use super::group::CommitGroup;
+use super::job::WriterJob;
+use super::sender::WriterMessage;
 
 /// One item from the writer's queue: a job or the stop signal.
 pub(super) enum QueueItem {

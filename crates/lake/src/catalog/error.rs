@@ -33,7 +33,7 @@ pub enum CatalogError {
     },
     /// The catalog's WAL could not be synced to disk.
     #[error(transparent)]
-    WalSync(#[from] streamcast_journal::vfs::WalSyncError),
+    WalSync(#[from] streamcast_journal::WalSyncError),
     /// The catalog was written by a newer version of the broker.
     #[error(
         "the catalog {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",

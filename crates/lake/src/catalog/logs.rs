@@ -5,16 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::{Transaction, params};
-use streamcast_sys::telemetry::now_us;
-use streamcast_table::store::local_uri;
+use streamcast_sys::now_us;
+use streamcast_table::local_uri;
 
 use super::error::CatalogError;
-use super::store::{FileCatalog, insert_trash};
-use super::view::{LogId, LogView};
+use super::file_catalog::{FileCatalog, insert_trash};
+use super::log_view::{LogId, LogView};
 
 /// Description of a log to record in the catalog.
 #[derive(Debug, Clone)]
-pub struct LogRegistration<'a> {
+pub(crate) struct LogRegistration<'a> {
     /// Name of the stream.
     pub stream: &'a str,
     /// UUID of the stream.

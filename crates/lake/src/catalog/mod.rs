@@ -4,22 +4,23 @@
 //! files in between (docs/internals/storage-format.md#catalog). Every change is one synced transaction. Readers use
 //! immutable [`LogView`] snapshots, so a replay never waits for a compaction.
 
-mod database;
-mod error;
-mod logs;
-mod purges;
-mod rows;
-mod sql;
-mod store;
-mod trash;
-mod view;
+pub(crate) mod connection;
+pub(crate) mod error;
+pub(crate) mod file_catalog;
+pub(crate) mod log_view;
+pub(crate) mod logs;
+pub(crate) mod purges;
+pub(crate) mod row_mapping;
+pub(crate) mod schema;
+pub(crate) mod trash;
 
 pub use error::CatalogError;
-pub use logs::LogRegistration;
-pub use sql::CATALOG_FILE;
-pub use store::{FileCatalog, NewCatalogFile, WriteIntent};
-pub use trash::TrashEntry;
-pub use view::{CatalogFile, FileOrigin, LogId, LogView};
+pub use file_catalog::FileCatalog;
+pub(crate) use file_catalog::{NewCatalogFile, WriteIntent};
+pub(crate) use log_view::{CatalogFile, FileOrigin, LogId, LogView};
+pub(crate) use logs::LogRegistration;
+pub use schema::CATALOG_FILE;
+pub(crate) use trash::TrashEntry;
 
 #[cfg(test)]
 mod tests;

@@ -3,8 +3,8 @@
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::store::FileCatalog;
-use super::view::LogId;
+use super::file_catalog::FileCatalog;
+use super::log_view::LogId;
 
 pub(super) const TABLES: &str = "
     CREATE TABLE purges (

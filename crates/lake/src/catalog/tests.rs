@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_faults::FaultyCall;
-use streamcast_table::data_file::DataFile;
+use streamcast_table::DataFile;
 
 use super::*;
+use crate::catalog::connection;
 
 fn file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
     let path = root.join(format!("t/t/published/t/data/sealed/{start}-{end}.parquet"));
@@ -145,7 +146,7 @@ fn replace_requires_whole_files_and_trashes_inputs() {
     // The second deadline simulates a clock that ran a day ahead.
     for (seconds, is_due) in [(60, false), (86_460, true)] {
         let trash = TrashEntry { uri: due[1].clone(), log };
-        catalog.add_to_trash(&trash, streamcast_sys::telemetry::now_us() + seconds * 1_000_000).expect("noted");
+        catalog.add_to_trash(&trash, streamcast_sys::now_us() + seconds * 1_000_000).expect("noted");
         assert_eq!(catalog.due_trash(10).expect("read").contains(&trash), is_due);
     }
 }
@@ -342,7 +343,7 @@ fn wal_space_is_reserved_again_after_truncation() {
     let can_keep = rustix::fs::fallocate(other, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 1).is_ok();
     let (catalog, _) = open(dir.path());
     let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("there");
-    assert_eq!(log().blocks() * 512 >= database::WAL_RESERVE_BYTES, can_keep);
+    assert_eq!(log().blocks() * 512 >= connection::WAL_RESERVE_BYTES, can_keep);
     assert!(catalog.truncate_wal().expect("emptied"));
-    assert_eq!((log().len(), log().blocks() * 512 >= database::WAL_RESERVE_BYTES), (0, can_keep));
+    assert_eq!((log().len(), log().blocks() * 512 >= connection::WAL_RESERVE_BYTES), (0, can_keep));
 }

@@ -1,11 +1,11 @@
 //! The trash: unreferenced files whose deletion is delayed because readers of an older view may still open them.
 
 use rusqlite::params;
-use streamcast_sys::telemetry::now_us;
+use streamcast_sys::now_us;
 
 use super::error::CatalogError;
-use super::store::FileCatalog;
-use super::view::LogId;
+use super::file_catalog::FileCatalog;
+use super::log_view::LogId;
 
 /// Maximum deletion delay, in microseconds. A deadline further in the future was set by a clock that ran ahead, and
 /// counts as due.
@@ -13,7 +13,7 @@ const MAX_TRASH_DELAY_US: i64 = 600_000_000;
 
 /// A file that is scheduled for deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TrashEntry {
+pub(crate) struct TrashEntry {
     /// URI of the file to delete.
     pub uri: String,
     /// Log the file belonged to.

@@ -35,7 +35,7 @@ impl BinaryEncoding {
 
     /// Returns the decoded length in bytes if `text` is in canonical form, without decoding it.
     #[must_use]
-    pub(super) fn canonical_decoded_len(self, text: &[u8]) -> Option<usize> {
+    pub(crate) fn canonical_decoded_len(self, text: &[u8]) -> Option<usize> {
         match self {
             BinaryEncoding::Base16 => {
                 let is_digit = |byte: u8| byte.is_ascii_digit() | matches!(byte, b'a'..=b'f');

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::binary::BinaryEncoding;
-use super::json::push_string;
+use crate::json::push_string;
 
 /// Column lookup by name is a linear search up to this many columns, and uses a hash map above.
 const LINEAR_SEARCH_MAX_COLUMNS: usize = 12;
@@ -81,7 +81,7 @@ pub struct Column {
     pub nullable: bool,
     /// Precomputed text before the column's value in a canonical row: `{"name":` for the first column, `,"name":` for
     /// the others.
-    pub(super) key_prefix: Box<[u8]>,
+    pub(crate) key_prefix: Box<[u8]>,
 }
 
 impl Column {
@@ -100,12 +100,12 @@ pub struct ColumnSet {
     by_name: HashMap<String, usize>,
     /// Cached sum of [`ColumnKind::slot_bits`] over all columns.
     slot_bits: u64,
-    pub(super) required_count: usize,
+    pub(crate) required_count: usize,
 }
 
 impl ColumnSet {
     /// Builds a column set from `(name, kind, nullable)` tuples. Names must be unique.
-    pub(super) fn new(parts: Vec<(String, ColumnKind, bool)>) -> Self {
+    pub(crate) fn new(parts: Vec<(String, ColumnKind, bool)>) -> Self {
         let mut list = Vec::with_capacity(parts.len());
         for (name, kind, nullable) in parts {
             let mut key_prefix = vec![if list.is_empty() { b'{' } else { b',' }];
@@ -143,13 +143,13 @@ impl ColumnSet {
 /// Compiled schema of a stream: its columns and their canonical JSON Schema text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Schema {
-    pub(super) columns: ColumnSet,
-    pub(super) canonical: Arc<str>,
+    pub(crate) columns: ColumnSet,
+    pub(crate) canonical: Arc<str>,
 }
 
 /// Canonical schema of a stream that accepts any JSON object. The table stores each row as JSON text in a single
 /// column.
-pub(super) const ANY_OBJECT_SCHEMA: &str = r#"{"type":"object","properties":{"entry":{"type":"string","contentMediaType":"application/json"}},"required":["entry"]}"#;
+pub(crate) const ANY_OBJECT_SCHEMA: &str = r#"{"type":"object","properties":{"entry":{"type":"string","contentMediaType":"application/json"}},"required":["entry"]}"#;
 
 impl Schema {
     /// Returns the schema of a durable stream that accepts any JSON object (docs/reference/http-api.md#streams).

@@ -7,12 +7,13 @@ use serde_json::{Map, Value};
 
 use super::binary::BinaryEncoding;
 use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnKind, ColumnSet, ElementType, Schema};
-use super::json::{self, RESERVED_KEY, push_string};
 use super::keywords;
+use crate::json;
+use crate::json::{RESERVED_KEY, push_string};
 
 /// Size limit of the canonical schema text. The greeting includes the schema, and clients may reject messages over 1
 /// MiB.
-pub const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
+pub(crate) const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
 
 /// Maximum nesting depth of structs, maps and lists within a column.
 pub const MAX_SCHEMA_NESTING: usize = 100;
@@ -21,9 +22,9 @@ pub const MAX_SCHEMA_NESTING: usize = 100;
 const REF_UNSUPPORTED: &str = "has a \"$ref\", which is not followed; put what it refers to in its place";
 
 /// Name of the timestamp column that the broker adds to every stored row.
-pub(super) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
+pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 /// Name of the offset column that the broker adds to every stored row.
-pub(super) const OFFSET_COLUMN: &str = "litelink_offset";
+pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
 
 /// Error returned when a JSON Schema document cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -14,7 +14,7 @@ fn check(spec: &Map<String, Value>, allowed: &[&str]) -> Result<(), String> {
 }
 
 /// Rejects unsupported keywords in the schema's root object.
-pub(super) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
+pub(crate) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
     check(document, &OBJECT_KEYWORDS)?;
     match document.get("additionalProperties") {
         None | Some(Value::Bool(false)) => Ok(()),
@@ -23,7 +23,7 @@ pub(super) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
 }
 
 /// Rejects keywords that do not apply to a definition of type `type_name`.
-pub(super) fn check_element(spec: &Map<String, Value>, type_name: &str) -> Result<(), String> {
+pub(crate) fn check_element(spec: &Map<String, Value>, type_name: &str) -> Result<(), String> {
     let allowed: &[&str] = match type_name {
         "object" => &OBJECT_KEYWORDS,
         "array" => &["items"],

@@ -10,10 +10,10 @@ use crate::stream::offsets::{AssignedOffset, CommitProof};
 use crate::wire::publish::SequenceNumber;
 
 /// Number of recently appended ranges kept per publisher, used to report the offsets of duplicate rows.
-pub const MAX_CACHED_RANGES: usize = 64;
+pub(crate) const MAX_CACHED_RANGES: usize = 64;
 
 /// Default number of publishers whose marks are cached per stream.
-pub const MAX_CACHED_PUBLISHERS: usize = 4096;
+pub(crate) const MAX_CACHED_PUBLISHERS: usize = 4096;
 
 /// An exactly-once publisher's mark: the sequence number and offset of its last appended row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

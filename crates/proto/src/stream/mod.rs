@@ -1,10 +1,9 @@
 //! Stream state without I/O: offsets, exactly-once marks, replay resolution, name rules and stored records.
 
-pub mod calendar;
-pub mod holes;
-pub mod marks;
-pub mod name;
-pub mod offsets;
-pub mod place;
-pub mod record;
-pub mod replay;
+pub(crate) mod calendar;
+pub(crate) mod holes;
+pub(crate) mod marks;
+pub(crate) mod name;
+pub(crate) mod offsets;
+pub(crate) mod record;
+pub(crate) mod replay;

@@ -11,19 +11,19 @@ pub struct RowBatch {
 
 impl RowBatch {
     /// Creates an empty batch with enough capacity for the rows of a typical frame of `bytes` bytes.
-    pub(super) fn for_frame(bytes: usize) -> Self {
+    pub(crate) fn for_frame(bytes: usize) -> Self {
         Self { body: Vec::with_capacity(bytes + bytes / 8 + 32), ends: Vec::new() }
     }
 
     /// Terminates the row just appended to `body`. The body must stay below 4 GiB.
     #[inline]
-    pub(super) fn finish_row(&mut self) {
+    pub(crate) fn finish_row(&mut self) {
         self.body.push(b'\n');
         self.ends.push(self.body.len() as u32);
     }
 
     /// Releases excess capacity. Queued batches are accounted by length, and a frame may be mostly whitespace.
-    pub(super) fn shrink_if_sparse(mut self) -> Self {
+    pub(crate) fn shrink_if_sparse(mut self) -> Self {
         if self.body.capacity() > 4 * self.body.len() + 256 {
             self.body.shrink_to_fit();
             self.ends.shrink_to_fit();

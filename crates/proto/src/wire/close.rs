@@ -1,14 +1,14 @@
 //! WebSocket close codes and reasons (docs/reference/protocol.md#close-codes).
 
 use super::target::OffsetParam;
-use crate::frame::push_close_frame;
-use crate::schema::json::{push_i64, push_string};
+use crate::json::{push_i64, push_string};
+use crate::websocket::frame::push_close_frame;
 
 /// Maximum length of a close frame's reason, in bytes of UTF-8 (RFC 6455 section 5.5).
 pub const MAX_CLOSE_REASON_BYTES: usize = 123;
 
 /// The `detail` of a 4400 close reason is truncated to this many characters.
-pub const MAX_CLOSE_DETAIL_CHARS: usize = 80;
+pub(crate) const MAX_CLOSE_DETAIL_CHARS: usize = 80;
 
 /// Reason for which the broker closes a WebSocket connection.
 #[derive(Debug, Clone, PartialEq, Eq)]

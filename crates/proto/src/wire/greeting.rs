@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::schema::json::{push_i64, push_string};
+use crate::json::{push_i64, push_string};
 
 /// Wire protocol version that the broker announces in the greeting.
 const PROTOCOL_VERSION: &str = "4";

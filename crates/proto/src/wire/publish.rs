@@ -11,15 +11,17 @@
 use simd_json::{Buffers, INPUT_PADDING, Tape};
 
 use super::batch::RowBatch;
-use crate::schema::json::{self, JsonValue, MAX_DEPTH};
-use crate::schema::{
-    BigInteger, CanonicalScanner, JsonNode, JsonView, RowEncodeError, Schema, TapeNode, collect_members,
-    explain_invalid_rows, push_canonical_row, push_canonical_value,
-};
+use crate::json;
+use crate::json::{JsonValue, MAX_DEPTH};
+use crate::row::encode::{RowEncodeError, push_canonical_row, push_canonical_value};
+use crate::row::explain::explain_invalid_rows;
+use crate::row::fast_path::CanonicalScanner;
+use crate::row::node::{BigInteger, JsonNode, JsonView, TapeNode, collect_members};
+use crate::schema::Schema;
 
 /// A frame's canonical rows may take this many bytes plus four times the frame's size. Rows can grow because omitted
 /// columns are written as `null`.
-pub const ROW_EXPANSION_ALLOWANCE_BYTES: usize = 16 * 1024 * 1024;
+pub(crate) const ROW_EXPANSION_ALLOWANCE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Depth limit for simd-json, which counts depth differently. Up to this limit it agrees with the strict parser.
 const SIMD_MAX_DEPTH: usize = MAX_DEPTH - 2;

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use super::publish::SequenceNumber;
-use crate::schema::json::{push_i64, push_string};
+use crate::json::{push_i64, push_string};
 
 /// Bytes kept at each end of a long error detail. A detail can quote a megabyte-long key, and many replies can be
 /// queued.

@@ -1,7 +1,8 @@
 //! Row frames: `[offset,ts,row]` (docs/reference/protocol.md#row-frames).
 
-use crate::frame::opcode;
-use crate::{FrameBlock, frame};
+use crate::FrameBlock;
+use crate::websocket::frame;
+use crate::websocket::frame::opcode;
 
 /// Upper bound on a row frame's overhead: a 10-byte header, two 20-character integers, brackets and commas.
 const OVERHEAD_BYTES: usize = 56;

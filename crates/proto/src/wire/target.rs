@@ -1,13 +1,13 @@
 //! Parsing of WebSocket request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…`
 //! (docs/reference/protocol.md#urls-and-parameters).
 
-use crate::schema::RowFilter;
+use crate::filter::parse::RowFilter;
 
 /// Maximum name length of a stream managed through the control API, in bytes.
 const MAX_MANAGED_NAME_BYTES: usize = 128;
 
 /// Maximum length of an exactly-once publisher id, in bytes of UTF-8.
-pub const MAX_PUBLISHER_ID_BYTES: usize = 128;
+pub(crate) const MAX_PUBLISHER_ID_BYTES: usize = 128;
 
 /// Maximum number of digits in the `offset=` parameter.
 const MAX_OFFSET_DIGITS: usize = 4300;

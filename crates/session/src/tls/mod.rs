@@ -4,13 +4,13 @@
 //! shard, with either a userspace [`streamcast_shards::TlsRecordLayer`] or its keys installed in the kernel
 //! ([`KernelTls`]).
 
-mod edge;
-mod files;
-mod kernel;
-mod layout;
-mod record;
+pub(crate) mod certificates;
+pub(crate) mod crypto_info;
+pub(crate) mod ktls;
+pub(crate) mod record_boundary;
+pub(crate) mod record_layer;
 
-pub use edge::TlsRecordTracker;
-pub use files::{ReloadableTlsConfig, TlsFiles};
-pub use kernel::{EstablishedTlsSession, KernelTls, KernelTlsError};
-pub use record::RustlsRecordLayer;
+pub use certificates::{ReloadableTlsConfig, TlsFiles};
+pub use ktls::{EstablishedTlsSession, KernelTls};
+pub use record_boundary::TlsRecordTracker;
+pub use record_layer::RustlsRecordLayer;

@@ -101,7 +101,7 @@ pub enum StoreError {
         reason: String,
     },
     /// A local file system operation failed.
-    #[error("cannot {action} {uri}: {source}{}", streamcast_sys::disk::enospc_hint(.source))]
+    #[error("cannot {action} {uri}: {source}{}", streamcast_sys::enospc_hint(.source))]
     Io {
         /// The failed operation, as a verb.
         action: &'static str,

@@ -10,9 +10,9 @@ use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path as Key;
 
+use super::client::{ObjectInfo, run_blocking};
 use super::error::StoreError;
 use super::local;
-use super::objects::{ObjectInfo, run_blocking};
 
 /// Maximum number of objects per page.
 const PAGE_OBJECTS: usize = 1000;

@@ -10,11 +10,12 @@ use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use streamcast_sys::disk::{chown_to_parent_owner, nofollow_options};
-use streamcast_sys::{disk, writeback};
+use streamcast_sys::{
+    chown_to_parent_owner, copy_with_writeback, create_dir_durable_below, nofollow_options, sync_directory,
+};
 
+use super::client::{MAX_GET_BYTES, ObjectInfo};
 use super::error::StoreError;
-use super::objects::{MAX_GET_BYTES, ObjectInfo};
 use super::uri;
 
 /// Timeout for acquiring a lock file. A table deletion or restore may hold the lock for longer; the waiter then fails
@@ -78,7 +79,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<(TempFile, u64), StoreError
     let source = File::open(from).map_err(io_error("read", from))?;
     let mut copied = 0;
     let temporary = write_temp_file(to, |file| {
-        copied = writeback::copy_with_writeback(&source, file)?;
+        copied = copy_with_writeback(&source, file)?;
         Ok(())
     })?;
     Ok((temporary, copied))
@@ -86,11 +87,11 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<(TempFile, u64), StoreError
 
 /// A temporary file that is deleted on drop unless it was renamed.
 #[derive(Debug)]
-pub(super) struct TempFile(PathBuf);
+pub(crate) struct TempFile(PathBuf);
 
 /// Strips the `.<id>.tmp` suffix from a temporary file's URI, exposing the target's extension. Other URIs are
 /// unchanged.
-pub fn strip_temp_suffix(uri: &str) -> &str {
+pub(crate) fn strip_temp_suffix(uri: &str) -> &str {
     uri.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.')).map_or(uri, |(name, _)| name)
 }
 
@@ -148,7 +149,7 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
         }
     }
     for directory in touched {
-        match disk::sync_directory(directory) {
+        match sync_directory(directory) {
             Err(error) if !is_missing_path(&error) => return Err(io_error("sync", directory)(error)),
             _ => {}
         }
@@ -256,12 +257,12 @@ fn object(path: &Path, metadata: &fs::Metadata) -> Result<ObjectInfo, StoreError
 /// Creates the parent directories of `path`, but never `required` or its ancestors.
 pub(super) fn create_parent(required: Option<&Path>, path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    disk::create_dir_durable_below(required, parent).map_err(io_error("create", parent))
+    create_dir_durable_below(required, parent).map_err(io_error("create", parent))
 }
 
 pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    disk::sync_directory(parent).map_err(io_error("sync", parent))
+    sync_directory(parent).map_err(io_error("sync", parent))
 }
 
 /// Whether an I/O error means that the path does not exist (`ENOENT` or `ENOTDIR`).

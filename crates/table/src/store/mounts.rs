@@ -9,16 +9,16 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
-use streamcast_sys::disk::is_empty_directory;
+use streamcast_sys::is_empty_directory;
 
+use super::client::{ObjectStoreClient, run_blocking};
 use super::error::StoreError;
 use super::local;
-use super::objects::{ObjectStoreClient, run_blocking};
 use super::uri::{self, ObjectLocation};
 
 /// The local directories that must exist for the store to access anything under them.
 #[derive(Debug, Default)]
-pub(super) struct RequiredDirectories(RwLock<HashMap<PathBuf, RequiredDirectory>>);
+pub(crate) struct RequiredDirectories(RwLock<HashMap<PathBuf, RequiredDirectory>>);
 
 #[derive(Debug, Default, Clone)]
 struct RequiredDirectory {

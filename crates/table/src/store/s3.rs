@@ -1,7 +1,13 @@
 //! S3 backend: requests against one bucket of an S3-compatible store.
 
-pub(super) mod conditions;
-mod settled;
+pub(crate) mod aws_env;
+pub(crate) mod content_md5;
+pub(crate) mod error_mapping;
+pub(crate) mod if_match;
+pub(crate) mod limits;
+pub(super) mod preconditions;
+mod resolve;
+pub(crate) mod trust_roots;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,18 +30,18 @@ use object_store::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinError, JoinSet};
 
-use self::settled::{ResolvedS3Config, check_endpoint, resolve_config};
-use super::ambient::AwsEnv;
+use self::aws_env::AwsEnv;
+use self::content_md5::{ContentMd5Signer, supports_content_md5};
+use self::error_mapping::{RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
+use self::if_match::IfMatchSupport;
+use self::limits::{LimitingConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
+use self::resolve::{ResolvedS3Config, check_endpoint, resolve_config};
+use self::trust_roots::TrustRootState;
+use super::client::{MAX_GET_BYTES, ObjectInfo, PutOutcome, run_blocking};
 use super::config::S3Config;
-use super::digest::{ContentMd5Signer, supports_content_md5};
 use super::error::StoreError;
-use super::if_match::IfMatchSupport;
 use super::listing::{self, ObjectListing};
 use super::local::{self, TempFile};
-use super::objects::{MAX_GET_BYTES, ObjectInfo, PutOutcome, run_blocking};
-use super::reason::{RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
-use super::trust::TrustRootState;
-use super::turns::{LimitingConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
 use super::uri;
 
 /// Maximum parts per multipart upload, safely below S3's limit of 10,000.
@@ -60,7 +66,7 @@ const CREDENTIAL_PROVIDER_VARIABLES: &[&str] = &[
 
 /// Client for one S3 bucket. Clones share connections.
 #[derive(Clone)]
-pub(super) struct S3Bucket {
+pub(crate) struct S3Bucket {
     state: Arc<S3BucketState>,
 }
 

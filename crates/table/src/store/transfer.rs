@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use super::client::{ObjectStoreClient, rename_and_sync, run_blocking};
 use super::error::StoreError;
 use super::local;
-use super::objects::{ObjectStoreClient, rename_and_sync, run_blocking};
 use super::uri::ObjectLocation;
 
 impl ObjectStoreClient {

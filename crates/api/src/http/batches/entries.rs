@@ -11,22 +11,23 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use streamcast_auth::AuthAction;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::answer::{HandlerResult, too_large};
-use super::call::BatchRequest;
-use super::follow;
-use super::held::chunked_body;
+use super::chunked::chunked_body;
 use super::query::QueryParams;
+use super::request::BatchRequest;
+use super::response::{HandlerResult, too_large};
+use super::streaming;
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
-use crate::batches::pieces::{ArrowChunks, InsertResponseChunks, NdjsonChunks};
-use crate::batches::read::ReadRequest;
-use crate::batches::shared::SharedPage;
-use crate::batches::{BatchApiError, BatchStream, render};
+use crate::batches::read::chunks::{ArrowChunks, InsertResponseChunks, NdjsonChunks};
+use crate::batches::read::coalesce::SharedPage;
+use crate::batches::read::page::ReadRequest;
+use crate::batches::read::render;
+use crate::batches::{BatchApiError, BatchStream};
+use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
-use crate::http::coding;
-use crate::http::errors::{json, with_content_type};
-use crate::http::lookout::CredentialRevalidator;
-use crate::http::pieces::body_with_suffix;
+use crate::http::connection::chunked_body::body_with_suffix;
+use crate::http::content_encoding;
+use crate::http::response::{json, with_content_type};
 use crate::http::routes::no_store;
 
 /// Body bytes that are read before memory is reserved. Smaller bodies need no reservation, so they never queue behind
@@ -37,7 +38,7 @@ const UNMETERED_BODY_BYTES: usize = 64 << 10;
 const INLINE_RENDER_BYTES: usize = 256 << 10;
 
 /// Handles `POST /v1/streams/{stream}/entries`.
-pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
     let stream = find(&request, AuthAction::DataPublish)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataPublish);
     let started = Instant::now();
@@ -57,7 +58,7 @@ pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
 }
 
 /// Reads the body of an insert or erasure, up to [`MAX_BODY_BYTES`], and returns it with its memory reservation.
-pub async fn read_large_body(
+pub(crate) async fn read_large_body(
     request: &BatchRequest,
     body: Body,
 ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
@@ -105,14 +106,18 @@ async fn read_metered(
 }
 
 /// Reads a body of at most `max_bytes` without charging the memory budget.
-pub async fn read_small_body(request: &BatchRequest, body: Body, max_bytes: usize) -> Result<Bytes, BatchApiError> {
+pub(crate) async fn read_small_body(
+    request: &BatchRequest,
+    body: Body,
+    max_bytes: usize,
+) -> Result<Bytes, BatchApiError> {
     reject_content_encoding(request)?;
     read_body(body, max_bytes).await.map_err(|error| body_error(&*error, max_bytes))
 }
 
 /// Fails with 415 if the body has a `Content-Encoding` other than `identity`.
 fn reject_content_encoding(request: &BatchRequest) -> Result<(), BatchApiError> {
-    coding::unsupported_encodings(&request.headers)
+    content_encoding::unsupported_encodings(&request.headers)
         .map_or(Ok(()), |codings| Err(BatchApiError::unsupported_encoding(&codings)))
 }
 
@@ -126,7 +131,7 @@ fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes
 
 /// Handles `GET /v1/streams/{stream}/entries`, responding with a JSON page, NDJSON, Arrow IPC or server-sent events
 /// according to `Accept`.
-pub async fn read(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(request.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
     let format =
@@ -154,25 +159,25 @@ pub async fn read(request: BatchRequest) -> HandlerResult {
                 let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
                 read.after = Some(stream.decode_cursor(last)?);
             }
-            follow::events(&request, stream, read, last.is_none() && query.get("after") == Some("head")).await
+            streaming::events(&request, stream, read, last.is_none() && query.get("after") == Some("head")).await
         }
-        ResponseFormat::Arrow if query.get("limit").is_none() => follow::arrow(&request, stream, read).await,
+        ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.tokens.cursor(next));
             let bytes = chunked_body(ArrowChunks::new(&stream, rows)?)?;
-            Ok(follow::with_cursor(
-                no_store(with_content_type(StatusCode::OK, follow::ARROW_MEDIA_TYPE, bytes)),
+            Ok(streaming::with_cursor(
+                no_store(with_content_type(StatusCode::OK, streaming::ARROW_MEDIA_TYPE, bytes)),
                 cursor,
             ))
         }
-        ResponseFormat::Ndjson if query.get("limit").is_none() => follow::ndjson(&request, stream, read).await,
+        ResponseFormat::Ndjson if query.get("limit").is_none() => streaming::ndjson(&request, stream, read).await,
         ResponseFormat::Ndjson => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.tokens.cursor(next));
             let lines = chunked_body(NdjsonChunks::new(stream, rows).map(Ok))?;
-            Ok(follow::with_cursor(
-                no_store(with_content_type(StatusCode::OK, follow::NDJSON_MEDIA_TYPE, lines)),
+            Ok(streaming::with_cursor(
+                no_store(with_content_type(StatusCode::OK, streaming::NDJSON_MEDIA_TYPE, lines)),
                 cursor,
             ))
         }
@@ -268,7 +273,7 @@ impl ResponseFormat {
         let format = match parts.next()?.to_ascii_lowercase().as_str() {
             "text/event-stream" => Self::EventStream,
             "application/x-ndjson" | "application/ndjson" => Self::Ndjson,
-            follow::ARROW_MEDIA_TYPE => Self::Arrow,
+            streaming::ARROW_MEDIA_TYPE => Self::Arrow,
             "application/json" | "application/*" | "*/*" => Self::JsonPage,
             _ => return None,
         };

@@ -5,30 +5,30 @@ use axum::http::StatusCode;
 use serde_json::json;
 use streamcast_auth::AuthAction;
 
-use super::answer::HandlerResult;
-use super::call::BatchRequest;
 use super::entries::read_large_body;
 use super::query::QueryParams;
+use super::request::BatchRequest;
+use super::response::HandlerResult;
 use super::streams::{find, find_managed};
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::view_erasure;
-use crate::http::errors;
-use crate::http::lookout::CredentialRevalidator;
+use crate::http::auth::revalidation::CredentialRevalidator;
+use crate::http::response;
 
 /// Handles `POST /v1/streams/{stream}/erasures`.
-pub async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let (_permit, body) = read_large_body(&request, body).await?;
     recheck.check(&stream.served.name)?;
     let marker = request.service.erase(&stream, body, || recheck.check(&stream.served.name)).await?;
-    Ok(errors::json(StatusCode::OK, view_erasure(&stream, &marker).to_string()))
+    Ok(response::json(StatusCode::OK, view_erasure(&stream, &marker).to_string()))
 }
 
 /// Handles `GET /v1/streams/{stream}/erasures`, which lists the most recent erasures.
-pub async fn list(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(request.query.as_deref(), &["limit"])?;
     let erasures = request.service.erasures(&stream, query.count("limit", 100, MAX_LISTED)?).await?;
-    Ok(errors::json(StatusCode::OK, json!({ "erasures": erasures }).to_string()))
+    Ok(response::json(StatusCode::OK, json!({ "erasures": erasures }).to_string()))
 }

@@ -1,17 +1,17 @@
 //! HTTP routes of the batch API under `/v1/streams` (`docs/reference/http-api.md`).
 
-mod answer;
-mod call;
-mod entries;
-mod erasures;
-mod follow;
-mod held;
-mod openapi;
-mod query;
-mod refusals;
-mod retention;
-mod routes;
-mod streams;
+pub(crate) mod chunked;
+pub(crate) mod entries;
+pub(crate) mod erasures;
+pub(crate) mod error_responses;
+pub(crate) mod openapi;
+pub(crate) mod query;
+pub(crate) mod request;
+pub(crate) mod response;
+pub(crate) mod retention;
+pub(crate) mod routes;
+pub(crate) mod streaming;
+pub(crate) mod streams;
 
-pub use openapi::BatchApiDoc;
-pub use routes::{BATCH_API_PREFIX, router};
+pub(crate) use openapi::BatchApiDoc;
+pub(crate) use routes::{BATCH_API_PREFIX, router};

@@ -26,12 +26,12 @@ use super::routes;
     ),
     components(schemas(BatchError))
 )]
-pub struct BatchApiDoc;
+pub(crate) struct BatchApiDoc;
 
 /// A stream as the batch API returns it. The control API has its own stream schema.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase", as = BatchStreamView)]
-pub struct BatchStreamSchema {
+pub(crate) struct BatchStreamSchema {
     id: String,
     name: String,
     state: String,
@@ -47,7 +47,7 @@ pub struct BatchStreamSchema {
 /// One page of streams, sorted by name.
 #[derive(ToSchema)]
 #[schema(as = StreamList)]
-pub struct StreamListSchema {
+pub(crate) struct StreamListSchema {
     streams: Vec<BatchStreamSchema>,
     next: Option<String>,
 }
@@ -56,7 +56,7 @@ pub struct StreamListSchema {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = NewStream)]
-pub struct CreateStreamSchema {
+pub(crate) struct CreateStreamSchema {
     #[schema(pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$")]
     name: String,
     validator: Option<String>,
@@ -67,7 +67,7 @@ pub struct CreateStreamSchema {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = StreamChange)]
-pub struct UpdateStreamSchema {
+pub(crate) struct UpdateStreamSchema {
     #[schema(required = true)]
     validator: Option<String>,
 }
@@ -75,7 +75,7 @@ pub struct UpdateStreamSchema {
 /// A stream whose deletion has been accepted.
 #[derive(ToSchema)]
 #[schema(as = DeletedStream)]
-pub struct DeletedStreamSchema {
+pub(crate) struct DeletedStreamSchema {
     id: String,
     name: String,
     state: String,
@@ -86,7 +86,7 @@ pub struct DeletedStreamSchema {
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = NewBatch)]
-pub struct InsertRequestSchema {
+pub(crate) struct InsertRequestSchema {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(min_items = 1, max_items = 100_000)]
@@ -99,7 +99,7 @@ pub struct InsertRequestSchema {
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = BatchView)]
-pub struct InsertResponseSchema {
+pub(crate) struct InsertResponseSchema {
     batch_id: String,
     committed_at: String,
     inserted: u32,
@@ -114,7 +114,7 @@ pub struct InsertResponseSchema {
 /// Id, cursor and offset of an entry in a committed batch.
 #[derive(ToSchema)]
 #[schema(as = EntryId)]
-pub struct EntryIdSchema {
+pub(crate) struct EntryIdSchema {
     id: String,
     cursor: String,
     offset: i64,
@@ -123,7 +123,7 @@ pub struct EntryIdSchema {
 /// One page of entries, with the cursor to continue from and the stream's head.
 #[derive(ToSchema)]
 #[schema(as = EntryPage)]
-pub struct EntryPageSchema {
+pub(crate) struct EntryPageSchema {
     entries: Vec<EntrySchema>,
     cursor: Option<String>,
     head: Option<String>,
@@ -132,7 +132,7 @@ pub struct EntryPageSchema {
 /// An entry with its id, cursor, offset and commit time in microseconds since the Unix epoch.
 #[derive(ToSchema)]
 #[schema(as = EntryView)]
-pub struct EntrySchema {
+pub(crate) struct EntrySchema {
     id: String,
     cursor: String,
     offset: i64,
@@ -143,14 +143,14 @@ pub struct EntrySchema {
 /// Entries as record batches in an Arrow IPC stream.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
-pub struct ArrowStream(Vec<u8>);
+pub(crate) struct ArrowStream(Vec<u8>);
 
 /// Request to erase entries, selected either by `entryIds` or by a `where` filter.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = NewErasure)]
-pub struct ErasureRequestSchema {
+pub(crate) struct ErasureRequestSchema {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(nullable = false, min_items = 1, max_items = 100_000)]
@@ -163,7 +163,7 @@ pub struct ErasureRequestSchema {
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = ErasureView)]
-pub struct ErasureSchema {
+pub(crate) struct ErasureSchema {
     batch_id: String,
     committed_at: String,
     erased: u32,
@@ -175,19 +175,19 @@ pub struct ErasureSchema {
 /// A stream's most recent erasures, newest first.
 #[derive(ToSchema)]
 #[schema(as = ErasureList)]
-pub struct ErasureListSchema {
+pub(crate) struct ErasureListSchema {
     erasures: Vec<ErasureSchema>,
 }
 
 /// Error response of the batch API.
 #[derive(ToSchema)]
-pub struct BatchError {
+pub(crate) struct BatchError {
     error: BatchErrorBody,
 }
 
 /// Stable code, message and optional details of a batch API error.
 #[derive(ToSchema)]
-pub struct BatchErrorBody {
+pub(crate) struct BatchErrorBody {
     code: String,
     message: String,
     #[schema(nullable = false)]

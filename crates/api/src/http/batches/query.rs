@@ -4,7 +4,7 @@ use crate::batches::BatchApiError;
 
 /// Percent-decoded query parameters, each of which occurs at most once.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct QueryParams(Vec<(String, String)>);
+pub(crate) struct QueryParams(Vec<(String, String)>);
 
 impl QueryParams {
     /// Parses a query string that may contain only the `known` keys.
@@ -112,7 +112,7 @@ mod tests {
         #[test]
         fn wait_is_rejected_or_a_valid_duration(value in "-?[0-9]{0,2}[.]?[0-9]?(e-?[0-9]{1,3})?|NaN|inf|[%+=0-9a-fé]{0,6}") {
             if let Ok(query) = QueryParams::parse(Some(&format!("wait={value}")), &["wait"]) {
-                assert_eq!(query.get("wait"), Some(streamcast_proto::wire::target::percent_decode(value.as_bytes(), true).as_str()));
+                assert_eq!(query.get("wait"), Some(streamcast_proto::percent_decode(value.as_bytes(), true).as_str()));
                 if let Ok(seconds) = query.seconds("wait", 30.0) {
                     assert!(std::time::Duration::from_secs_f64(seconds).as_secs() <= 30);
                 }

@@ -12,16 +12,16 @@ use serde_json::{Number, Value, json};
 use streamcast_auth::AuthAction;
 use utoipa::ToSchema;
 
-use super::answer::HandlerResult;
-use super::call::BatchRequest;
 use super::entries::read_small_body;
+use super::request::BatchRequest;
+use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
 use crate::batches::body::parse_json_object;
-use crate::batches::retention::RetentionStatus;
 use crate::batches::time::rfc3339_millis;
+use crate::batches::write::retention::RetentionStatus;
 use crate::batches::{BatchApiError, BatchService};
-use crate::http::errors::{json, method_not_allowed};
-use crate::http::lookout::CredentialRevalidator;
+use crate::http::auth::revalidation::CredentialRevalidator;
+use crate::http::response::{json, method_not_allowed};
 
 /// Maximum size of a retention request body in bytes.
 const MAX_RETENTION_BODY_BYTES: usize = 4_096;
@@ -33,7 +33,7 @@ const MAX_AGE_S: u64 = 3_155_760_000;
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct RetentionView {
+pub(crate) struct RetentionView {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true)]
     max_age_s: Option<f64>,
@@ -52,30 +52,30 @@ pub struct RetentionView {
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct RetentionChange {
+pub(crate) struct RetentionChange {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true, minimum = 1, maximum = 3_155_760_000_u64)]
     max_age_s: Option<u64>,
 }
 
 /// Builds the router for the retention routes.
-pub fn router() -> Router<Arc<BatchService>> {
+pub(crate) fn router() -> Router<Arc<BatchService>> {
     let routes = get(show).put(set).fallback(|| async { method_not_allowed("GET, HEAD, PUT") });
     Router::new().route("/v1/streams/{stream}/retention", routes)
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/retention", operation_id = "get_retention", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::refusals::Retention))]
-pub async fn show(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::error_responses::Retention))]
+pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     Ok(retention_response(&request.service.retention(&stream).await?))
 }
 
 #[utoipa::path(put, path = "/v1/streams/{stream}/retention", operation_id = "set_retention", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")), request_body = RetentionChange,
-    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::refusals::Retain))]
-pub async fn set(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::error_responses::Retain))]
+pub(crate) async fn set(request: BatchRequest, body: Body) -> HandlerResult {
     change(&request, body).await
 }
 

@@ -8,22 +8,22 @@ use axum::http::header::CONNECTION;
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 
-use super::answer::HandlerResult;
-use super::call::BatchRequest;
 use super::openapi::{
     ArrowStream, BatchStreamSchema, CreateStreamSchema, DeletedStreamSchema, EntryPageSchema, ErasureListSchema,
     ErasureRequestSchema, ErasureSchema, InsertRequestSchema, InsertResponseSchema, StreamListSchema,
     UpdateStreamSchema,
 };
-use super::{entries, erasures, refusals, streams};
+use super::request::BatchRequest;
+use super::response::HandlerResult;
+use super::{entries, erasures, error_responses, streams};
 use crate::batches::BatchService;
-use crate::http::errors::method_not_allowed;
+use crate::http::response::method_not_allowed;
 
 /// Path prefix of all batch API routes.
-pub const BATCH_API_PREFIX: &str = "/v1/streams";
+pub(crate) const BATCH_API_PREFIX: &str = "/v1/streams";
 
 /// Builds the router for the batch API.
-pub fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService>) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService>) -> Router<S> {
     Router::new()
         .route(BATCH_API_PREFIX, get(list).post(create).fallback(|| async { method_not_allowed("GET, HEAD, POST") }))
         .route(
@@ -45,58 +45,58 @@ pub fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService>) -> R
 #[utoipa::path(get, path = "/v1/streams", operation_id = "list_streams", tag = "batches",
     params(("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000),
         ("after" = Option<String>, Query, description = "a name")),
-    responses((status = 200, description = "Streams by name", body = StreamListSchema), refusals::List))]
-pub async fn list(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "Streams by name", body = StreamListSchema), error_responses::List))]
+pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
     streams::list(request)
 }
 
 #[utoipa::path(post, path = "/v1/streams", operation_id = "create_stream", tag = "batches",
     request_body = CreateStreamSchema,
-    responses((status = 201, description = "The stream", body = BatchStreamSchema), refusals::Create))]
-pub async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 201, description = "The stream", body = BatchStreamSchema), error_responses::Create))]
+pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
     streams::create(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}", operation_id = "get_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), refusals::One))]
-pub async fn one(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::One))]
+pub(crate) async fn one(request: BatchRequest) -> HandlerResult {
     streams::get(request)
 }
 
 #[utoipa::path(patch, path = "/v1/streams/{stream}", operation_id = "change_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")), request_body = UpdateStreamSchema,
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), refusals::Change))]
-pub async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::Change))]
+pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     streams::change(request, body).await
 }
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 202, description = "It is being deleted", body = DeletedStreamSchema), refusals::Delete))]
-pub async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 202, description = "It is being deleted", body = DeletedStreamSchema), error_responses::Delete))]
+pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     streams::delete(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id"),
         ("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The latest erasures", body = ErasureListSchema), refusals::Erasures))]
-pub async fn erasures(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "The latest erasures", body = ErasureListSchema), error_responses::Erasures))]
+pub(crate) async fn erasures(request: BatchRequest) -> HandlerResult {
     erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")), request_body = ErasureRequestSchema,
-    responses((status = 200, description = "The marker", body = ErasureSchema), refusals::Erase))]
-pub async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 200, description = "The marker", body = ErasureSchema), error_responses::Erase))]
+pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
     erasures::erase(request, body).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")), request_body = InsertRequestSchema,
-    responses((status = 200, description = "The batch", body = InsertResponseSchema), refusals::Insert))]
-pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 200, description = "The batch", body = InsertResponseSchema), error_responses::Insert))]
+pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
     entries::insert(request, body).await
 }
 
@@ -111,8 +111,8 @@ pub async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
         (EntryPageSchema = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
         headers(("Streamcast-Cursor" = String, description = "Where to go on after lines or record batches"))),
-        refusals::Read))]
-pub async fn read(request: BatchRequest) -> HandlerResult {
+        error_responses::Read))]
+pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
     match entries::read(request).await {
         // Close the connection on 429, so that rejected readers do not occupy the connections reserved for other
         // requests.

@@ -7,21 +7,21 @@ use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
-use streamcast_proto::schema::json::parse_unique;
+use streamcast_proto::json::parse_unique;
 
-use super::answer::{HandlerResult, authorize, authorize_management};
-use super::call::BatchRequest;
 use super::entries::read_small_body;
 use super::query::QueryParams;
+use super::request::BatchRequest;
+use super::response::{HandlerResult, authorize, authorize_management};
 use super::routes::BATCH_API_PREFIX;
 use crate::batches::body::parse_json_object;
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::time::rfc3339_millis;
 use crate::batches::{BatchApiError, BatchStream};
-use crate::http::audit::CreatedStreamName;
+use crate::http::auth::audit::CreatedStreamName;
+use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
-use crate::http::errors;
-use crate::http::lookout::CredentialRevalidator;
+use crate::http::response;
 
 /// Maximum size in bytes of a body that creates or updates a stream.
 const MAX_STREAM_BODY_BYTES: usize = 1 << 20;
@@ -33,7 +33,7 @@ const DEFAULT_LISTED: usize = 100;
 const MAX_LISTED_SCHEMA_BYTES: usize = 1 << 20;
 
 /// Handles `GET /v1/streams`: one page of the streams that the caller may read, sorted by name.
-pub fn list(request: BatchRequest) -> HandlerResult {
+pub(crate) fn list(request: BatchRequest) -> HandlerResult {
     let query = QueryParams::parse(request.query.as_deref(), &["limit", "after"])?;
     let limit = query.count("limit", DEFAULT_LISTED, MAX_LISTED)?;
     let after = query.get("after").unwrap_or_default();
@@ -52,11 +52,11 @@ pub fn list(request: BatchRequest) -> HandlerResult {
     }
     // `next` is the page's last name if more streams follow.
     let next = visible.next().and_then(|_| page.last()).map_or(Value::Null, |last| last["name"].clone());
-    Ok(errors::json(StatusCode::OK, json!({"streams": page, "next": next}).to_string()))
+    Ok(response::json(StatusCode::OK, json!({"streams": page, "next": next}).to_string()))
 }
 
 /// Handles `POST /v1/streams`.
-pub async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
     let mut members = parse_json_object(&body)?;
@@ -88,16 +88,16 @@ pub async fn create(request: BatchRequest, body: Body) -> HandlerResult {
     let stream = request.service.create(&name, validator.clone(), schema).await?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
-    let mut response = errors::json(StatusCode::CREATED, view.to_string());
+    let mut response = response::json(StatusCode::CREATED, view.to_string());
     response.extensions_mut().insert(CreatedStreamName(name));
     Ok(match location {
-        Ok(location) => errors::with_header(response, LOCATION, location),
+        Ok(location) => response::with_header(response, LOCATION, location),
         Err(_) => response,
     })
 }
 
 /// Handles `PATCH /v1/streams/{stream}`, which replaces or removes the validator.
-pub async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
@@ -108,11 +108,11 @@ pub async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     };
     reject_unknown_members(&members)?;
     let stored = request.service.set_validator(&stream, validator(value)?).await?;
-    Ok(errors::json(StatusCode::OK, view_with(&stream, stored.source.as_deref(), stored.version).to_string()))
+    Ok(response::json(StatusCode::OK, view_with(&stream, stored.source.as_deref(), stored.version).to_string()))
 }
 
 /// Handles `DELETE /v1/streams/{stream}`.
-pub async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_body(body, MAX_STREAM_BODY_BYTES).await;
@@ -125,7 +125,7 @@ pub async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     }
     request.service.delete(&stream).await?;
     let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
-    Ok(errors::json(StatusCode::ACCEPTED, response.to_string()))
+    Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
 }
 
 fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
@@ -137,7 +137,7 @@ fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
 }
 
 /// Fails with 400 if `members` still holds any key after the known ones were removed.
-pub fn reject_unknown_members(members: &Map<String, Value>) -> Result<(), BatchApiError> {
+pub(crate) fn reject_unknown_members(members: &Map<String, Value>) -> Result<(), BatchApiError> {
     reject_members_except(members, &[])
 }
 
@@ -149,20 +149,20 @@ fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result
 }
 
 /// Looks up the request's stream after checking that the caller may manage it.
-pub fn find_managed(request: &BatchRequest) -> Result<Arc<BatchStream>, BatchApiError> {
+pub(crate) fn find_managed(request: &BatchRequest) -> Result<Arc<BatchStream>, BatchApiError> {
     find_authorized(request, AuthAction::ControlMutate, |name| {
         authorize_management(&request.service, &request.caller, name)
     })
 }
 
 /// Handles `GET /v1/streams/{stream}`.
-pub fn get(request: BatchRequest) -> HandlerResult {
+pub(crate) fn get(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
-    Ok(errors::json(StatusCode::OK, view(&stream).to_string()))
+    Ok(response::json(StatusCode::OK, view(&stream).to_string()))
 }
 
 /// Looks up the request's stream after checking that the caller may perform `action` on it.
-pub fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchStream>, BatchApiError> {
+pub(crate) fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchStream>, BatchApiError> {
     find_authorized(request, action, |name| authorize(&request.caller, action, name))
 }
 
@@ -186,7 +186,7 @@ fn find_authorized(
 }
 
 /// Renders a stream as the JSON object that the API returns.
-pub fn view(stream: &BatchStream) -> Value {
+pub(crate) fn view(stream: &BatchStream) -> Value {
     let stored = stream.validator();
     view_with(stream, stored.source.as_deref(), stored.version)
 }

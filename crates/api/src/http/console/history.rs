@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 
 /// Path from which the console loads the sample history.
-pub const HISTORY_PATH: &str = "/console/history";
+pub(crate) const HISTORY_PATH: &str = "/console/history";
 
 /// Maximum number of samples retained: five minutes at one per second.
 const MAX_SAMPLES: usize = 300;
@@ -15,7 +15,7 @@ const MAX_BYTES: usize = 4 << 20;
 
 /// Bounded buffer of recent telemetry samples, oldest first.
 #[derive(Default)]
-pub struct SampleHistory(Mutex<SampleBuffer>);
+pub(crate) struct SampleHistory(Mutex<SampleBuffer>);
 
 #[derive(Default)]
 struct SampleBuffer {

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::telemetry::{FineHistogramBuckets, Log2Histogram};
+use streamcast_sys::{FineHistogramBuckets, Log2Histogram};
 
 /// Snapshot of the counts in a histogram's fine buckets.
-pub struct BucketCounts([u64; 128]);
+pub(super) struct BucketCounts([u64; 128]);
 
 impl Default for BucketCounts {
     fn default() -> Self {
@@ -14,18 +14,18 @@ impl Default for BucketCounts {
 }
 
 /// Takes a snapshot of a histogram's bucket counts.
-pub fn counts(histogram: &Log2Histogram) -> BucketCounts {
+pub(super) fn counts(histogram: &Log2Histogram) -> BucketCounts {
     BucketCounts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
 }
 
 /// Returns the bucket counts added between two snapshots.
-pub fn difference(before: &BucketCounts, after: &BucketCounts) -> BucketCounts {
+pub(super) fn difference(before: &BucketCounts, after: &BucketCounts) -> BucketCounts {
     BucketCounts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
 }
 
 /// Estimates the quantile `q` (0 to 1) by linear interpolation within its bucket, with an error of at most 25 %.
 /// Returns `None` if there are no values.
-pub fn percentile(counts: &BucketCounts, q: f64) -> Option<f64> {
+pub(super) fn percentile(counts: &BucketCounts, q: f64) -> Option<f64> {
     let total: u64 = counts.0.iter().sum();
     if total == 0 {
         return None;

@@ -5,19 +5,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
-use streamcast_sys::telemetry::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters, WriterCounters};
+use streamcast_sys::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters, WriterCounters};
 
 use super::is_internal_stream;
 use super::percentile::{BucketCounts, counts, difference, percentile};
-use crate::http::process::{self, ProcessStats, ThreadStats};
-use crate::http::stats::unix_s;
+use crate::http::monitoring::process;
+use crate::http::monitoring::process::{ProcessStats, ThreadStats};
+use crate::http::monitoring::stats::unix_s;
 
 /// Maximum number of streams in a sample. The busiest are chosen if there are more.
-pub const MAX_LISTED_STREAMS: usize = 256;
+pub(crate) const MAX_LISTED_STREAMS: usize = 256;
 
 /// Counter values at the previous sample, from which rates are computed.
 #[derive(Default)]
-pub struct PreviousSample {
+pub(crate) struct PreviousSample {
     at: Option<Instant>,
     streams: HashMap<String, [u64; 2]>,
     shards: Vec<[u64; 4]>,
@@ -31,7 +32,7 @@ pub struct PreviousSample {
 /// Returns an object with `at` (seconds since the Unix epoch), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums
 /// over the omitted streams), `shards`, `writer`, `closed` (totals by cause) and `process`. Rates end in `_per_s`,
 /// `busy` is a fraction of one core, and unknown values are null.
-pub fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousSample) -> Value {
+pub(crate) fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousSample) -> Value {
     sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
 

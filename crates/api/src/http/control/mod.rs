@@ -1,12 +1,12 @@
 //! HTTP routes of the control API under `/control/v1`, a thin layer over the registry (`docs/reference/http-api.md`,
 //! "Control API").
 
-mod openapi;
-mod request;
-mod routes;
+pub(crate) mod openapi;
+pub(crate) mod request;
+pub(crate) mod routes;
 #[cfg(test)]
 mod tests;
 
-pub use openapi::{Asked, ControlApiDoc, Overseen};
+pub(crate) use openapi::{Asked, ControlApiDoc, Overseen};
 pub(super) use request::query_pairs;
-pub use routes::{CONTROL_API_PREFIX, router};
+pub(crate) use routes::{CONTROL_API_PREFIX, router};

@@ -28,14 +28,14 @@ use crate::registry::ControlApiError;
     components(schemas(ErrorEnvelope, ReceiptSchema)),
     tags((name = "control", description = "Streams that are declared, served, stopped, migrated and retired at run time"))
 )]
-pub struct ControlApiDoc;
+pub(crate) struct ControlApiDoc;
 
 /// Declaration of a stream: its schema, storage and limits.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = Declaration)]
-pub struct DeclarationSchema {
+pub(crate) struct DeclarationSchema {
     /// The stream's columns as a JSON Schema. Keywords that would have no effect are rejected.
     #[schema(schema_with = row_schema)]
     schema: Value,
@@ -69,7 +69,7 @@ pub struct DeclarationSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = Limits)]
-pub struct StreamLimitsSchema {
+pub(crate) struct StreamLimitsSchema {
     /// Maximum number of frames that a subscriber may lag behind.
     #[schema(required = false, default = 8_192, minimum = 1)]
     max_backlog: i64,
@@ -89,7 +89,7 @@ pub struct StreamLimitsSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = DesiredState)]
-pub struct DesiredStateSchema {
+pub(crate) struct DesiredStateSchema {
     #[schema(schema_with = desired)]
     state: String,
 }
@@ -99,7 +99,7 @@ pub struct DesiredStateSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = Migration)]
-pub struct MigrationSchema {
+pub(crate) struct MigrationSchema {
     /// Current UUID of the stream, which guards against migrating another stream of the same name.
     stream_id: String,
     /// The new columns as a JSON Schema.
@@ -113,7 +113,7 @@ pub struct MigrationSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = Receipt)]
-pub struct ReceiptSchema {
+pub(crate) struct ReceiptSchema {
     /// 202, or 200 if the stream is already in the requested state.
     status: u16,
     operation_id: String,
@@ -125,7 +125,7 @@ pub struct ReceiptSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = OperationView)]
-pub struct OperationSchema {
+pub(crate) struct OperationSchema {
     id: String,
     /// Name of the stream.
     name: String,
@@ -146,7 +146,7 @@ pub struct OperationSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = StreamView)]
-pub struct DeclaredStreamSchema {
+pub(crate) struct DeclaredStreamSchema {
     name: String,
     /// The declaration with defaults filled in, and the schema exactly as submitted.
     definition: Map<String, Value>,
@@ -172,7 +172,7 @@ pub struct DeclaredStreamSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = ObservedView)]
-pub struct ObservedStateSchema {
+pub(crate) struct ObservedStateSchema {
     /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
     state: String,
     /// Id of the broker process that made the observation.
@@ -195,7 +195,7 @@ pub struct ObservedStateSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = StreamPage)]
-pub struct StreamPageSchema {
+pub(crate) struct StreamPageSchema {
     /// Revision of the collection, incremented by every accepted change to any stream.
     revision: u64,
     streams: Vec<DeclaredStreamSchema>,
@@ -208,7 +208,7 @@ pub struct StreamPageSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
 #[schema(as = Capabilities)]
-pub struct CapabilitiesSchema {
+pub(crate) struct CapabilitiesSchema {
     version: u32,
     broker_id: String,
     boot_id: String,
@@ -226,7 +226,7 @@ pub struct CapabilitiesSchema {
 /// Error response of the control API.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct ErrorEnvelope {
+pub(crate) struct ErrorEnvelope {
     #[schema(inline)]
     error: ErrorBody,
 }
@@ -234,7 +234,7 @@ pub struct ErrorEnvelope {
 /// Code, message and retry hint of a control API error.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "only its shape is of use")]
-pub struct ErrorBody {
+pub(crate) struct ErrorBody {
     code: String,
     /// The error code with spaces in place of underscores.
     message: String,
@@ -273,7 +273,7 @@ fn row_schema() -> ApiSchema {
 }
 
 /// OpenAPI parameter for the `Idempotency-Key` header.
-pub struct IdempotencyKeyHeader;
+pub(crate) struct IdempotencyKeyHeader;
 
 impl IntoParams for IdempotencyKeyHeader {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
@@ -293,7 +293,7 @@ impl IntoParams for IdempotencyKeyHeader {
 }
 
 /// OpenAPI parameters for the `If-Match` and `If-None-Match` headers.
-pub struct PreconditionHeaders;
+pub(crate) struct PreconditionHeaders;
 
 impl IntoParams for PreconditionHeaders {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
@@ -311,10 +311,10 @@ impl IntoParams for PreconditionHeaders {
 }
 
 /// OpenAPI description of the 200 and 202 responses to an accepted mutation.
-pub struct AcceptedResponses;
+pub(crate) struct AcceptedResponses;
 
 /// OpenAPI description of the 202 response to a migration, which is never a no-op.
-pub struct AcceptedMigrationResponse;
+pub(crate) struct AcceptedMigrationResponse;
 
 impl IntoResponses for AcceptedMigrationResponse {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
@@ -341,7 +341,7 @@ impl IntoResponses for AcceptedResponses {
 macro_rules! refusals {
     ($(#[$about:meta] $name:ident: [$($list:expr),*], $($fault:ident),+;)+) => {$(
         #[$about]
-        pub struct $name;
+        pub(crate) struct $name;
 
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<Response>> {

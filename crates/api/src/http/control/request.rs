@@ -6,12 +6,11 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, Request};
 use http_body_util::LengthLimitError;
-use streamcast_proto::schema::json;
-use streamcast_proto::schema::json::JsonValue;
-use streamcast_proto::wire::target::percent_decode;
+use streamcast_proto::json::JsonValue;
+use streamcast_proto::{json, percent_decode};
 
 use crate::http::body::read_body;
-use crate::http::coding;
+use crate::http::content_encoding;
 use crate::registry::{ControlApiError, ListCursor};
 
 /// Maximum length of an idempotency key in characters.
@@ -93,7 +92,7 @@ pub(super) async fn json_body(request: Request<Body>, max_bytes: usize) -> Resul
     if !media_type.eq_ignore_ascii_case("application/json") {
         return Err(ControlApiError::JsonRequired);
     }
-    if coding::unsupported_encodings(request.headers()).is_some() {
+    if content_encoding::unsupported_encodings(request.headers()).is_some() {
         return Err(ControlApiError::IdentityEncodingRequired);
     }
     let content_length =

@@ -12,18 +12,18 @@ use axum::routing::{get, post, put};
 use streamcast_auth::{AuthAction, AuthResource};
 use tokio::sync::Semaphore;
 
-use super::super::caller::HttpCaller;
-use super::super::coding::with_accept_identity;
-use super::super::errors::{error_envelope, json, method_not_allowed, with_challenge, with_header};
-use super::super::lookout::CredentialRevalidator;
 use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
 use crate::batches::try_spawn_blocking;
+use crate::http::auth::caller::HttpCaller;
+use crate::http::auth::revalidation::CredentialRevalidator;
+use crate::http::content_encoding::with_accept_identity;
+use crate::http::response::{error_envelope, json, method_not_allowed, with_challenge, with_header};
 use crate::registry::{
     ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry, revision_etag,
 };
 
 /// Path prefix of all control API routes.
-pub const CONTROL_API_PREFIX: &str = "/control/v1";
+pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
 
 /// State of the control API router: the registry and a limit on the threads that block on it.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl ControlRouterState {
 }
 
 /// Builds the router for the control API.
-pub fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry) -> Router<S> {
     // One thread more than `max_pending`, so that an excess mutation reaches the registry and is rejected with 429.
     let threads = Arc::new(Semaphore::new(registry.settings().max_pending + 1));
     Router::new()

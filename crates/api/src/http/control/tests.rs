@@ -10,9 +10,9 @@ use http_body_util::BodyExt as _;
 use streamcast_auth::{ANONYMOUS_PRINCIPAL, AuthAction, GrantSet, ResourcePattern};
 use tower::ServiceExt as _;
 
-use super::super::caller::HttpCaller;
 use super::router;
-use crate::registry::tests::fleet::{FakeRuntime, declaration, settings, stall};
+use crate::http::auth::caller::HttpCaller;
+use crate::registry::tests::fake_runtime::{FakeRuntime, declaration, settings, stall};
 use crate::registry::{StreamRegistry, StreamRuntime};
 
 struct ControlApiFixture {

@@ -1,8 +1,8 @@
 //! Tests of the registry against an in-memory stream runtime.
 
-mod calls;
-pub(crate) mod fleet;
-mod judged;
+mod database;
+pub(crate) mod fake_runtime;
 mod model;
 mod recovery;
-mod stored;
+mod requests;
+mod validation;

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, FileFailurePersistence};
 
 use super::super::{MutationReceipt, OperationKind};
-use super::fleet::{declaration, json};
-use super::judged::RegistryFixture;
+use super::fake_runtime::{declaration, json};
+use super::validation::RegistryFixture;
 
 /// One random action on a registry with three streams.
 #[derive(Debug, Clone)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::super::record::OperationStatus;
 use super::super::{StorageProfile, StreamRegistry, StreamRuntime, worker};
-use super::fleet::{run_queued, settings};
-use super::judged::RegistryFixture;
+use super::fake_runtime::{run_queued, settings};
+use super::validation::RegistryFixture;
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
 

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::schema::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema};
+use crate::schema::compile::MAX_CANONICAL_SCHEMA_BYTES;
+use crate::schema::{MAX_SCHEMA_NESTING, Schema};
 
 /// Builds a schema with a single required column `c`.
 fn root(spec: Value) -> Value {
@@ -217,7 +218,7 @@ fn validates_column_names() {
         "A": {"type": "integer"}}, "required": ["streamcast_ts", "a", "A"]});
     assert!(Schema::compile(&root(inside), true).is_ok());
     // A schema with this name could be stored, but never deserialized again.
-    let mut reserved = document(&[crate::schema::json::RESERVED_KEY]);
+    let mut reserved = document(&[crate::json::RESERVED_KEY]);
     reserved["type"] = "object".into();
     for document in [reserved.clone(), root(reserved)] {
         assert!(Schema::compile(&document, true).is_err_and(|error| error.to_string().contains("reserved")));

@@ -1,5 +1,3 @@
 //! Tests of the schema module through its public interface.
 
 mod compile;
-mod filters;
-mod rows;

@@ -265,7 +265,7 @@ proptest! {
         let target = target.unwrap();
         prop_assert_eq!(&target.name, &name);
         prop_assert_eq!(target.publisher.as_deref(), Some(id.as_str()));
-        let text = crate::schema::json::JsonValue::Object(vec![(key, crate::schema::json::JsonValue::Int(1))]).to_text();
+        let text = crate::json::JsonValue::Object(vec![(key, crate::json::JsonValue::Int(1))]).to_text();
         let target = parse_target(format!("/{}?where={}", encode(&name).replace('+', "%20"), encode(&text)).as_bytes()).unwrap();
         prop_assert_eq!(target.filter.as_ref().map(RowFilter::text), Some(text.as_str()));
     }

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::super::config::S3Secret;
-use super::super::turns::UPLOAD_BUDGET_MIB;
+use super::limits::UPLOAD_BUDGET_MIB;
 use super::*;
 
 fn resolve_with(config: &S3Config, variables: &[(&str, &str)]) -> Result<ResolvedS3Config, StoreError> {

@@ -1,0 +1,72 @@
+//! Runs blocking work off the HTTP thread, with a concurrency limit per kind of work.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+
+use futures_util::TryFutureExt as _;
+use streamcast_sys::{ErasedBlockingTask, ErasedResult};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+
+use super::error::BatchApiError;
+
+/// Concurrency limit for one kind of blocking work, so that it cannot starve the other kinds of threads.
+pub(crate) struct BlockingPool(Arc<Semaphore>);
+
+impl BlockingPool {
+    pub(crate) fn new(max_tasks: usize) -> Self {
+        Self(Arc::new(Semaphore::new(max_tasks)))
+    }
+
+    /// Waits for a permit, then runs `work` on a blocking thread.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
+    ) -> Result<T, BatchApiError> {
+        let permit = Arc::clone(&self.0).acquire_owned().await;
+        let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker stops")) };
+        let work = move || {
+            // The permit is held until the work ends, even if the request is cancelled.
+            let _permit = permit;
+            work()
+        };
+        let task = try_spawn_blocking(work)
+            .ok_or_else(|| BatchApiError::unavailable("the system gives the broker no thread"))?;
+        task.await.unwrap_or_else(|error| Err(panic_error(&error)))
+    }
+}
+
+/// Logs a panicked task and returns the 500 error for its request.
+pub(crate) fn panic_error(error: &JoinError) -> BatchApiError {
+    tracing::error!(%error, "a request ended by a panic");
+    BatchApiError::new(500, "internal", "an error of the broker's own; see its log")
+}
+
+/// Runs `work` on a blocking thread. Returns `None` and drops `work` if the OS refuses to create a thread.
+///
+/// In that case tokio panics but keeps the task queued for its next thread, which may start hours later. `work` is
+/// therefore sent to the task only after the spawn has succeeded, so rejected work never runs and holds no permit.
+pub(crate) fn try_spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<impl Future<Output = Result<T, JoinError>>> {
+    Some(spawn_erased(Box::new(move || ErasedResult::new(work())))?.map_ok(ErasedResult::downcast))
+}
+
+fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
+    let (sender, receiver) = sync_channel::<ErasedBlockingTask>(1);
+    let task = move || {
+        // No work arrives if the spawn failed, and then no caller awaits this task.
+        let Ok(work) = receiver.recv() else { resume_unwind(Box::new(())) };
+        work()
+    };
+    let Ok(handle) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
+        tracing::error!(
+            "a request is refused for want of a thread; raise the limit on processes (TasksMax, ulimit -u)"
+        );
+        return None;
+    };
+    // The send fails only if the runtime is shutting down, which the join handle reports.
+    let _ = sender.send(work);
+    Some(handle)
+}

@@ -1,0 +1,176 @@
+//! Memory budgets shared by all requests, for bodies, parsed rows, responses and filters.
+//!
+//! A read reserves memory as its rows arrive, and the reservation is released once the response is sent. When the
+//! budget is exhausted pages get shorter, so a slow reader costs other clients extra requests rather than errors.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::error::BatchApiError;
+use super::limits::{MAX_QUEUE_WAIT, MAX_RESPONSE_MEMORY_WAIT, UNMETERED_RESPONSE_BYTES};
+
+/// Bytes represented by one semaphore permit.
+const UNIT_BYTES: usize = 1 << 10;
+
+/// A fixed amount of memory that concurrent requests reserve from.
+#[derive(Debug)]
+pub(crate) struct MemoryBudget {
+    free: Arc<Semaphore>,
+    total_units: usize,
+}
+
+/// Memory reserved for one response, released when the last clone is dropped. `None` for responses too small to be
+/// charged.
+pub(crate) type MemoryReservation = Option<Arc<OwnedSemaphorePermit>>;
+
+/// Memory reservation that grows while a response is being read.
+pub(crate) struct GrowingReservation<'a> {
+    budget: &'a MemoryBudget,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(bytes: usize) -> Self {
+        let total_units = bytes / UNIT_BYTES;
+        Self { free: Arc::new(Semaphore::new(total_units)), total_units }
+    }
+
+    /// Reserves `bytes`, waiting up to [`MAX_QUEUE_WAIT`]. Fails with 429 on timeout.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+        let units = self.units(bytes).max(1) as u32;
+        match tokio::time::timeout(MAX_QUEUE_WAIT, Arc::clone(&self.free).acquire_many_owned(units)).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(exhausted()),
+        }
+    }
+
+    /// Reserves `bytes` for data that is already in memory and so cannot wait. Fails with 429 if the budget is
+    /// exhausted.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, BatchApiError> {
+        Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| exhausted())
+    }
+
+    /// Converts bytes to permits, capped at the whole budget.
+    fn units(&self, bytes: usize) -> usize {
+        bytes.div_ceil(UNIT_BYTES).min(self.total_units)
+    }
+
+    /// Starts an empty reservation for a response.
+    pub(crate) fn begin(&self) -> GrowingReservation<'_> {
+        GrowingReservation { budget: self, permit: None }
+    }
+}
+
+impl GrowingReservation<'_> {
+    /// Size in bytes that the reservation could grow to right now.
+    pub(crate) fn available_bytes(&self) -> usize {
+        UNMETERED_RESPONSE_BYTES.max((self.units_held() + self.budget.free.available_permits()) * UNIT_BYTES)
+    }
+
+    /// Tries to grow the reservation to `bytes` and returns the size the response may have. On failure that is the
+    /// current size, or [`UNMETERED_RESPONSE_BYTES`] if larger.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> usize {
+        let held = self.units_held();
+        let missing = self.budget.units(bytes).saturating_sub(held);
+        if bytes > UNMETERED_RESPONSE_BYTES && missing > 0 {
+            match Arc::clone(&self.budget.free).try_acquire_many_owned(missing as u32) {
+                Ok(more) => self.add(more),
+                Err(_) => return UNMETERED_RESPONSE_BYTES.max(held * UNIT_BYTES),
+            }
+        }
+        bytes
+    }
+
+    /// Resizes the reservation to the response's final size. Waits briefly if that is more than is reserved, which a
+    /// single large row can cause.
+    ///
+    /// # Errors
+    /// 429 if the missing memory does not become available in time.
+    pub(crate) async fn finish(mut self, bytes: usize) -> Result<MemoryReservation, BatchApiError> {
+        if bytes <= UNMETERED_RESPONSE_BYTES {
+            return Ok(None);
+        }
+        let held = self.units_held();
+        let needed = self.budget.units(bytes);
+        if needed > held {
+            let missing = Arc::clone(&self.budget.free).acquire_many_owned((needed - held) as u32);
+            match tokio::time::timeout(MAX_RESPONSE_MEMORY_WAIT, missing).await {
+                Ok(Ok(more)) => self.add(more),
+                Ok(Err(_)) | Err(_) => {
+                    return Err(BatchApiError::busy("too many large answers wait to be read; try again"));
+                }
+            }
+        } else if let Some(permit) = &mut self.permit {
+            drop(permit.split(held - needed));
+        }
+        Ok(self.permit.map(Arc::new))
+    }
+
+    /// Number of permits currently reserved.
+    fn units_held(&self) -> usize {
+        self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+
+    fn add(&mut self, more: OwnedSemaphorePermit) {
+        match &mut self.permit {
+            Some(permit) => permit.merge(more),
+            None => self.permit = Some(more),
+        }
+    }
+}
+
+fn exhausted() -> BatchApiError {
+    BatchApiError::busy("too many large requests are under way; try again")
+}
+
+/// Shrinks a reservation to `bytes` and releases the rest.
+pub(crate) fn shrink_to(mut permit: OwnedSemaphorePermit, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let units = bytes.div_ceil(UNIT_BYTES).min(permit.num_permits());
+    permit.split(units)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET_BYTES: usize = 256 << 20;
+    const ALL: usize = BUDGET_BYTES / UNIT_BYTES;
+
+    #[tokio::test]
+    async fn reservation_grows_shrinks_and_is_released() {
+        let budget = MemoryBudget::new(BUDGET_BYTES);
+        let mut small = budget.begin();
+        assert_eq!(small.grow_to(UNMETERED_RESPONSE_BYTES), UNMETERED_RESPONSE_BYTES);
+        assert!(small.finish(UNMETERED_RESPONSE_BYTES).await.expect("free of charge").is_none());
+        let mut large = budget.begin();
+        assert_eq!(large.grow_to(1 << 20), 1 << 20);
+        assert_eq!(large.grow_to(3 << 20), 3 << 20);
+        assert_eq!(budget.free.available_permits(), ALL - (3 << 10));
+        let permit = large.finish(2 << 20).await.expect("less than it has");
+        assert_eq!(budget.free.available_permits(), ALL - (2 << 10));
+        let copy = permit.clone();
+        drop(permit);
+        assert_eq!(budget.free.available_permits(), ALL - (2 << 10), "somebody still has it");
+        drop(copy);
+        assert_eq!(budget.free.available_permits(), ALL);
+    }
+
+    #[tokio::test]
+    async fn exhausted_budget_shortens_pages_and_rejects_only_oversized_rows() {
+        let budget = MemoryBudget::new(BUDGET_BYTES);
+        let mut first = budget.begin();
+        assert_eq!(first.grow_to(BUDGET_BYTES - (100 << 10)), BUDGET_BYTES - (100 << 10));
+        let mut second = budget.begin();
+        assert_eq!(second.grow_to(100 << 10), 100 << 10);
+        assert_eq!(second.grow_to(200 << 10), 100 << 10, "what it has");
+        let mut third = budget.begin();
+        assert_eq!(third.grow_to(1 << 20), UNMETERED_RESPONSE_BYTES);
+        assert!(third.finish(UNMETERED_RESPONSE_BYTES).await.is_ok());
+        assert_eq!(budget.begin().finish(1 << 20).await.expect_err("no room").status, 429);
+        let permit = first.finish(1 << 20).await;
+        assert!(budget.begin().finish(1 << 20).await.is_ok());
+        drop((permit, second));
+        assert_eq!(budget.free.available_permits(), ALL);
+    }
+}

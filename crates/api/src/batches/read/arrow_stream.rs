@@ -1,0 +1,63 @@
+//! Encodes entries as an Arrow IPC stream.
+
+use streamcast_proto::Schema;
+use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
+
+use super::render;
+use crate::batches::error::BatchApiError;
+use crate::batches::limits::MAX_PAGE_BYTES;
+use crate::batches::service::BatchStream;
+
+/// Incremental encoder from row frames to an Arrow IPC stream.
+#[derive(Debug)]
+pub(crate) struct ArrowResponseEncoder {
+    lines: ArrowStreamEncoder,
+    /// Rows below this offset have already been encoded.
+    next_offset: i64,
+}
+
+impl ArrowResponseEncoder {
+    /// Creates an encoder with the schema of `stream`'s Iceberg table.
+    ///
+    /// # Errors
+    /// 503 if the schema has no Arrow equivalent, which cannot happen for a served durable stream.
+    pub(crate) fn new(stream: &BatchStream) -> Result<Self, BatchApiError> {
+        let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
+        let lines = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
+        lines.map(|lines| Self { lines, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
+    }
+
+    /// Encodes the rows in `frames` that are not encoded yet, up to [`MAX_PAGE_BYTES`] of Arrow data, where nulls also
+    /// take space. Returns the bytes, and true if the same frames must be passed again for the remaining rows.
+    ///
+    /// # Errors
+    /// 503 if a row is corrupt.
+    pub(crate) fn encode(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), BatchApiError> {
+        let (mut pushed, mut is_partial) = (Ok(()), false);
+        for page in frames {
+            render::for_each_row(page, |offset, ts_us, row| {
+                if pushed.is_err() || self.lines.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+                    is_partial = true;
+                } else if offset >= self.next_offset {
+                    self.next_offset = offset + 1;
+                    pushed = self.lines.push(offset, ts_us, row);
+                }
+                !is_partial
+            });
+        }
+        Ok((pushed.and_then(|()| self.lines.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
+    }
+
+    /// Ends the IPC stream and returns its remaining bytes.
+    ///
+    /// # Errors
+    /// 503 if the last record batch cannot be encoded.
+    pub(crate) fn finish(self) -> Result<Vec<u8>, BatchApiError> {
+        self.lines.finish().map_err(|error| encoding_failed(&error))
+    }
+}
+
+fn encoding_failed(error: &ParquetCodecError) -> BatchApiError {
+    tracing::error!(%error, "rows cannot be written as record batches");
+    BatchApiError::unavailable(error.to_string())
+}

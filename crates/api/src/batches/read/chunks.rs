@@ -1,0 +1,110 @@
+//! Iterators that render large responses lazily, one chunk at a time, so that the whole response is never in memory.
+
+use std::sync::Arc;
+
+use super::arrow_stream::ArrowResponseEncoder;
+use super::coalesce::SharedPage;
+use super::render::{self, CommittedBatch};
+use crate::batches::error::BatchApiError;
+use crate::batches::service::BatchStream;
+
+/// Target size of a response chunk in bytes; the last row may exceed it.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Entries per chunk of an insert response, which comes to roughly [`CHUNK_BYTES`].
+const CHUNK_ENTRIES: i64 = 500;
+
+/// Renders an insert response that lists every entry's id, cursor and offset.
+pub(crate) struct InsertResponseChunks {
+    stream: Arc<BatchStream>,
+    inserted: CommittedBatch,
+    /// Offset of the next entry to render; `None` once the response is complete.
+    next: Option<i64>,
+}
+
+impl InsertResponseChunks {
+    /// Creates the response for a committed batch.
+    #[must_use]
+    pub(crate) fn new(stream: Arc<BatchStream>, inserted: CommittedBatch) -> Self {
+        Self { stream, inserted, next: Some(inserted.first) }
+    }
+}
+
+impl Iterator for InsertResponseChunks {
+    type Item = Vec<u8>;
+
+    fn next(&mut self) -> Option<Vec<u8>> {
+        let from = self.next?;
+        let until = self.inserted.end().min(from + CHUNK_ENTRIES);
+        self.next = Some(until).filter(|until| *until < self.inserted.end());
+        Some(render::insert_response_chunk(&self.stream.tokens, &self.inserted, from..until))
+    }
+}
+
+/// Renders a page of rows as newline-delimited JSON.
+pub(crate) struct NdjsonChunks {
+    stream: Arc<BatchStream>,
+    page: Arc<SharedPage>,
+    /// Index of the current buffer in the page's frames, and the byte position within that buffer.
+    position: (usize, usize),
+}
+
+impl NdjsonChunks {
+    /// Starts at the first row of `page`.
+    #[must_use]
+    pub(crate) fn new(stream: Arc<BatchStream>, page: Arc<SharedPage>) -> Self {
+        Self { stream, page, position: (0, 0) }
+    }
+}
+
+impl Iterator for NdjsonChunks {
+    type Item = Vec<u8>;
+
+    fn next(&mut self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        while let Some(frames) = self.page.frames.get(self.position.0) {
+            let consumed = render::ndjson_until(&mut out, &self.stream.tokens, &frames[self.position.1..], CHUNK_BYTES);
+            self.position.1 += consumed;
+            if out.len() >= CHUNK_BYTES {
+                break;
+            }
+            self.position = (self.position.0 + 1, 0);
+        }
+        (!out.is_empty()).then_some(out)
+    }
+}
+
+/// Renders a page of rows as an Arrow IPC stream.
+pub(crate) struct ArrowChunks {
+    encoder: Option<ArrowResponseEncoder>,
+    page: Arc<SharedPage>,
+    /// Index of the next buffer in the page's frames.
+    next: usize,
+}
+
+impl ArrowChunks {
+    /// Starts an Arrow IPC stream for `page` with the schema of `stream`'s Iceberg table.
+    ///
+    /// # Errors
+    /// As [`ArrowResponseEncoder::new`].
+    pub(crate) fn new(stream: &BatchStream, page: Arc<SharedPage>) -> Result<Self, BatchApiError> {
+        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream)?), page, next: 0 })
+    }
+}
+
+impl Iterator for ArrowChunks {
+    type Item = Result<Vec<u8>, BatchApiError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let frames = self.page.frames.get(self.next..=self.next).unwrap_or_default();
+        if frames.is_empty() {
+            return self.encoder.take().map(ArrowResponseEncoder::finish);
+        }
+        let chunk = self.encoder.as_mut()?.encode(frames);
+        match chunk {
+            Ok((_, is_partial)) => self.next += usize::from(!is_partial),
+            Err(_) => self.encoder = None,
+        }
+        Some(chunk.map(|(bytes, _)| bytes))
+    }
+}

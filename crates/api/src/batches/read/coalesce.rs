@@ -1,0 +1,339 @@
+//! Coalescing of identical concurrent reads.
+//!
+//! Readers at the head of a stream wake together and want the same rows, so one of them reads and renders the page for
+//! all. On a stream with frequent commits they wake on a shared tick instead of once per commit. Readers catching up
+//! after a network outage share reads too, as they would otherwise fall further behind.
+
+use std::collections::VecDeque;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::OnceCell;
+
+use super::page::{ROW_OVERHEAD_BYTES, ReadPage};
+use crate::batches::error::BatchApiError;
+
+/// Bounds of the interval at which readers of a busy stream wake.
+const MIN_TICK: Duration = Duration::from_millis(20);
+const MAX_TICK: Duration = Duration::from_millis(250);
+
+/// The tick is this multiple of the time taken to serve all readers, which leaves CPU time for WebSocket subscribers on
+/// the same core.
+const TICK_PER_SERVICE_TIME: u32 = 5;
+
+/// A stream counts as busy if its commits are less than this many ticks apart.
+const BUSY_TICKS: u32 = 3;
+
+/// Capacity and lifetimes of the read cache. An entry must outlive the wake-up of all readers that share it, which
+/// takes longer for a tick than for a single commit.
+const MAX_CACHED_READS: usize = 16;
+const HEAD_TTL: Duration = Duration::from_millis(100);
+const TICK_TTL: Duration = Duration::from_millis(500);
+
+/// Pages whose response exceeds this many bytes are not cached.
+pub(crate) const MAX_CACHED_READ_BYTES: usize = 384 << 10;
+
+/// A page of rows shared by identical reads, with its renderings cached.
+#[derive(Debug, Default)]
+pub(crate) struct SharedPage {
+    read: ReadPage,
+    events: OnceLock<Bytes>,
+    page: OnceLock<Bytes>,
+}
+
+impl SharedPage {
+    pub(crate) fn new(rows: ReadPage) -> Arc<Self> {
+        Arc::new(Self { read: rows, ..Self::default() })
+    }
+
+    /// Returns the page as server-sent events, calling `render` only on first use.
+    pub(crate) fn events(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+        self.events.get_or_init(|| render(&self.read).into()).clone()
+    }
+
+    /// Returns the page as JSON without the `head` member, calling `render` only on first use.
+    pub(crate) fn page(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+        self.page.get_or_init(|| render(&self.read).into()).clone()
+    }
+
+    /// Total size of the page's row frames in bytes.
+    #[must_use]
+    pub(crate) fn bytes(&self) -> usize {
+        self.read.frames.iter().map(Vec::len).sum()
+    }
+}
+
+impl Deref for SharedPage {
+    type Target = ReadPage;
+
+    fn deref(&self) -> &ReadPage {
+        &self.read
+    }
+}
+
+/// The stream state that a cached read is valid for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadSnapshot {
+    /// Valid while the stream has this end offset, since every insert and erasure advances it.
+    End(i64),
+    /// Valid for readers that waited for this tick. The number is the stream's count of skipped offsets, which an
+    /// erasure changes.
+    Tick(Instant, i64),
+    /// A page that ends before the head, valid until an erasure changes the count of skipped offsets. Retention may
+    /// remove its rows while it is cached.
+    Past(i64),
+}
+
+/// Identifies an unfiltered read whose result can be shared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReadCacheKey {
+    pub stream: u32,
+    /// Lowest readable offset of the stream, which a migration changes.
+    pub floor: Option<i64>,
+    pub after: i64,
+    pub snapshot: ReadSnapshot,
+    pub limit: usize,
+    pub max_bytes: usize,
+}
+
+impl ReadCacheKey {
+    /// How long the result stays in the cache.
+    fn ttl(&self) -> Duration {
+        match self.snapshot {
+            ReadSnapshot::End(_) => HEAD_TTL,
+            ReadSnapshot::Tick(..) | ReadSnapshot::Past(_) => TICK_TTL,
+        }
+    }
+}
+
+/// Result of a shared read. Errors are shared too, so that waiting readers do not repeat a failing read one after
+/// another.
+pub(crate) type SharedReadResult = Result<Arc<SharedPage>, BatchApiError>;
+
+/// A shared read that is in progress or complete.
+pub(crate) type SharedReadCell = Arc<OnceCell<SharedReadResult>>;
+
+/// Small LRU cache of recent and in-progress reads.
+#[derive(Debug, Default)]
+pub(crate) struct ReadCache(Mutex<VecDeque<(ReadCacheKey, Instant, SharedReadCell)>>);
+
+impl ReadCache {
+    /// Returns the cell for `key`, inserting an empty one if needed. The first caller performs the read.
+    pub(crate) fn get_or_insert(&self, key: ReadCacheKey, now: Instant) -> SharedReadCell {
+        self.expire(now);
+        let mut reads = self.reads();
+        // Move a hit to the back, so that the least recently used entry is evicted first.
+        let known = reads.iter().rposition(|(cached, ..)| *cached == key).and_then(|at| reads.remove(at));
+        let read = known.unwrap_or_else(|| (key, now, SharedReadCell::default()));
+        if reads.len() == MAX_CACHED_READS {
+            reads.pop_front();
+        }
+        Arc::clone(&reads.push_back_mut(read).2)
+    }
+
+    /// Removes the entries whose lifetime has passed.
+    pub(crate) fn expire(&self, now: Instant) {
+        self.reads().retain(|(cached, since, _)| now.saturating_duration_since(*since) <= cached.ttl());
+    }
+
+    /// Removes the entry for `key` if the read failed or its page is too large to cache.
+    pub(crate) fn remove_if_uncacheable(&self, key: ReadCacheKey, outcome: &SharedReadResult) {
+        if !outcome
+            .as_ref()
+            .is_ok_and(|shared| shared.bytes() + shared.rows * ROW_OVERHEAD_BYTES <= MAX_CACHED_READ_BYTES)
+        {
+            self.reads().retain(|(cached, ..)| *cached != key);
+        }
+    }
+
+    fn reads(&self) -> MutexGuard<'_, VecDeque<(ReadCacheKey, Instant, SharedReadCell)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Detects whether a stream commits often, from when its end offset was last seen to change.
+#[derive(Debug)]
+pub(crate) struct CommitRateTracker(Mutex<LastCommit>);
+
+#[derive(Debug)]
+struct LastCommit {
+    end: i64,
+    advanced_at: Option<Instant>,
+    is_busy: bool,
+}
+
+impl Default for CommitRateTracker {
+    fn default() -> Self {
+        Self(Mutex::new(LastCommit { end: i64::MIN, advanced_at: None, is_busy: false }))
+    }
+}
+
+impl CommitRateTracker {
+    /// Records the stream's current `end` offset and returns true if its last commits were less than [`BUSY_TICKS`]
+    /// ticks apart.
+    pub(crate) fn is_busy(&self, end: i64, now: Instant, tick: Duration) -> bool {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let window = tick * BUSY_TICKS;
+        let recent = |moved: Option<Instant>| moved.is_some_and(|moved| now.saturating_duration_since(moved) < window);
+        if last.end != end {
+            *last = LastCommit { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
+        }
+        last.is_busy && recent(last.advanced_at)
+    }
+}
+
+/// Shared wake-up clock for the readers of busy streams. The tick lengthens when serving all readers is slow, whether
+/// from their number or from CPU contention.
+#[derive(Debug)]
+pub(crate) struct ReadTicker(Mutex<ReadTickerState>);
+
+#[derive(Debug)]
+struct ReadTickerState {
+    /// The latest tick handed out.
+    at: Instant,
+    /// Interval between the previous tick and `at`.
+    tick: Duration,
+    /// Delay from the current tick until its last reader was served. `previous_late` is the same for the tick before.
+    late: Duration,
+    previous_late: Duration,
+}
+
+impl Default for ReadTicker {
+    fn default() -> Self {
+        let (at, late) = (Instant::now(), Duration::ZERO);
+        Self(Mutex::new(ReadTickerState { at, tick: MIN_TICK, late, previous_late: late }))
+    }
+}
+
+impl ReadTicker {
+    /// Current interval between ticks.
+    pub(crate) fn tick(&self) -> Duration {
+        self.state().tick
+    }
+
+    /// Returns the first tick after `now`.
+    pub(crate) fn next(&self, now: Instant) -> Instant {
+        let mut state = self.state();
+        if state.at <= now {
+            state.tick = (state.late.max(state.previous_late) * TICK_PER_SERVICE_TIME).clamp(MIN_TICK, MAX_TICK);
+            state.previous_late = std::mem::take(&mut state.late);
+            let next = state.at + state.tick;
+            state.at = if next > now { next } else { now + state.tick };
+        }
+        state.at
+    }
+
+    /// Records that a reader that waited for the tick `at` was served at `now`.
+    pub(crate) fn record_served(&self, at: Instant, now: Instant) {
+        let mut state = self.state();
+        state.late = state.late.max(now.saturating_duration_since(at));
+    }
+
+    fn state(&self) -> MutexGuard<'_, ReadTickerState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(until: i64) -> ReadCacheKey {
+        ReadCacheKey {
+            stream: 1,
+            floor: None,
+            after: 3,
+            snapshot: ReadSnapshot::End(until),
+            limit: 10,
+            max_bytes: 1000,
+        }
+    }
+
+    #[tokio::test]
+    async fn identical_reads_are_shared_and_the_cache_is_bounded() {
+        let (reads, now) = (ReadCache::default(), Instant::now());
+        let mut made = 0;
+        for _ in 0..3 {
+            let reading = reads.get_or_insert(key(5), now);
+            let shared = reading.get_or_init(|| async {
+                made += 1;
+                Ok(SharedPage::new(ReadPage { frames: vec![vec![7; 100]], ..ReadPage::default() }))
+            });
+            assert_eq!(shared.await.as_ref().expect("read").events(|rows| rows.frames[0].clone()), vec![7; 100]);
+        }
+        assert_eq!(made, 1);
+        assert!(reads.get_or_insert(key(5), now + HEAD_TTL).initialized());
+        assert!(!reads.get_or_insert(key(5), now + 2 * HEAD_TTL).initialized(), "too old");
+        let tick = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 0), ..key(5) };
+        assert!(reads.get_or_insert(tick, now).set(Ok(SharedPage::new(ReadPage::default()))).is_ok());
+        assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "somebody is late");
+        let erased = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 2), ..tick };
+        assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
+        for until in 6..100 {
+            assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
+            assert!(reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(), "what is asked for stays");
+        }
+        assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
+        let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };
+        for outcome in [Ok(SharedPage::new(large)), Err(BatchApiError::invalid_cursor())] {
+            reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
+            reads.remove_if_uncacheable(key(5), &outcome);
+            assert!(reads.0.lock().unwrap().iter().all(|(cached, ..)| *cached != key(5)));
+        }
+        reads.expire(now + 2 * TICK_TTL);
+        assert!(reads.0.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_closely_spaced_commits_count_as_busy() {
+        let tracker = CommitRateTracker::default();
+        let start = Instant::now();
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        for (ms, end, is_busy) in [
+            (0, 1, false),   // first observation
+            (10, 1, false),  // no new commit
+            (30, 2, true),   // 30 ms after the previous commit
+            (31, 2, true),   // another reader of the same rows
+            (95, 2, false),  // the last commit is too old
+            (200, 3, false), // first commit after a pause
+            (220, 4, true),
+        ] {
+            assert_eq!(tracker.is_busy(end, at(ms), MIN_TICK), is_busy, "at {ms} ms");
+        }
+    }
+
+    #[test]
+    fn stream_stays_busy_with_long_ticks() {
+        let (tracker, start) = (CommitRateTracker::default(), Instant::now());
+        for (number, is_busy) in [(0, false), (1, true), (2, true)] {
+            let now = start + MAX_TICK * number;
+            assert_eq!(tracker.is_busy(number.into(), now, MAX_TICK), is_busy, "{number}");
+        }
+        assert!(!tracker.is_busy(2, start + MAX_TICK * 6, MAX_TICK));
+    }
+
+    #[test]
+    fn tick_lengthens_with_service_time() {
+        let ticker = ReadTicker::default();
+        let start = ticker.next(Instant::now());
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        assert_eq!(ticker.next(start - Duration::from_millis(1)), start, "the same for all");
+        assert_eq!(ticker.next(start), at(20));
+        ticker.record_served(at(20), at(21));
+        ticker.record_served(at(20), at(30));
+        ticker.record_served(at(20), at(22));
+        // The slowest reader was 10 ms late, and 2 ms late on the next tick.
+        assert_eq!(ticker.next(at(30)), at(70));
+        assert_eq!(ticker.tick(), Duration::from_millis(50));
+        ticker.record_served(at(70), at(72));
+        assert_eq!(ticker.next(at(72)), at(120), "as slow as the slower of the last two");
+        ticker.record_served(at(120), at(122));
+        assert_eq!(ticker.next(at(122)), at(140));
+        ticker.record_served(at(140), at(940));
+        assert_eq!(ticker.next(at(940)), at(940) + MAX_TICK);
+        assert_eq!(ticker.next(at(60_000)), at(60_000) + MAX_TICK, "nobody came meanwhile");
+        assert_eq!(ticker.next(at(90_000)), at(90_020));
+    }
+}

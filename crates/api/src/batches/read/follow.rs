@@ -1,0 +1,147 @@
+//! Streaming reads, chunk by chunk: either up to the current head, or following the stream until the client
+//! disconnects.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::coalesce::{MAX_CACHED_READ_BYTES, SharedPage};
+use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
+use crate::batches::error::BatchApiError;
+use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::waiters::StreamWatch;
+
+/// Maximum bytes of row frames in one chunk.
+const CHUNK_BYTES: usize = 512 << 10;
+
+/// Delay before a row that did not fit the memory budget is read again. The row is not held in memory meanwhile.
+const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
+pub(crate) struct StreamingRead {
+    service: Arc<BatchService>,
+    stream: Arc<BatchStream>,
+    request: ReadRequest,
+    /// The first chunk, read by the constructor so that errors surface before the response starts.
+    first: Option<Arc<SharedPage>>,
+    /// Exclusive end offset, or `None` to follow the stream indefinitely.
+    until: Option<i64>,
+    watch: Option<StreamWatch>,
+    is_out_of_memory: bool,
+}
+
+impl StreamingRead {
+    /// Starts a read that ends at the current head. Reads the first chunk, so that errors surface before the response
+    /// starts.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`].
+    pub(crate) async fn to_head(
+        service: Arc<BatchService>,
+        stream: Arc<BatchStream>,
+        request: ReadRequest,
+    ) -> Result<Self, BatchApiError> {
+        let until = Some(stream.end());
+        let mut follower = Self { service, stream, request, first: None, until, watch: None, is_out_of_memory: false };
+        follower.first = Some(follower.read().await?);
+        Ok(follower)
+    }
+
+    /// Starts a read that follows the stream indefinitely.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting for rows.
+    pub(crate) async fn follow(
+        service: Arc<BatchService>,
+        stream: Arc<BatchStream>,
+        request: ReadRequest,
+    ) -> Result<Self, BatchApiError> {
+        let (watch, request) = (Some(service.watch(&stream)?), ReadRequest { is_following: true, ..request });
+        let mut follower = Self { service, stream, request, first: None, until: None, watch, is_out_of_memory: false };
+        follower.first = Some(follower.read().await?);
+        Ok(follower)
+    }
+
+    /// The stream being read.
+    #[must_use]
+    pub(crate) fn stream(&self) -> &Arc<BatchStream> {
+        &self.stream
+    }
+
+    /// Exclusive end offset of the read; `None` if the read is unbounded or the stream is empty.
+    #[must_use]
+    pub(crate) fn until(&self) -> Option<i64> {
+        self.until.filter(|until| *until > self.stream.served.first_offset)
+    }
+
+    /// Returns true if the last chunk was empty because its first row did not fit the memory budget.
+    #[must_use]
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory
+    }
+
+    /// Returns the next chunk, which is empty if no row arrived by `deadline`, or `None` at the end of the read.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`].
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
+        if let Some(first) = self.first.take()
+            && first.rows > 0
+        {
+            return Ok(Some(first));
+        }
+        loop {
+            let page = match &self.watch {
+                None if self.request.after.is_none_or(|after| self.until.is_some_and(|until| after >= until)) => {
+                    return Ok(None);
+                }
+                None => {
+                    self.service.check_served(&self.stream)?;
+                    self.read().await
+                }
+                Some(watch) => {
+                    let (request, max_bytes) = self.next_request();
+                    let next = self.service.read_next(&self.stream, &request, watch, max_bytes, deadline).await;
+                    next.inspect(|next| self.request.after = next.next)
+                }
+            };
+            // Retry a large row that did not fit the memory budget: the response has started, so 429 can no longer be
+            // sent.
+            self.is_out_of_memory = page.as_ref().is_err_and(|error| error.status == 429);
+            let page = if self.is_out_of_memory {
+                tokio::time::sleep(BUDGET_RETRY_DELAY).await;
+                Arc::default()
+            } else {
+                page?
+            };
+            if page.rows > 0 || Instant::now() >= deadline {
+                return Ok(Some(page));
+            }
+        }
+    }
+
+    /// Returns the request and byte limit for the next chunk of an unbounded read. Far behind the head, chunks end at
+    /// multiples of [`NEAR_HEAD_OFFSETS`] and are small enough to cache, so that catching-up readers align and share
+    /// reads (unless a hole shifts them).
+    fn next_request(&self) -> (ReadRequest, usize) {
+        let request = self.request.clone();
+        match request.lag(self.stream.end()).filter(|(_, items)| *items > NEAR_HEAD_OFFSETS) {
+            Some((after, _)) => (
+                ReadRequest { limit: (NEAR_HEAD_OFFSETS - after % NEAR_HEAD_OFFSETS) as usize, ..request },
+                MAX_CACHED_READ_BYTES,
+            ),
+            None => (request, CHUNK_BYTES),
+        }
+    }
+
+    async fn read(&mut self) -> Result<Arc<SharedPage>, BatchApiError> {
+        let page = match self.until {
+            None => {
+                let (request, max_bytes) = self.next_request();
+                self.service.read_shared(&self.stream, &request, max_bytes, None).await?
+            }
+            until => SharedPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?),
+        };
+        self.request.after = page.next;
+        Ok(page)
+    }
+}

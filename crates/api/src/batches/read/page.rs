@@ -1,0 +1,488 @@
+//! Paged reads by cursor, and long polling at the head of a stream.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicUsize, fence};
+use std::time::Instant;
+
+use futures_util::FutureExt as _;
+use streamcast_journal::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget};
+use streamcast_proto::{CompiledFilter, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, RowFilter};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::coalesce::{ReadCacheKey, ReadSnapshot, SharedPage};
+use super::render;
+use crate::batches::error::BatchApiError;
+use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
+use crate::batches::memory_budget::MemoryReservation;
+use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::waiters::StreamWatch;
+
+/// Maximum bytes requested from the journal's readers in one call.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Bytes that a JSON response adds to each row frame (id, cursor and member names). `PAGE_OVERHEAD_BYTES` is added once
+/// per page.
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 96;
+const PAGE_OVERHEAD_BYTES: usize = 128;
+
+/// A reader at most this many offsets behind the head shares timed reads with the other readers there.
+pub(crate) const NEAR_HEAD_OFFSETS: i64 = 1_000;
+
+/// Start position, row limit and filter of a read.
+#[derive(Clone)]
+pub(crate) struct ReadRequest {
+    /// Offset to start at, or `None` for the earliest available row.
+    pub after: Option<i64>,
+    /// Maximum number of rows to return.
+    pub limit: usize,
+    /// Row filter; `None` returns all rows.
+    pub filter: Option<ReplayFilter>,
+    /// True for long polls and event streams. Such readers tend to reconnect together, so their catch-up reads are
+    /// shared.
+    pub is_following: bool,
+}
+
+impl ReadRequest {
+    /// Returns the start offset and its distance to `until`, or `None` if the read is filtered or has no start offset
+    /// up to `until`.
+    pub(crate) fn lag(&self, until: i64) -> Option<(i64, i64)> {
+        let after = self.after.filter(|after| self.filter.is_none() && *after <= until)?;
+        Some((after, until - after))
+    }
+
+    /// Returns the key under which identical reads of a stream ending at `until` share one result, or `None` if this
+    /// read is not shared.
+    fn cache_key(
+        &self,
+        stream: &BatchStream,
+        until: i64,
+        max_bytes: usize,
+        tick: Option<Instant>,
+    ) -> Option<ReadCacheKey> {
+        let (after, offsets) = self.lag(until)?;
+        let as_of = if offsets <= NEAR_HEAD_OFFSETS {
+            tick.map_or(ReadSnapshot::End(until), |tick| ReadSnapshot::Tick(tick, stream.skipped_offsets()))
+        } else if !self.is_following {
+            return None;
+        } else if offsets > self.limit as i64 {
+            ReadSnapshot::Past(stream.skipped_offsets())
+        } else {
+            ReadSnapshot::End(until)
+        };
+        Some(ReadCacheKey {
+            stream: stream.journal_id,
+            floor: stream.served.floor,
+            after,
+            snapshot: as_of,
+            limit: self.limit,
+            max_bytes,
+        })
+    }
+}
+
+/// The rows that one read returned, with the position to continue from.
+#[derive(Debug, Default)]
+pub(crate) struct ReadPage {
+    /// Buffers of WebSocket row frames, in offset order.
+    pub frames: Vec<Vec<u8>>,
+    /// Number of rows in `frames`.
+    pub rows: usize,
+    /// Offset after the last one scanned; `None` if the stream is empty.
+    pub next: Option<i64>,
+    /// End offset of the stream at the time of the read; `None` if the stream is empty.
+    pub head: Option<i64>,
+    /// Memory budget held for the response.
+    pub reservation: MemoryReservation,
+}
+
+impl BatchStream {
+    /// Compiles a `where` filter against the stream's schema. Fails with 400 `invalid_where`.
+    pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
+        let invalid = |error: &dyn std::error::Error| BatchApiError::new(400, "invalid_where", error.to_string());
+        let filter = RowFilter::parse(text).map_err(|error| invalid(&error))?;
+        CompiledFilter::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| invalid(&error))
+    }
+
+    /// Decodes a cursor into the offset of the next row to read.
+    ///
+    /// # Errors
+    /// 400 `invalid_cursor` if the cursor is malformed or belongs to another stream.
+    pub(crate) fn decode_cursor(&self, cursor: &str) -> Result<i64, BatchApiError> {
+        self.tokens.decode_cursor(cursor).ok_or_else(BatchApiError::invalid_cursor)
+    }
+}
+
+impl BatchService {
+    /// Compiles a `where` filter into a row filter. A large filter holds memory budget until it is dropped.
+    ///
+    /// # Errors
+    /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
+    pub(crate) fn filter(&self, stream: &BatchStream, text: &str) -> Result<ReplayFilter, BatchApiError> {
+        let predicate = stream.predicate(text)?;
+        let permit = self.reserve_filter_memory(&predicate)?;
+        Ok(Arc::new(move |row: &[u8]| {
+            let _permit = &permit;
+            predicate.matches(row)
+        }))
+    }
+
+    /// Charges a large filter to the filter memory budget. Fails with 429 if the budget is exhausted.
+    pub(crate) fn reserve_filter_memory(
+        &self,
+        predicate: &CompiledFilter,
+    ) -> Result<Option<OwnedSemaphorePermit>, BatchApiError> {
+        let bytes = predicate.memory_bytes();
+        (bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES).then(|| self.filter_budget.try_reserve(bytes)).transpose()
+    }
+
+    /// Reads at most `request.limit` rows and `max_bytes` bytes below offset `until`, which defaults to the current
+    /// head. A selective filter ends the read after a time limit, at the offset it has reached.
+    ///
+    /// # Errors
+    /// 400 for a cursor beyond the head, 410 for an expired cursor, 503 if the log cannot be read.
+    pub(crate) async fn read_until(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        until: Option<i64>,
+        max_bytes: usize,
+    ) -> Result<ReadPage, BatchApiError> {
+        let until = until.unwrap_or_else(|| stream.end());
+        let head = Some(until).filter(|end| *end > stream.served.first_offset);
+        // In an empty stream the start is also the end. An earlier cursor refers to rows that were dropped before a
+        // restore.
+        if request.after.map_or(head.is_none(), |after| after == until) {
+            return Ok(ReadPage { next: head, head, ..ReadPage::default() });
+        }
+        let start = self.resolve_start(stream, request.after, until).await?;
+        self.read_range(stream, request, (start, until), max_bytes).await
+    }
+
+    /// Like [`BatchService::read_until`], but identical concurrent reads share one result. Readers that
+    /// [waited](BatchService::wait_for_tick) for the same `tick` get the page of the first of them. A page that ends
+    /// before the head may report an outdated head.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`].
+    pub(crate) async fn read_shared(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        max_bytes: usize,
+        tick: Option<Instant>,
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
+        let until = stream.end();
+        let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(SharedPage::new) };
+        let Some(key) = request.cache_key(stream, until, max_bytes, tick) else { return read().await };
+        let cell = self.read_cache.get_or_insert(key, Instant::now());
+        let read_once = || read().inspect(|outcome| self.read_cache.remove_if_uncacheable(key, outcome));
+        let shared = cell.get_or_init(read_once).await.clone()?;
+        if matches!(key.snapshot, ReadSnapshot::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
+            // Holes let the cached read reach the head of its time, and the stream has grown since. Read again.
+            return read().await;
+        }
+        if let ReadSnapshot::Tick(tick, _) = key.snapshot {
+            self.ticker.record_served(tick, Instant::now());
+        }
+        Ok(shared)
+    }
+
+    /// On a stream with frequent commits, sleeps until the next shared read tick or `deadline`. Returns the tick if it
+    /// was reached.
+    pub(crate) async fn wait_for_tick(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        deadline: Instant,
+    ) -> Option<Instant> {
+        let (end, now) = (stream.end(), Instant::now());
+        request.lag(end).filter(|(_, offsets)| *offsets <= NEAR_HEAD_OFFSETS)?;
+        if !stream.commit_rate.is_busy(end, now, self.ticker.tick()) {
+            return None;
+        }
+        let tick = self.ticker.next(now);
+        tokio::time::sleep_until(tick.min(deadline).into()).await;
+        (tick <= deadline).then_some(tick)
+    }
+
+    /// Resolves a cursor position to the offset at which the replay starts.
+    async fn resolve_start(&self, stream: &BatchStream, after: Option<i64>, until: i64) -> Result<i64, BatchApiError> {
+        let request = ReplayStartRequest {
+            offset: after.map_or(RequestedOffset::Earliest, RequestedOffset::After),
+            frontier: until,
+            floor: stream.served.floor,
+            max_replay: None,
+        };
+        let (reply, response) = oneshot::channel();
+        let reply = move |resolution| {
+            // The request may have been cancelled.
+            let _ = reply.send(resolution);
+        };
+        let _request_guard = self.readers.resolve(stream.journal_id, request, Box::new(reply));
+        let response = response.await;
+        // A stream that is being stopped appears to have no files, so the resolved offset could skip rows.
+        self.check_served(stream)?;
+        match response {
+            Ok(ReplayDecision::Serve { start }) => Ok(start),
+            // A read without a cursor starts at the earliest retained row, which may be the next one written.
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
+            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
+                let message = "the entries after this cursor are not kept any more; go on from the earliest";
+                let details =
+                    serde_json::json!({"earliest": stream.tokens.cursor(earliest), "earliestOffset": earliest});
+                Err(BatchApiError::new(410, "cursor_expired", message).with_details(details))
+            }
+            Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),
+            Ok(ReplayDecision::Failed(detail)) => Err(self.read_failed(stream, &detail)),
+            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
+        }
+    }
+
+    /// Reads rows in `[start, until)` until the row limit, `max_bytes` of response or the memory budget is reached.
+    async fn read_range(
+        &self,
+        stream: &BatchStream,
+        wanted: &ReadRequest,
+        (start, until): (i64, i64),
+        max_bytes: usize,
+    ) -> Result<ReadPage, BatchApiError> {
+        let started = Instant::now();
+        // Cached pages hold memory budget, so drop the expired ones first.
+        self.read_cache.expire(started);
+        let mut result = ReadPage { next: Some(start), head: Some(until), ..ReadPage::default() };
+        let mut next = start;
+        let mut bytes = PAGE_OVERHEAD_BYTES;
+        let mut reservation = self.response_budget.begin();
+        while next < until && result.rows < wanted.limit && bytes < max_bytes {
+            if started.elapsed() > if wanted.filter.is_some() { MAX_FILTERED_SCAN } else { MAX_UNFILTERED_SCAN } {
+                break;
+            }
+            let mut left = ResponseBudget {
+                rows: wanted.limit - result.rows,
+                bytes: reservation.available_bytes().min(max_bytes).saturating_sub(bytes),
+                row_overhead_bytes: ROW_OVERHEAD_BYTES,
+                always_allow_first: result.rows == 0,
+            };
+            let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
+            if let ReplayPage::Failed(detail) = &page {
+                // Eviction may have overtaken the read. Return the rows read so far; if there are none, resolve again
+                // to report why.
+                if result.rows > 0 {
+                    break;
+                }
+                let start = self.resolve_start(stream, wanted.after, until).await?;
+                if start <= std::mem::replace(&mut next, start) {
+                    return Err(self.read_failed(stream, detail));
+                }
+                continue;
+            }
+            let ReplayPage::Rows { mut frames, rows, next: after, done } = page else {
+                return Err(self.read_failed(stream, "a page without rows"));
+            };
+            let mut taken = rows as usize;
+            let begin = next;
+            next = if done { until } else { after };
+            let wanted = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+            left.bytes = reservation.grow_to(wanted.min(max_bytes)).saturating_sub(bytes);
+            if !left.covers(taken, frames.len()) {
+                // Concurrent reads took the memory budget in the meantime.
+                let kept = truncate_frames(&mut frames, left);
+                (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
+            }
+            // Keep the allocation equal to the size that is charged to the budget.
+            frames.shrink_to_fit();
+            result.rows += taken;
+            bytes += frames.len() + taken * ROW_OVERHEAD_BYTES;
+            if !frames.is_empty() {
+                result.frames.push(frames);
+            }
+            if taken < rows as usize || next == begin {
+                break;
+            }
+        }
+        result.next = Some(next);
+        result.reservation = reservation.finish(bytes).await?;
+        Ok(result)
+    }
+
+    async fn read_chunk(
+        &self,
+        stream: &BatchStream,
+        filter: Option<ReplayFilter>,
+        (from, until): (i64, i64),
+        left: ResponseBudget,
+    ) -> Result<ReplayPage, BatchApiError> {
+        let max_bytes = CHUNK_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
+        let (reply, response) = oneshot::channel();
+        let reply = Box::new(move |page| {
+            let _ = reply.send(page);
+        });
+        let request_guard = Arc::new(());
+        self.readers.page(ReplayPageRequest {
+            stream: stream.journal_id,
+            from,
+            until,
+            max_bytes,
+            budget: Some(left),
+            filter,
+            requester: Some(Arc::downgrade(&request_guard)),
+            reply,
+        });
+        match response.await {
+            // Discard the page if the stream was deleted meanwhile: its erasures are no longer filtered out.
+            Ok(page) => self.check_served(stream).map(|()| page),
+            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
+        }
+    }
+
+    /// Long poll: like [`BatchService::read_until`], but if there are no rows, calls `on_wait` and waits for some until
+    /// `deadline`.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting.
+    pub(crate) async fn read_or_wait(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        deadline: Instant,
+        on_wait: impl FnOnce(),
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
+        let tick = self.wait_for_tick(stream, request, deadline).await;
+        let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
+        if page.rows > 0 || Instant::now() >= deadline {
+            return Ok(page);
+        }
+        on_wait();
+        let watch = self.watch(stream)?;
+        let mut request = request.clone();
+        request.after = page.next;
+        loop {
+            let page = self.read_next(stream, &request, &watch, MAX_PAGE_BYTES, deadline).await?;
+            if page.rows > 0 || Instant::now() >= deadline {
+                return Ok(page);
+            }
+            request.after = page.next;
+        }
+    }
+
+    /// Waits until the stream has rows after `request.after` or `deadline` passes, then reads them. The page can be
+    /// empty before the deadline if the filter matches nothing.
+    ///
+    /// # Errors
+    /// As [`BatchService::read_until`], 410 if the stream is deleted, 503 if it is stopped or the broker is shutting
+    /// down.
+    pub(crate) async fn read_next(
+        &self,
+        stream: &BatchStream,
+        request: &ReadRequest,
+        watch: &StreamWatch,
+        max_bytes: usize,
+        deadline: Instant,
+    ) -> Result<Arc<SharedPage>, BatchApiError> {
+        self.check_can_wait(stream)?;
+        let mut tick = self.wait_for_tick(stream, request, deadline).await;
+        let head = stream.head();
+        if request.after == head || request.after == Some(stream.end()) {
+            if !watch.wait_for_rows(stream, head, deadline).await {
+                return Ok(SharedPage::new(ReadPage { next: head, head, ..ReadPage::default() }));
+            }
+            if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
+                self.check_can_wait(stream)?;
+            }
+            // Wait for a fresh tick. Reporting the one that was slept through would count as lateness and slow the
+            // ticks of all streams.
+            tick = self.wait_for_tick(stream, request, deadline).await;
+        }
+        self.read_shared(stream, request, max_bytes, tick).await
+    }
+
+    /// Fails if the broker is shutting down or the stream is no longer served.
+    fn check_can_wait(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
+        if self.waiters.is_stopping() {
+            Err(BatchApiError::unavailable("the broker stops"))
+        } else {
+            self.check_served(stream)
+        }
+    }
+
+    /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
+    fn read_failed(&self, stream: &BatchStream, detail: &str) -> BatchApiError {
+        let log_and_fail = || {
+            tracing::error!(detail, stream = stream.served.name, "the log cannot be read");
+            BatchApiError::unavailable("the log cannot be read; see the broker's log")
+        };
+        self.check_can_wait(stream).err().unwrap_or_else(log_and_fail)
+    }
+
+    /// Subscribes to new-row notifications of a stream.
+    ///
+    /// # Errors
+    /// 429 if too many requests are already waiting.
+    pub(crate) fn watch(&self, stream: &BatchStream) -> Result<StreamWatch, BatchApiError> {
+        if self.waiters.watchers() >= MAX_WAITING_READS {
+            return Err(BatchApiError::busy("too many requests wait for entries; try again without waiting"));
+        }
+        Ok(self.waiters.watch(stream.journal_id))
+    }
+}
+
+impl StreamWatch {
+    /// Waits until the stream's head differs from `head`, the stream stops or the broker shuts down. Returns false on
+    /// timeout.
+    pub(crate) async fn wait_for_rows(&self, stream: &BatchStream, head: Option<i64>, deadline: Instant) -> bool {
+        let _sleeper = SleeperGuard::new(&stream.served.long_polls);
+        loop {
+            let advanced = self.advanced.notified();
+            tokio::pin!(advanced);
+            // Enable the notification before checking the head, so that no commit is missed.
+            advanced.as_mut().enable();
+            if stream.head() != head || stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
+                return true;
+            }
+            if tokio::time::timeout_at(deadline.into(), advanced).await.is_err() {
+                return stream.head() != head;
+            }
+        }
+    }
+}
+
+/// Counts a reader as waiting on a stream, so that the writer sends a wake-up for its commits.
+struct SleeperGuard<'a>(&'a AtomicUsize);
+
+impl<'a> SleeperGuard<'a> {
+    fn new(sleepers: &'a AtomicUsize) -> Self {
+        sleepers.fetch_add(1, SeqCst);
+        // Pairs with the writer, which stores the end offset and then loads the sleeper count.
+        fence(SeqCst);
+        Self(sleepers)
+    }
+}
+
+impl Drop for SleeperGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Row count and end offset of a frame buffer after truncation.
+struct TruncatedFrames {
+    rows: usize,
+    /// Offset after the last remaining row; `None` if no row remains.
+    next: Option<i64>,
+}
+
+/// Truncates `frames` to the longest prefix of whole rows that fits `allowance`.
+fn truncate_frames(frames: &mut Vec<u8>, allowance: ResponseBudget) -> TruncatedFrames {
+    let (mut left, mut bytes) = (TruncatedFrames { rows: 0, next: None }, 0);
+    render::for_each_frame(frames, |offset, _, _, length| {
+        if !allowance.covers(left.rows + 1, bytes + length) {
+            return false;
+        }
+        left = TruncatedFrames { rows: left.rows + 1, next: Some(offset + 1) };
+        bytes += length;
+        true
+    });
+    frames.truncate(bytes);
+    left
+}

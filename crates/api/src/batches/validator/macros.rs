@@ -1,0 +1,13 @@
+//! CEL macro for wrapping the argument or the result of a built-in function.
+
+use cel::common::ast::{CallExpr, Expr};
+use cel::parser::Macro;
+
+/// Returns a macro that rewrites every `name(x)` to `outer(inner(x))`.
+pub(crate) fn nested_call_macro(name: &'static str, outer: &'static str, inner: &'static str) -> Macro {
+    Macro::global(name, 1, move |helper, _, arguments| {
+        let call = |func_name: &str, args| Expr::Call(CallExpr { func_name: func_name.to_owned(), target: None, args });
+        let first = helper.next_expr(call(inner, std::mem::take(arguments)));
+        Ok(Some(helper.next_expr(call(outer, vec![first]))))
+    })
+}

@@ -1,0 +1,21 @@
+//! Normalizes CEL timestamps to UTC. The interpreter keeps the parsed UTC offset, so `getHours()` would return local
+//! hours where CEL specifies UTC.
+
+use cel::Env;
+use cel::common::types::CelTimestamp;
+
+use super::macros::nested_call_macro;
+
+/// Name of the internal conversion function. The `@` keeps expressions from calling it.
+const IN_UTC: &str = "@utc";
+
+/// Wraps every `timestamp()` call in a conversion to UTC.
+pub(crate) fn register(env: &mut Env) {
+    // panics: only on a duplicate registration. The standard library defines neither, and tests use both.
+    env.add_macro(nested_call_macro("timestamp", IN_UTC, "timestamp")).expect("its first");
+    cel::add_overload!(env, fn in_utc: (CelTimestamp) -> CelTimestamp, name = IN_UTC, id = "utc").expect("its first");
+}
+
+fn in_utc(timestamp: &CelTimestamp) -> CelTimestamp {
+    timestamp.inner().to_utc().fixed_offset().into()
+}

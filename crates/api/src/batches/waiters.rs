@@ -1,0 +1,207 @@
+//! Routes commit results from the writer thread to waiting HTTP requests: insert outcomes by token, and wake-ups for
+//! long polls.
+//!
+//! Each transaction sends at most one message, however many requests it completes, so the writer pays for one wake-up.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use streamcast_journal::{AppendOutcome, GroupCommitResult};
+use tokio::sync::{Notify, mpsc, oneshot};
+
+/// Reserved shard number in the top byte of an append token that marks the append as an HTTP insert. No real shard uses
+/// it.
+pub const HTTP_SHARD_ID: u64 = 255;
+
+const SHARD_SHIFT: u32 = 56;
+
+/// The parts of one committed transaction that HTTP requests wait for.
+#[derive(Debug, Default)]
+pub struct CommitEvent {
+    outcomes: Vec<(u64, AppendOutcome)>,
+    /// Journal ids of the streams that gained rows while a reader was waiting on them.
+    pub advanced_streams: Vec<u32>,
+    /// True for the final event, sent when the writer has stopped.
+    is_last: bool,
+}
+
+/// Registry of HTTP requests that wait for an insert to commit or for new rows. Clones share the same state.
+#[derive(Clone)]
+pub struct CommitWaiters(Arc<CommitWaitersState>);
+
+struct CommitWaitersState {
+    sender: mpsc::UnboundedSender<CommitEvent>,
+    receiver: Mutex<Option<mpsc::UnboundedReceiver<CommitEvent>>>,
+    next_token: AtomicU64,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<AppendOutcome>>>,
+    /// Number of requests currently waiting for new rows, across all streams.
+    watchers: AtomicUsize,
+    watched: Mutex<HashMap<u32, StreamWatchers>>,
+    /// Set at shutdown, after which no request may wait for new rows.
+    is_stopping: AtomicBool,
+}
+
+struct StreamWatchers {
+    advanced: Arc<Notify>,
+    watchers: usize,
+}
+
+impl std::fmt::Debug for CommitWaiters {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Answers").field("watchers", &self.0.watchers).finish_non_exhaustive()
+    }
+}
+
+impl Default for CommitWaiters {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self(Arc::new(CommitWaitersState {
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+            next_token: AtomicU64::new(0),
+            waiting: Mutex::default(),
+            watchers: AtomicUsize::new(0),
+            watched: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+        }))
+    }
+}
+
+impl CommitWaiters {
+    /// Removes the outcomes of HTTP inserts from `commit`, leaving those that belong to shards.
+    #[must_use]
+    pub fn extract(&self, commit: &mut GroupCommitResult) -> CommitEvent {
+        let is_http = |token: u64| token >> SHARD_SHIFT == HTTP_SHARD_ID;
+        let mut event = CommitEvent::default();
+        if commit.outcomes.iter().any(|(token, ..)| is_http(*token)) {
+            let (http_outcomes, rest) =
+                std::mem::take(&mut commit.outcomes).into_iter().partition(|(token, ..)| is_http(*token));
+            commit.outcomes = rest;
+            let http_outcomes: Vec<(u64, u32, AppendOutcome)> = http_outcomes;
+            event.outcomes = http_outcomes.into_iter().map(|(token, _, outcome)| (token, outcome)).collect();
+        }
+        event
+    }
+
+    /// Sends a commit event to the HTTP thread. Called on the writer thread; never blocks.
+    pub fn deliver(&self, event: CommitEvent) {
+        if !(event.outcomes.is_empty() && event.advanced_streams.is_empty()) {
+            // A send fails only after the HTTP runtime has shut down, when no request is waiting.
+            let _ = self.0.sender.send(event);
+        }
+    }
+
+    /// Signals that the writer has stopped. Outcomes sent earlier are delivered first, then all remaining waiters fail.
+    pub fn close(&self) {
+        let _ = self.0.sender.send(CommitEvent { is_last: true, ..CommitEvent::default() });
+    }
+
+    /// Dispatches commit events to the waiting requests, forever. Spawn this once on the HTTP runtime.
+    pub(crate) async fn run(self) {
+        let receiver = self.0.receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(mut receiver) = receiver else { return };
+        while let Some(event) = receiver.recv().await {
+            if !event.outcomes.is_empty() {
+                let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                for (token, outcome) in event.outcomes {
+                    if let Some(waiter) = waiting.remove(&token) {
+                        // The request may have been cancelled.
+                        let _ = waiter.send(outcome);
+                    }
+                }
+            }
+            event.advanced_streams.into_iter().for_each(|stream| self.wake(stream));
+            if event.is_last {
+                self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            }
+        }
+    }
+
+    /// Wakes every request that waits for new rows of the stream with this journal id.
+    pub fn wake(&self, stream: u32) {
+        let watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(watched) = watched.get(&stream) {
+            watched.advanced.notify_waiters();
+        }
+    }
+
+    /// Starts shutdown: wakes all long polls and event streams so that they end.
+    pub fn stop_watches(&self) {
+        self.0.is_stopping.store(true, SeqCst);
+        let watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        watched.values().for_each(|watched| watched.advanced.notify_waiters());
+    }
+
+    /// Returns true once [`CommitWaiters::stop_watches`] has been called.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.0.is_stopping.load(SeqCst)
+    }
+
+    /// Allocates a token for one append and returns it with the channel that receives the append's outcome.
+    pub(crate) fn register(&self) -> (u64, oneshot::Receiver<AppendOutcome>) {
+        let number = self.0.next_token.fetch_add(1, Relaxed) & ((1 << SHARD_SHIFT) - 1);
+        let token = HTTP_SHARD_ID << SHARD_SHIFT | number;
+        let (waiter, outcome) = oneshot::channel();
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(token, waiter);
+        (token, outcome)
+    }
+
+    /// Releases a token whose append was never queued.
+    pub(crate) fn unregister(&self, token: u64) {
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&token);
+    }
+
+    /// Registers interest in a stream: [`StreamWatch::advanced`] is notified whenever the stream gains rows.
+    pub(crate) fn watch(&self, stream: u32) -> StreamWatch {
+        let mut watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = watched.entry(stream).or_insert_with(|| StreamWatchers { advanced: Arc::default(), watchers: 0 });
+        entry.watchers += 1;
+        self.0.watchers.fetch_add(1, Relaxed);
+        StreamWatch { waiters: self.clone(), stream, advanced: Arc::clone(&entry.advanced) }
+    }
+
+    /// Number of requests currently waiting for new rows, across all streams.
+    pub(crate) fn watchers(&self) -> usize {
+        self.0.watchers.load(Relaxed)
+    }
+}
+
+/// One request's subscription to new-row notifications of a stream. Unregisters on drop.
+pub(crate) struct StreamWatch {
+    pub(crate) waiters: CommitWaiters,
+    stream: u32,
+    pub(crate) advanced: Arc<Notify>,
+}
+
+impl Drop for StreamWatch {
+    fn drop(&mut self) {
+        let inner = &self.waiters.0;
+        inner.watchers.fetch_sub(1, Relaxed);
+        let mut watched = inner.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(entry) = watched.get_mut(&self.stream) {
+            entry.watchers -= 1;
+            if entry.watchers == 0 {
+                watched.remove(&self.stream);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn close_fails_waiters_only_after_pending_outcomes_are_delivered() {
+        let waiters = CommitWaiters::default();
+        let ((first, committed), (_, left)) = (waiters.register(), waiters.register());
+        waiters
+            .deliver(CommitEvent { outcomes: vec![(first, AppendOutcome::StaleValidator)], ..CommitEvent::default() });
+        waiters.close();
+        tokio::spawn(waiters.clone().run());
+        assert_eq!(committed.await, Ok(AppendOutcome::StaleValidator));
+        assert!(left.await.is_err());
+    }
+}

@@ -1,0 +1,307 @@
+//! Erasure of entries, selected by id or by filter.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use streamcast_journal::{ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation, ReplayFilter};
+use streamcast_proto::CompiledFilter;
+use streamcast_proto::json::{JsonValue, parse_unique};
+use streamcast_sys::now_us;
+
+use super::fingerprint::RequestFingerprint;
+use crate::batches::body::{for_each_member, parse_idempotency_key, parse_span, syntax_error};
+use crate::batches::error::BatchApiError;
+use crate::batches::limits::{INLINE_BODY_BYTES, MAX_ERASED_ENTRIES, MAX_PAGE_ROWS};
+use crate::batches::read::follow::StreamingRead;
+use crate::batches::read::page::ReadRequest;
+use crate::batches::read::render;
+use crate::batches::scan::{JsonScanner, JsonSpan};
+use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::time::rfc3339_millis;
+
+/// Selects the entries that an erasure removes.
+enum ErasureTarget {
+    /// The entries at these offsets, in ascending order.
+    Entries(Vec<i64>),
+    /// All entries that match the filter.
+    Matching(Arc<CompiledFilter>),
+}
+
+/// Parsed body of `POST /v1/streams/{stream}/erasures`.
+struct ErasureRequest {
+    key: Option<String>,
+    target: ErasureTarget,
+}
+
+impl ErasureRequest {
+    /// Parses an erasure request. Fails with 400 if it is malformed and with 413 if it names too many entries.
+    fn parse(stream: &BatchStream, body: &[u8]) -> Result<Self, BatchApiError> {
+        let (mut key, mut target) = (None, None);
+        for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
+            let parsed = match member {
+                "idempotencyKey" => {
+                    key = parse_idempotency_key(body, scanner)?;
+                    return Ok(());
+                }
+                "entryIds" => ErasureTarget::Entries(parse_entry_ids(
+                    stream,
+                    &parse_span(body, scanner.value().map_err(syntax_error)?)?,
+                )?),
+                "where" => ErasureTarget::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
+                _ => return Err(BatchApiError::invalid(format!("unknown member {member:?}"))),
+            };
+            match target.replace(parsed) {
+                None => Ok(()),
+                Some(_) => Err(BatchApiError::invalid("give either entryIds or where, once")),
+            }
+        })?;
+        let target = target.ok_or_else(|| BatchApiError::invalid("entryIds or where is missing"))?;
+        Ok(Self { key, target })
+    }
+}
+
+/// Parses the `where` member of an erasure. An empty filter is rejected: JSON encoders produce one from undefined
+/// values, and it would match every entry.
+fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc<CompiledFilter>, BatchApiError> {
+    let message = match parse_unique(&body[span.start..span.end]) {
+        Ok(JsonValue::Object(terms)) if terms.is_empty() => {
+            "where is empty, and would erase every entry; name at least one column"
+        }
+        Ok(filter) => return stream.predicate(&filter.to_text()),
+        Err(_) => {
+            // Report invalid JSON as such; any other failure is a duplicate key.
+            parse_span(body, span)?;
+            "where has a key twice, and only the last would count; name a column once, with a list of values"
+        }
+    };
+    Err(BatchApiError::new(400, "invalid_where", message))
+}
+
+/// Decodes entry ids into sorted, deduplicated offsets.
+fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
+    let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds has to be an array")) };
+    if ids.is_empty() {
+        return Err(BatchApiError::invalid("entryIds is empty; name at least one entry"));
+    }
+    if ids.len() > MAX_ERASED_ENTRIES {
+        return Err(too_many_entries());
+    }
+    let end = stream.end();
+    let offset = |(index, id): (usize, &JsonValue)| {
+        match id {
+            JsonValue::String(id) => stream.tokens.decode_entry_id(id).filter(|offset| *offset < end),
+            _ => None,
+        }
+        .ok_or_else(|| {
+            BatchApiError::new(400, "invalid_entry_id", "this is not the id of an entry of this stream")
+                .with_details(json!({"index": index}))
+        })
+    };
+    let mut offsets = ids.iter().enumerate().map(offset).collect::<Result<Vec<_>, _>>()?;
+    offsets.sort_unstable();
+    offsets.dedup();
+    Ok(offsets)
+}
+
+fn too_many_entries() -> BatchApiError {
+    BatchApiError::too_large(format!("one erasure takes at most {MAX_ERASED_ENTRIES} entries; erase them in several"))
+}
+
+impl BatchService {
+    /// Erases entries. Once this returns no read sees them; their bytes are purged in the background.
+    ///
+    /// # Errors
+    /// 409 if the idempotency key was used with another body or the stream has a history guard, 413 for too many
+    /// entries, 429 if there is no memory for a large filter. Also any error of `reauthorize`, which is called just
+    /// before the erasure starts.
+    pub(crate) async fn erase(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        body: Bytes,
+        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
+    ) -> Result<ErasureMarker, BatchApiError> {
+        self.directory().check_unguarded(&stream.served.name)?;
+        let (of, text) = (Arc::clone(stream), body.clone());
+        let parse = move || ErasureRequest::parse(&of, &text);
+        let is_long = body.len() > INLINE_BODY_BYTES;
+        let parsed = if is_long { self.erasure_pool.run(parse).await } else { self.run_blocking(parse).await };
+        let ErasureRequest { key, target } = match parsed {
+            Ok(read) => read,
+            Err(error) => return self.replay_receipt_or(stream, body, error).await,
+        };
+        let keyed = key.map(|key| IdempotencyKey {
+            operation: IdempotentOperation::Erase,
+            key,
+            body_hash: Sha256::digest(&body).into(),
+        });
+        let (mut search_lock, mut permit) = (None, None);
+        if let ErasureTarget::Matching(predicate) = &target {
+            permit = match self.reserve_filter_memory(predicate) {
+                Ok(permit) => permit,
+                Err(error) => return self.find_receipt(stream, keyed).await?.ok_or(error),
+            };
+            search_lock = Arc::clone(&stream.search_lock).try_lock_owned().ok();
+            loop {
+                // A filter search can take minutes, so check for a receipt first: a retry should get the earlier result
+                // without searching.
+                if let Some(marker) = self.find_receipt(stream, keyed.clone()).await? {
+                    return Ok(marker);
+                }
+                if search_lock.is_some() {
+                    break;
+                }
+                // Wait for the lock in the request's own task, so that requests that time out here leave no queued work
+                // behind.
+                search_lock = Some(Arc::clone(&stream.search_lock).lock_owned().await);
+            }
+        }
+        reauthorize()?;
+        let (service, stream) = (Arc::clone(self), Arc::clone(stream));
+        Self::run_detached(async move {
+            let outcome = service.run_erasure(&stream, target, keyed).await;
+            drop(permit);
+            // The request may have timed out during the search, so the audit log is the only record of the failure.
+            if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {
+                let (stream, code) = (&stream.served.name, error.code);
+                tracing::warn!(target: "audit", stream, code, "an erasure that had begun has failed");
+            }
+            outcome
+        })
+        .await
+    }
+
+    /// Returns the result of an earlier identical erasure, or else `error`. A filter that was valid then is rejected
+    /// now if a migration removed one of its columns.
+    async fn replay_receipt_or(
+        &self,
+        stream: &BatchStream,
+        body: Bytes,
+        error: BatchApiError,
+    ) -> Result<ErasureMarker, BatchApiError> {
+        if error.code != "invalid_where" {
+            return Err(error);
+        }
+        let Some(RequestFingerprint { keyed, .. }) = self.fingerprint(IdempotentOperation::Erase, body).await? else {
+            return Err(error);
+        };
+        self.find_receipt(stream, Some(keyed)).await?.ok_or(error)
+    }
+
+    /// Returns the marker of an earlier erasure with the same idempotency key and body, if any.
+    async fn find_receipt(
+        &self,
+        stream: &BatchStream,
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<Option<ErasureMarker>, BatchApiError> {
+        let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
+        match self.run_command(move |office| office.find_earlier_erasure(id, &keyed, now_us())).await? {
+            Some(ErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
+            Some(ErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
+            _ => Ok(None),
+        }
+    }
+
+    async fn run_erasure(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        target: ErasureTarget,
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<ErasureMarker, BatchApiError> {
+        let id = stream.journal_id;
+        let offsets = match target {
+            ErasureTarget::Entries(offsets) => offsets,
+            ErasureTarget::Matching(filter) => self.find_matching(stream, filter).await?,
+        };
+        match self.run_write_command(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
+            ErasureOutcome::Recorded(marker) => {
+                if !marker.duplicate {
+                    // The erasure marker takes an offset too.
+                    stream.add_skipped_offsets(i64::from(marker.records) + 1);
+                    self.purge(id);
+                }
+                Ok(marker)
+            }
+            ErasureOutcome::KeyReused => Err(BatchApiError::key_reused()),
+            ErasureOutcome::ReceiptsFull => Err(BatchApiError::too_many_keys()),
+            ErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(BatchApiError::not_served())),
+            ErasureOutcome::OffsetsExhausted => Err(BatchApiError::unavailable("the stream has no offsets left")),
+        }
+    }
+
+    /// Returns the offsets of all entries up to the current head that match `filter`, in the journal, files and tables.
+    async fn find_matching(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        filter: Arc<CompiledFilter>,
+    ) -> Result<Vec<i64>, BatchApiError> {
+        self.check_served(stream)?;
+        let (end, mut offsets) = (stream.end(), Vec::new());
+        while let Err(error) = self.find_matching_by_replay(stream, filter.clone(), &mut offsets).await {
+            // Eviction overtook the scan. Continue with the rows that are still local.
+            let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
+            if earliest.ok_or(error)? >= end {
+                break;
+            }
+        }
+        // Search the tables last, so that rows evicted during the replay are found there.
+        let (directory, id) = (self.directory(), stream.journal_id);
+        let others =
+            self.run_store_io(stream, move || directory.find_in_tables(id, filter, MAX_ERASED_ENTRIES + 1)).await;
+        offsets.extend(self.check_served(stream).and(others)?);
+        offsets.sort_unstable();
+        offsets.dedup();
+        if offsets.len() > MAX_ERASED_ENTRIES {
+            return Err(too_many_entries());
+        }
+        Ok(offsets)
+    }
+
+    /// Appends the offsets of the matching rows that a replay can reach to `offsets`.
+    async fn find_matching_by_replay(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        filter: ReplayFilter,
+        offsets: &mut Vec<i64>,
+    ) -> Result<(), BatchApiError> {
+        let request = ReadRequest { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
+        let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
+        while let Some(page) = follower.next(Instant::now()).await? {
+            for frames in &page.frames {
+                render::for_each_row(frames, |offset, _, _| {
+                    offsets.push(offset);
+                    true
+                });
+            }
+            if offsets.len() > MAX_ERASED_ENTRIES {
+                return Err(too_many_entries());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns up to `limit` of the stream's most recent erasures as JSON, newest first.
+    ///
+    /// # Errors
+    /// 503 if the journal cannot be read.
+    pub(crate) async fn erasures(&self, stream: &BatchStream, limit: usize) -> Result<Vec<Value>, BatchApiError> {
+        let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
+        let markers = self.run_command(move |office| office.erasures(id, limit)).await?;
+        Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
+    }
+}
+
+/// Renders an erasure marker as the JSON object that the API returns.
+#[must_use]
+pub(crate) fn erasure_view(stream: &BatchStream, marker: &ErasureMarker) -> Value {
+    json!({
+        "batchId": stream.tokens.batch_id(marker.ts_us, marker.offset),
+        "committedAt": rfc3339_millis(marker.ts_us),
+        "erased": marker.records,
+        "duplicate": marker.duplicate,
+        "cursor": stream.tokens.cursor(marker.offset + 1),
+        "purgedAt": marker.purged_us.map(rfc3339_millis),
+    })
+}

@@ -1,0 +1,304 @@
+//! The insert path: parse and validate a body, queue its rows for the writer, and wait for the commit.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+use streamcast_journal::{
+    AppendOutcome, AppendRequest, IdempotencyKey, IdempotencyReceipt, IdempotentOperation, InsertConditions, WriterJob,
+};
+use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
+use streamcast_session::ServedStream;
+use streamcast_sys::now_us;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::fingerprint::RequestFingerprint;
+use crate::batches::body::InsertBody;
+use crate::batches::error::BatchApiError;
+use crate::batches::limits::{
+    INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS,
+};
+use crate::batches::read::render::CommittedBatch;
+use crate::batches::service::{BatchService, BatchStream, VersionedValidator};
+use crate::batches::validator::CelValidator;
+use crate::batches::{body, memory_budget};
+
+/// Time limit for running the validator over one batch.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a batch may wait for a validation slot. Well below the request timeout, so that no batch is validated for a
+/// request that is about to time out.
+const MAX_VALIDATOR_WAIT: Duration = Duration::from_secs(20);
+
+/// Maximum number of attempts for an insert whose validator keeps changing between validation and commit.
+const MAX_STALE_RETRIES: usize = 100;
+
+thread_local! {
+    static PARSER: RefCell<PublishFrameParser> = RefCell::new(PublishFrameParser::new());
+}
+
+/// An insert whose entries have passed the schema and the validator.
+struct ValidatedInsert {
+    body: InsertBody,
+    keyed: Option<IdempotencyKey>,
+    /// Memory reserved for the canonical rows, which can be much larger than the body because omitted columns are
+    /// written out.
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+fn validator_changed() -> BatchApiError {
+    BatchApiError::unavailable("the stream's validator changes too often; try again")
+}
+
+impl BatchService {
+    /// Inserts the entries in `body`. Returns the committed batch and whether the response should list its entries.
+    ///
+    /// # Errors
+    /// Those in `docs/reference/http-api.md`, "Inserting", and any error of `reauthorize`, which is called after
+    /// waiting for the validator and before the commit.
+    pub(crate) async fn insert(
+        &self,
+        stream: &Arc<BatchStream>,
+        body: Bytes,
+        mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
+    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        for _ in 0..MAX_STALE_RETRIES {
+            let current = stream.validator();
+            let parsed = match stream.served.retired {
+                Some(_) => Err(BatchApiError::retired()),
+                None => self.parse(stream, &current, body.clone(), &mut reauthorize).await,
+            };
+            let ValidatedInsert { body: InsertBody { return_entry_ids, rows, .. }, keyed, _permit } = match parsed {
+                Ok(parsed) => parsed,
+                Err(error) if matches!(error.status, 422 | 503) && stream.validator().version != current.version => {
+                    continue;
+                }
+                Err(error) => return self.replay_insert_or(stream, body, error).await,
+            };
+            reauthorize()?;
+            match self.commit(stream, &current, rows, keyed).await? {
+                AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
+                    return Ok((CommittedBatch { first, count, ts_us, duplicate }, return_entry_ids));
+                }
+                AppendOutcome::KeyReused => return Err(BatchApiError::key_reused()),
+                AppendOutcome::ReceiptsFull => return Err(BatchApiError::too_many_keys()),
+                AppendOutcome::CommitFailed(detail) => {
+                    self.check_served(stream)?;
+                    return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
+                }
+                // The writer sees a new validator version slightly before the HTTP side does.
+                AppendOutcome::StaleValidator => tokio::time::sleep(Duration::from_millis(2)).await,
+                AppendOutcome::Ok { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
+                    return Err(BatchApiError::unavailable("the writer gave no answer to an insert"));
+                }
+            }
+        }
+        Err(validator_changed())
+    }
+
+    /// Reserves a slot for an insert that waits until its rows are in the Iceberg table. Returns `None` if the stream's
+    /// inserts do not wait.
+    ///
+    /// # Errors
+    /// 429 if too many inserts are waiting. Nothing has been inserted at that point.
+    pub(crate) fn reserve_publish_wait(
+        &self,
+        stream: &BatchStream,
+    ) -> Result<Option<[OwnedSemaphorePermit; 2]>, BatchApiError> {
+        if !stream.served.settings.inserts_wait {
+            return Ok(None);
+        }
+        let busy = || BatchApiError::busy("too many inserts wait for the published table; try again");
+        let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_owned().map_err(|_| busy());
+        // A stream may hold only as many slots as remain free, so that one unreachable bucket cannot block inserts into
+        // other streams.
+        let held_by_stream = MAX_WAITING_INSERTS - stream.waiting_inserts.available_permits();
+        if held_by_stream >= self.waiting_inserts.available_permits() {
+            return Err(busy());
+        }
+        Ok(Some([acquire(&stream.waiting_inserts)?, acquire(&self.waiting_inserts)?]))
+    }
+
+    /// Waits until a committed batch is in the stream's Iceberg table. The timeout counts from `started`, the start of
+    /// the request.
+    ///
+    /// # Errors
+    /// 503 if the batch is not published in time.
+    pub(crate) async fn wait_published(
+        &self,
+        stream: &BatchStream,
+        inserted: &CommittedBatch,
+        started: Instant,
+    ) -> Result<(), BatchApiError> {
+        match self.directory.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
+            Some(published) => published.await,
+            // The stream was stopped meanwhile, and its rows are not published until it is served again.
+            None => Err(BatchApiError::unavailable(
+                "the entries are stored on this machine, and the stream went out of service before they were in the published \
+                 table; insert them again with the same idempotency key when it is back",
+            )),
+        }
+    }
+
+    /// Returns the result of an earlier identical insert, or else `error`. A retry can be rejected although the
+    /// original succeeded, if the validator or schema has changed or the stream was retired since.
+    async fn replay_insert_or(
+        &self,
+        stream: &BatchStream,
+        body: Bytes,
+        error: BatchApiError,
+    ) -> Result<(CommittedBatch, bool), BatchApiError> {
+        if !matches!(error.status, 409 | 413 | 422 | 503) {
+            return Err(error);
+        }
+        let Some(RequestFingerprint { keyed, return_entry_ids }) =
+            self.fingerprint(IdempotentOperation::Insert, body).await?
+        else {
+            return Err(error);
+        };
+        let (id, body_hash) = (stream.journal_id, keyed.body_hash);
+        match self.run_command(move |office| office.receipt(id, &keyed, now_us())).await? {
+            Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
+                Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
+            }
+            Some(_) => Err(BatchApiError::key_reused()),
+            None => Err(error),
+        }
+    }
+
+    /// Returns the stream's compiled validator, if it has one. The first insert after startup compiles it on a blocking
+    /// thread.
+    ///
+    /// # Errors
+    /// 503 if a validator stored by an earlier broker version no longer compiles.
+    async fn validator(
+        &self,
+        stream: &BatchStream,
+        current: &VersionedValidator,
+    ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
+        let Some(source) = &current.source else { return Ok(None) };
+        let compile = || {
+            let (source, stream) = (source.clone(), stream.served.name.clone());
+            self.compile_pool.run(move || {
+                Ok(CelValidator::compile_stored(&source).map(Arc::new).map_err(|error| {
+                    tracing::error!(%error, stream, "a recorded validator does not compile any more");
+                    error.message
+                }))
+            })
+        };
+        match current.compiled.get_or_try_init(compile).await? {
+            Ok(validator) => Ok(Some(Arc::clone(validator))),
+            Err(reason) => Err(BatchApiError::unavailable(format!(
+                "the stream's validator does not compile in this version of the broker; replace it, or take it away: {reason}",
+            ))),
+        }
+    }
+
+    /// Parses a body and validates its entries: inline if that is cheap, otherwise on a blocking thread.
+    async fn parse(
+        &self,
+        stream: &Arc<BatchStream>,
+        current: &VersionedValidator,
+        body: Bytes,
+        reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
+    ) -> Result<ValidatedInsert, BatchApiError> {
+        let validator = self.validator(stream, current).await?;
+        let is_quick = validator.as_ref().is_none_or(|validator| validator.can_run_inline(body.len()));
+        let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::max_null_fill_bytes);
+        let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
+        // The validation slots are acquired before any memory is reserved, and held until validation ends.
+        let mut validator_permits = None;
+        if !is_quick {
+            let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).acquire_owned();
+            let permits = async { (acquire(&stream.validation_slots).await, acquire(&self.validation_slots).await) };
+            let busy = |_| BatchApiError::busy("too many batches wait for a validator; try again");
+            validator_permits = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, permits).await.map_err(busy)?);
+            // The wait may have been long, so re-check the preconditions before spending a slot that others wait for.
+            reauthorize()?;
+            self.check_served(stream)?;
+            if stream.validator().version != current.version {
+                return Err(validator_changed());
+            }
+        }
+        let (stream, body_bytes) = (Arc::clone(stream), body.len());
+        let parse = move || {
+            let _validator_permits = validator_permits;
+            let (schema, deadline) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION_TIMEOUT);
+            let (parsed, invalid) =
+                PARSER.with_borrow_mut(|parser| body::parse_insert_partial(&body, schema, parser))?;
+            if !invalid.is_empty() {
+                return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));
+            }
+            let keyed = parsed.key.clone().map(|key| IdempotencyKey {
+                operation: IdempotentOperation::Insert,
+                key,
+                body_hash: Sha256::digest(&body).into(),
+            });
+            if let Some(validator) = &validator {
+                validator.check(&parsed.rows, deadline)?;
+            }
+            Ok((parsed, keyed))
+        };
+        // Reserve the worst-case size of the rows; the excess is released after parsing.
+        let max_bytes = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
+        let is_small = max_bytes <= INLINE_BODY_BYTES;
+        let permit = if is_small { None } else { Some(self.row_budget.reserve(max_bytes).await?) };
+        let (body, keyed) = if is_small && is_quick { parse()? } else { self.run_blocking(parse).await? };
+        Ok(ValidatedInsert {
+            _permit: permit.and_then(|permit| memory_budget::shrink_to(permit, body.rows.body.len())),
+            body,
+            keyed,
+        })
+    }
+
+    /// Queues rows for the writer and waits for the outcome of their commit.
+    async fn commit(
+        &self,
+        stream: &BatchStream,
+        current: &VersionedValidator,
+        rows: RowBatch,
+        keyed: Option<IdempotencyKey>,
+    ) -> Result<AppendOutcome, BatchApiError> {
+        let (count, bytes) = (rows.count() as i64, rows.body.len());
+        self.reserve(&stream.served, count, bytes).await?;
+        let (token, outcome) = self.waiters.register();
+        let append = AppendRequest {
+            stream: stream.journal_id,
+            generation: stream.served.counters.generation,
+            token,
+            claim: None,
+            first_seq: None,
+            rows,
+            frames: 1,
+            ts_us: now_us(),
+            insert: Some(Box::new(InsertConditions { idempotency_key: keyed, validator_version: current.version })),
+        };
+        if self.jobs.send(WriterJob::Append(append)).is_err() {
+            self.waiters.unregister(token);
+            stream.served.counters.queued_rows.fetch_sub(count, Relaxed);
+            self.telemetry.writer.queued_bytes.fetch_sub(bytes as i64, Relaxed);
+            return Err(BatchApiError::unavailable("the broker stops"));
+        }
+        outcome.await.map_err(|_| BatchApiError::unavailable("the broker stops"))
+    }
+
+    /// Reserves capacity in the writer's queue, polling with exponential backoff for up to [`MAX_QUEUE_WAIT`].
+    async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), BatchApiError> {
+        let started = Instant::now();
+        let mut backoff = Duration::from_millis(1);
+        loop {
+            if self.directory.catalog().reserve(served, rows, bytes, started.elapsed()) {
+                self.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
+                return Ok(());
+            }
+            if started.elapsed() + backoff > MAX_QUEUE_WAIT {
+                return Err(BatchApiError::busy("the stream's queue is full; try again"));
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(Duration::from_millis(50));
+        }
+    }
+}

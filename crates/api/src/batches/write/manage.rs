@@ -1,0 +1,249 @@
+//! Stream management in the batch API: create, set the validator, delete.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use serde_json::Value;
+use streamcast_journal::DeletedStream;
+use streamcast_sys::now_us;
+use tokio::sync::oneshot;
+
+use crate::batches::directory::{InitialValidator, StreamCreation};
+use crate::batches::error::BatchApiError;
+use crate::batches::name;
+use crate::batches::service::{BatchService, BatchStream, VersionedValidator};
+use crate::batches::validator::CelValidator;
+
+/// Delay before a failed background step (reopen, purge) is retried.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long the response to a failed deletion waits for the stream to be served again.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl BatchService {
+    /// Creates a stream and starts serving it.
+    ///
+    /// # Errors
+    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        name: &str,
+        validator: Option<String>,
+        schema: Option<Value>,
+    ) -> Result<Arc<BatchStream>, BatchApiError> {
+        if !name::is_valid_stream_name(name) {
+            return Err(BatchApiError::new(
+                400,
+                "invalid_name",
+                "a name begins with a letter or digit and goes on with letters, digits, _, . and -, 128 in all; str_ and 32 \
+                 digits of base 16 would be an id",
+            ));
+        }
+        if let Some(source) = validator.clone() {
+            self.compile(source).await?;
+        }
+        let (service, owned) = (Arc::clone(self), name.to_owned());
+        Self::run_detached(async move {
+            let directory = service.directory();
+            let validator = validator.map(|source| {
+                let (service, known) = (Arc::clone(&service), source.clone());
+                let recorded = move |id| {
+                    let mut recorded = service.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+                    recorded.validators.insert(id, (1, Some(known)));
+                };
+                InitialValidator { source, on_recorded: Box::new(recorded) }
+            });
+            let name = owned.clone();
+            let create = move || directory.create(&owned, schema.as_ref(), validator);
+            let served = match service.create_pool.run(create).await? {
+                StreamCreation::Served(served) => served,
+                StreamCreation::NotServed(error) => {
+                    tokio::spawn(async move {
+                        // Wait first, so that a client retrying the request can complete the creation itself.
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                        service.reopen_with_retry(name).await;
+                    });
+                    return Err(error);
+                }
+            };
+            // Use the returned handle instead of a lookup by name: the stream may already have been deleted.
+            let stream = service.stream(&served)?;
+            if service.deleted_error(&stream.id).is_some() {
+                service.forget(&stream);
+            }
+            Ok(stream)
+        })
+        .await
+    }
+
+    /// Replaces or removes a stream's validator. Returns the version that this call stored, which a concurrent call may
+    /// already have superseded.
+    ///
+    /// # Errors
+    /// 400 if the expression does not compile.
+    pub(crate) async fn set_validator(
+        self: &Arc<Self>,
+        stream: &Arc<BatchStream>,
+        source: Option<String>,
+    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
+        let validator = match source.clone() {
+            Some(source) => Some(self.compile(source).await?),
+            None => None,
+        };
+        let (service, stream) = (Arc::clone(self), Arc::clone(stream));
+        Self::run_detached(async move { service.record_validator(&stream, source, validator).await }).await
+    }
+
+    async fn record_validator(
+        &self,
+        stream: &BatchStream,
+        source: Option<String>,
+        validator: Option<CelValidator>,
+    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
+        self.check_served(stream)?;
+        let (id, recorded) = (stream.journal_id, source.clone());
+        // Queue the command directly. Waiting for the write permit would let a deletion overtake it.
+        let version = self.run_command(move |office| office.set_validator(id, recorded.as_deref())).await?;
+        let check = Arc::new(VersionedValidator::new(version, source, validator));
+        stream.update_validator(&check);
+        Ok(check)
+    }
+
+    /// Compiles a new validator on a blocking thread, whose stack is large enough for the recursive CEL parser.
+    async fn compile(&self, source: String) -> Result<CelValidator, BatchApiError> {
+        self.compile_pool.run(move || CelValidator::compile_new(&source)).await
+    }
+
+    /// Deletes a stream. Returns once the deletion is durable; the stream's storage is removed in the background.
+    ///
+    /// # Errors
+    /// 409 if the stream is owned by the configuration or the registry, 410 if it was deleted concurrently.
+    pub(crate) async fn delete(self: &Arc<Self>, stream: &Arc<BatchStream>) -> Result<(), BatchApiError> {
+        let (done, recorded) = oneshot::channel();
+        let deletion = Self::run_detached(Arc::clone(self).run_deletion(Arc::clone(stream), done));
+        tokio::select! {
+            // Respond as soon as the deletion is durable; the remaining steps continue in the background.
+            Ok(()) = recorded => Ok(()),
+            ended = deletion => ended,
+        }
+    }
+
+    async fn run_deletion(
+        self: Arc<Self>,
+        stream: Arc<BatchStream>,
+        done: oneshot::Sender<()>,
+    ) -> Result<(), BatchApiError> {
+        let (service, known) = (Arc::clone(&self), Arc::clone(&stream));
+        let recorded = move |deleted: &DeletedStream| {
+            service.recorded.lock().unwrap_or_else(PoisonError::into_inner).deleted.push(deleted.clone());
+            service.forget(&known);
+            // Wake readers only after the deletion is recorded, so that they get 410 rather than 503.
+            service.wake_readers(&known);
+            // The request may have been cancelled.
+            let _ = done.send(());
+        };
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        match self.delete_pool.run(move || directory.delete(&served, Box::new(recorded))).await {
+            Ok(deleted) => {
+                tokio::spawn(self.purge_deleted(deleted));
+                Ok(())
+            }
+            Err(error) => {
+                if self.check_served(&stream).is_err() {
+                    // The stream was stopped but not deleted.
+                    self.wake_readers(&stream);
+                }
+                // Reopen the stream before responding, so that a retry finds it unless the disk is still failing.
+                let reopen = tokio::spawn(Arc::clone(&self).reopen_with_retry(stream.served.name.clone()));
+                let _ = tokio::time::timeout(REOPEN_TIMEOUT, reopen).await;
+                Err(self.deleted_error(&stream.id).unwrap_or(error))
+            }
+        }
+    }
+
+    /// Marks a stream as stopped and wakes the requests that wait for its rows.
+    fn wake_readers(&self, stream: &BatchStream) {
+        stream.served.is_stopped.store(true, SeqCst);
+        self.waiters.wake(stream.journal_id);
+    }
+
+    /// Retries until a stream that exists in the journal is served. A failed creation or deletion, or a start on a full
+    /// disk, can leave a stream unserved.
+    async fn reopen_with_retry(self: Arc<Self>, name: String) {
+        let _vital = self.telemetry.panic_monitor.guard("the task that serves a stream again");
+        loop {
+            let (directory, owned) = (self.directory(), name.clone());
+            let outcome = self.create_pool.run(move || directory.reopen(&owned)).await;
+            self.record_reopen_result(&name, outcome.is_ok());
+            let Err(error) = outcome else { return };
+            tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn record_reopen_result(&self, name: &str, is_served: bool) {
+        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        recorded.unserved.retain(|other| other != name);
+        if !is_served {
+            recorded.unserved.push(name.to_owned());
+        }
+    }
+
+    /// Number of streams in the journal whose last attempt to open failed.
+    #[must_use]
+    pub(crate) fn unserved_count(&self) -> usize {
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).unserved.len()
+    }
+
+    /// Resumes the purges, deletions and stream openings that were unfinished at startup. Call once on the HTTP
+    /// runtime.
+    pub(crate) fn resume(self: &Arc<Self>) {
+        let (unpurged, unserved_count, deleted) = {
+            let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+            let unfinished = recorded.deleted.iter().filter(|deleted| deleted.purged_us.is_none()).cloned();
+            let unfinished: Vec<DeletedStream> = unfinished.collect();
+            (std::mem::take(&mut recorded.unpurged), recorded.unserved.clone(), unfinished)
+        };
+        for deleted in deleted {
+            tokio::spawn(Arc::clone(self).purge_deleted(deleted));
+        }
+        for name in unserved_count {
+            tokio::spawn(Arc::clone(self).reopen_with_retry(name));
+        }
+        for stream in unpurged {
+            self.purge(stream);
+        }
+    }
+
+    /// Removes all storage of a deleted stream, retrying until that succeeds.
+    async fn purge_deleted(self: Arc<Self>, deleted: DeletedStream) {
+        let _vital = self.telemetry.panic_monitor.guard("the task that clears a deleted stream");
+        while let Err(error) = self.try_purge_deleted(&deleted).await {
+            tracing::warn!(%error, stream = deleted.name, "a deleted stream cannot be cleared yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        for known in recorded.deleted.iter_mut().filter(|known| known.stream_id == deleted.stream_id) {
+            known.purged_us = Some(now_us());
+        }
+    }
+
+    async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
+        let stream = deleted.stream;
+        let purged = loop {
+            match self.run_write_command(move |office| office.purge_deleted(stream)).await {
+                // Yield so that other tasks can run between purge steps.
+                Ok(true) => tokio::task::yield_now().await,
+                ended => break ended,
+            }
+        };
+        // Remove the files even if the journal purge failed: on a full disk the journal needs the space they free.
+        let (directory, owned) = (self.directory(), deleted.clone());
+        self.removal_pool.run(move || directory.remove_storage(&owned)).await?;
+        purged?;
+        self.scrub_until_done().await?;
+        let stream_id = deleted.stream_id.clone();
+        self.run_write_command(move |office| office.mark_deletion_purged(&stream_id, now_us())).await
+    }
+}

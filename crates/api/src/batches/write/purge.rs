@@ -1,0 +1,268 @@
+//! Background purge of erased rows from the journal (including its free pages and WAL), the Parquet files and the
+//! Iceberg table.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use streamcast_journal::{PurgeCursor, WalResetOutcome};
+use streamcast_sys::{now_us, should_log_blocker};
+use tokio::sync::Notify;
+
+use super::manage::RETRY_INTERVAL;
+use crate::batches::error::BatchApiError;
+use crate::batches::service::BatchService;
+
+/// Bounds of the exponential backoff between purge passes. Rows can stay in old files for the whole grace period of the
+/// table's readers.
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Minimum interval between scrubs, which overwrite the journal's free pages and reset the WAL. Commits stall during
+/// the reset.
+const MIN_SCRUB_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause after a scrub is at least this multiple of its duration, as there can be gigabytes of free pages.
+const SCRUB_PAUSE_FACTOR: u32 = 10;
+
+/// Retry interval and timeout for resetting the WAL, which fails while a checkpoint is running.
+const WAL_RESET_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const WAL_RESET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The running purge tasks: at most one per stream, however many erasures are pending.
+#[derive(Default)]
+pub(crate) struct PurgeTasks {
+    running: Mutex<HashMap<u32, PurgeTask>>,
+    /// Locked for the duration of a journal scrub.
+    scrubs: tokio::sync::Mutex<JournalScrubState>,
+}
+
+/// Handle to the purge task of one stream.
+#[derive(Default)]
+struct PurgeTask {
+    /// Notifies the task of a new erasure.
+    wakeup: Arc<Notify>,
+    /// Time of the stream's oldest unpurged erasure, in microseconds since the Unix epoch.
+    since_us: Option<i64>,
+}
+
+/// Progress of scrubbing the journal's free pages and WAL. Scrubs are shared: a stream can rely on any scrub that
+/// started after its batches were rewritten.
+#[derive(Default)]
+struct JournalScrubState {
+    /// Start time and duration of the last pass that overwrote the free pages.
+    overwritten: Option<(Instant, Duration)>,
+    /// Start time of the last overwrite pass that was followed by a successful WAL reset.
+    completed: Option<Instant>,
+    /// Last time an open read transaction prevented the WAL reset.
+    blocked_at: Option<Instant>,
+}
+
+impl JournalScrubState {
+    /// Returns true if an overwrite pass is needed for batches rewritten at `since` and the rate limit allows one.
+    fn is_due(&self, since: Instant) -> bool {
+        self.overwritten.is_none_or(|(started, elapsed)| {
+            started <= since && (started + elapsed).elapsed() >= MIN_SCRUB_INTERVAL.max(elapsed * SCRUB_PAUSE_FACTOR)
+        })
+    }
+
+    /// Returns true if an overwrite pass started after `since`, so that only the WAL reset is left.
+    fn is_overwritten(&self, since: Instant) -> bool {
+        self.overwritten.is_some_and(|(started, _)| started > since)
+    }
+}
+
+/// Progress of purging one stream's erased rows from the journal. Erasures are identified by their marker offsets.
+struct JournalPurgeProgress {
+    /// The oldest erasure that is not yet fully purged.
+    oldest: Option<i64>,
+    /// The latest erasure whose rows have been removed from the journal's batches.
+    rewritten: i64,
+    /// Time at which the batch rewrite finished.
+    rewritten_at: Instant,
+    /// The latest erasure whose rows are also gone from free pages and the WAL.
+    scrubbed: i64,
+}
+
+impl PurgeTasks {
+    /// Wakes the stream's purge task if one is running. Otherwise registers a task, which the caller must spawn, and
+    /// returns its wake-up handle.
+    fn begin(&self, stream: u32) -> Option<Arc<Notify>> {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(purge) = running.get(&stream) {
+            purge.wakeup.notify_one();
+            return None;
+        }
+        Some(Arc::clone(&running.entry(stream).or_default().wakeup))
+    }
+
+    /// Unregisters a stream's purge task and returns true, unless a new erasure has been signalled.
+    fn end(&self, stream: u32, wakeup: &Notify) -> bool {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let notified = futures_util::FutureExt::now_or_never(wakeup.notified()).is_some();
+        if !notified {
+            running.remove(&stream);
+        }
+        !notified
+    }
+
+    /// Time of the oldest unpurged erasure of any stream, in microseconds since the Unix epoch.
+    fn oldest_us(&self) -> Option<i64> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner).values().filter_map(|purge| purge.since_us).min()
+    }
+
+    /// Records the time of a stream's oldest unpurged erasure, or `None` if all are purged.
+    fn set_pending_since(&self, stream: u32, since_us: Option<i64>) {
+        if let Some(purge) = self.running.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&stream) {
+            purge.since_us = since_us;
+        }
+    }
+}
+
+impl BatchService {
+    /// Age in seconds, rounded up, of the oldest erasure or deletion that is not yet purged; 0 if there is none.
+    #[must_use]
+    pub(crate) fn unpurged_age_s(&self) -> usize {
+        let erased_us = self.purges.oldest_us();
+        let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        let deleted_us = recorded.deleted.iter().filter(|it| it.purged_us.is_none()).map(|it| it.deleted_us);
+        let age_us = deleted_us.chain(erased_us).min().map_or(0, |since_us| now_us().saturating_sub(since_us));
+        usize::try_from(age_us).unwrap_or(0).div_ceil(1_000_000)
+    }
+
+    /// Ensures that a background task is purging the stream's erased rows.
+    pub(crate) fn purge(self: &Arc<Self>, stream: u32) {
+        let Some(wakeup) = self.purges.begin(stream) else { return };
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let _vital = service.telemetry.panic_monitor.guard("the task that purges erased rows");
+            let mut progress = JournalPurgeProgress {
+                oldest: None,
+                rewritten: i64::MIN,
+                rewritten_at: Instant::now(),
+                scrubbed: i64::MIN,
+            };
+            let mut backoff = MIN_BACKOFF;
+            loop {
+                match service.purge_pass(stream, &mut progress).await {
+                    Ok(false) if service.purges.end(stream, &wakeup) => return,
+                    Ok(_) => {}
+                    Err(error) => {
+                        tracing::warn!(%error, stream, "erased rows cannot be purged yet");
+                        backoff = RETRY_INTERVAL;
+                    }
+                }
+                let notified = tokio::time::timeout(backoff, wakeup.notified()).await.is_ok();
+                backoff = if notified { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
+            }
+        });
+    }
+
+    /// Runs one purge pass. Returns false if the stream has no unpurged erasure.
+    async fn purge_pass(&self, stream: u32, progress: &mut JournalPurgeProgress) -> Result<bool, BatchApiError> {
+        let oldest = progress.oldest;
+        let unpurged = self.run_command(move |office| office.unpurged(stream, oldest)).await?;
+        self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
+        let Some((first, newest, _)) = unpurged else { return Ok(false) };
+        progress.oldest = Some(first);
+        if newest > progress.rewritten {
+            self.directory().request_purge(stream);
+            let mut from = Some(PurgeCursor::since(first.max(progress.rewritten + 1)));
+            while let Some(at) = from {
+                from = self.run_write_command(move |office| office.purge_step(stream, at)).await?;
+                tokio::task::yield_now().await;
+            }
+            (progress.rewritten, progress.rewritten_at) = (newest, Instant::now());
+        }
+        if progress.rewritten > progress.scrubbed && self.scrub(progress.rewritten_at).await? {
+            progress.scrubbed = progress.rewritten;
+        }
+        let through = self.directory().purged_through(stream).map(|through| through.min(progress.scrubbed));
+        if let Some(through) = through.filter(|through| *through >= first) {
+            self.run_write_command(move |office| office.mark_purged(stream, first..=through, now_us())).await?;
+            if through >= newest {
+                self.purges.set_pending_since(stream, None);
+            }
+        }
+        // The next pass finds out whether anything is left.
+        Ok(true)
+    }
+
+    /// Scrubs the journal of all rows deleted so far, retrying with backoff until a scrub completes.
+    pub(crate) async fn scrub_until_done(&self) -> Result<(), BatchApiError> {
+        let (since, mut backoff) = (Instant::now(), MIN_BACKOFF);
+        while !self.scrub(since).await? {
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+        Ok(())
+    }
+
+    /// Overwrites the journal's free pages, which still hold bytes of evicted rows, and resets the WAL. Returns true
+    /// once a scrub that started after `since` has completed, or false if the caller must retry later.
+    async fn scrub(&self, since: Instant) -> Result<bool, BatchApiError> {
+        let mut scrubs = self.purges.scrubs.lock().await;
+        if scrubs.completed.is_some_and(|started| started > since) {
+            return Ok(true);
+        }
+        if scrubs.is_due(since) {
+            let started = Instant::now();
+            let mut first = true;
+            while self.run_write_command(move |office| office.scrub_step(first)).await? {
+                first = false;
+                tokio::task::yield_now().await;
+            }
+            scrubs.overwritten = Some((started, started.elapsed()));
+        }
+        // A WAL reset stalls commits, so do not retry soon after a reader blocked one.
+        if !scrubs.is_overwritten(since) || scrubs.blocked_at.is_some_and(|at| at.elapsed() < MIN_SCRUB_INTERVAL) {
+            return Ok(false);
+        }
+        let deadline = Instant::now() + WAL_RESET_TIMEOUT;
+        loop {
+            match self.run_command(|office| office.reset_wal()).await? {
+                WalResetOutcome::Done => break,
+                WalResetOutcome::CheckpointPending if Instant::now() < deadline => {
+                    tokio::time::sleep(WAL_RESET_RETRY_INTERVAL).await
+                }
+                WalResetOutcome::CheckpointPending => return Ok(false),
+                WalResetOutcome::BlockedByReader => {
+                    scrubs.blocked_at = Some(Instant::now());
+                    // Not a warning: the reader may just be a slow replay of this process.
+                    if should_log_blocker("reader", "journal.db") {
+                        tracing::info!(
+                            "erasures and deletions wait for a transaction that is open on journal.db; if they go on waiting, end \
+                             the other process that reads it"
+                        );
+                    }
+                    return Ok(false);
+                }
+            }
+        }
+        scrubs.completed = scrubs.overwritten.map(|(started, _)| started);
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_scrub_serves_all_streams_and_is_rate_limited() {
+        let now = Instant::now();
+        let Some(earlier) = now.checked_sub(Duration::from_secs(60)) else { return };
+        let scrubs = |started, elapsed| JournalScrubState {
+            overwritten: Some((started, elapsed)),
+            ..JournalScrubState::default()
+        };
+        assert!(JournalScrubState::default().is_due(now) && !JournalScrubState::default().is_overwritten(now));
+        let second = Duration::from_secs(1);
+        // The overwrite pass ran after the batches were rewritten, so only the WAL reset is left.
+        assert!(!scrubs(now, second).is_due(earlier) && scrubs(now, second).is_overwritten(earlier));
+        // The overwrite pass ran before the rewrite: long ago, just now, or long ago but slowly.
+        assert!(scrubs(earlier, second).is_due(now) && !scrubs(earlier, second).is_overwritten(now));
+        assert!(!scrubs(now, Duration::ZERO).is_due(now));
+        assert!(!scrubs(earlier, 10 * second).is_due(now));
+    }
+}

@@ -1,0 +1,50 @@
+//! Reads and changes the retention period of a stream that is being served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::batches::error::BatchApiError;
+use crate::batches::service::{BatchService, BatchStream};
+
+/// A stream's retention period and the offsets that it has already cut off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetentionStatus {
+    /// Maximum row age in microseconds; `None` keeps rows forever.
+    pub max_age_us: Option<i64>,
+    /// First offset that is still retained.
+    pub first_offset: i64,
+    /// Offset below which files are scheduled for deletion, and when that was decided (microseconds since the Unix
+    /// epoch).
+    pub pending: Option<(i64, i64)>,
+}
+
+impl BatchService {
+    /// Returns the stream's retention status.
+    ///
+    /// # Errors
+    /// 503 if the stream metadata cannot be read.
+    pub(crate) async fn retention(&self, stream: &Arc<BatchStream>) -> Result<RetentionStatus, BatchApiError> {
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        let read = move || directory.retention(&served);
+        let status =
+            if stream.is_local() { self.run_blocking(read).await } else { self.run_store_io(stream, read).await };
+        // The metadata was read by name, and the name may belong to another stream by now.
+        self.check_served(stream).and(status)
+    }
+
+    /// Sets the maximum age of the stream's rows; `None` keeps them forever. Maintenance removes older rows later.
+    ///
+    /// # Errors
+    /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
+    pub(crate) async fn retain(
+        &self,
+        stream: &Arc<BatchStream>,
+        max_age: Option<Duration>,
+    ) -> Result<RetentionStatus, BatchApiError> {
+        let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        let set = move || directory.retain(&served, max_age_us).and_then(|()| directory.retention(&served));
+        let status = self.run_store_io(stream, set).await;
+        self.check_served(stream).and(status)
+    }
+}

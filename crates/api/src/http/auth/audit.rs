@@ -1,0 +1,189 @@
+//! Audit log of attempted and completed mutations, under the log target `audit`. Query strings and bodies are never
+//! logged.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::http::{Method, Request, Response};
+use streamcast_auth::Authenticator;
+
+use super::caller::{HttpCaller, request_head};
+
+/// The request fields of one audit line. Inserts are not audited.
+pub(crate) struct AuditRecord {
+    method: Method,
+    path: String,
+    /// Client address, taken from the forwarding header if the peer is a trusted proxy.
+    peer: Option<std::net::IpAddr>,
+}
+
+/// Paths are truncated to this many bytes in the audit log.
+const MAX_PATH_BYTES: usize = 512;
+
+/// Status logged when the connection closed before the response, following nginx.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+/// Maximum audit lines per second for unauthenticated requests, so that they cannot flood the log.
+const UNAUTHENTICATED_LINES_PER_S: u32 = 20;
+
+/// The limiter is process-wide, like the log it protects.
+static UNAUTHENTICATED_LIMITER: Mutex<AuditRateLimiter> =
+    Mutex::new(AuditRateLimiter { since: None, logged: 0, suppressed: 0 });
+
+/// Fixed-window rate limiter for audit lines of unauthenticated requests.
+#[derive(Default)]
+struct AuditRateLimiter {
+    since: Option<Instant>,
+    logged: u32,
+    suppressed: u64,
+}
+
+impl AuditRateLimiter {
+    /// Returns `None` if this line must be suppressed, otherwise the number of lines suppressed since the last one
+    /// logged.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if self.since.is_none_or(|since| now >= since + Duration::from_secs(1)) {
+            (self.since, self.logged) = (Some(now), 0);
+        }
+        if self.logged == UNAUTHENTICATED_LINES_PER_S {
+            self.suppressed += 1;
+            return None;
+        }
+        self.logged += 1;
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+/// Writes a request's audit line on drop, so that a mutation is logged even if its request is cancelled.
+pub(crate) struct AuditGuard<'a> {
+    record: AuditRecord,
+    caller: &'a HttpCaller,
+    status: u16,
+    created: Option<CreatedStreamName>,
+}
+
+/// Response extension that carries the name of a newly created stream to the audit log, as the name is not in the path.
+#[derive(Clone)]
+pub(crate) struct CreatedStreamName(pub String);
+
+impl AuditGuard<'_> {
+    /// Writes the audit line with the response's status.
+    pub(crate) fn finish<B>(mut self, response: &Response<B>) {
+        self.status = response.status().as_u16();
+        self.created = response.extensions().get().cloned();
+    }
+}
+
+impl Drop for AuditGuard<'_> {
+    fn drop(&mut self) {
+        self.record.write(self.caller, self.status, self.created.as_ref());
+    }
+}
+
+impl AuditRecord {
+    /// Returns the audit record for a request, or `None` if the request is not audited.
+    pub(crate) fn of<B>(request: &Request<B>, authenticator: &Authenticator) -> Option<Self> {
+        let path = request.uri().path();
+        let is_api = path.starts_with("/control/") || path.starts_with("/v1/");
+        let is_mutation = match *request.method() {
+            Method::PUT | Method::PATCH | Method::DELETE => true,
+            // Inserts are not audited: the stream itself is their record.
+            Method::POST => !path.ends_with("/entries"),
+            _ => false,
+        };
+        (is_api && is_mutation).then(|| Self {
+            method: request.method().clone(),
+            path: path[..path.floor_char_boundary(MAX_PATH_BYTES)].to_owned(),
+            peer: authenticator.client_address(&request_head(request)),
+        })
+    }
+
+    /// Starts auditing the request on behalf of `caller`.
+    pub(crate) fn begin(self, caller: &HttpCaller) -> AuditGuard<'_> {
+        AuditGuard { record: self, caller, status: CLIENT_CLOSED_REQUEST, created: None }
+    }
+
+    fn write(&self, caller: &HttpCaller, status: u16, created: Option<&CreatedStreamName>) {
+        let mut left_out = 0;
+        if caller.name().is_empty() || caller.principal().is_anonymous() && status == 401 {
+            let admitted = UNAUTHENTICATED_LIMITER.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
+            let Some(before) = admitted else { return };
+            left_out = before;
+        }
+        let principal = if caller.name().is_empty() { "-" } else { caller.name() };
+        let peer = self.peer.map_or_else(|| "-".to_owned(), |peer| peer.to_string());
+        tracing::info!(
+            target: "audit",
+            principal,
+            peer,
+            method = self.method.as_str(),
+            path = self.path,
+            status,
+            created = created.map(|created| created.0.as_str()),
+            left_out = (left_out > 0).then_some(left_out),
+            "control"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamcast_auth::PolicySources;
+
+    use super::super::caller::PeerAddress;
+    use super::*;
+
+    #[test]
+    fn client_address_is_logged_behind_a_trusted_proxy() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("policy.toml");
+        std::fs::write(&path, "trusted_proxies = [\"10.0.0.5\"]").expect("written");
+        let authenticator = Authenticator::open(
+            &PolicySources { policy: Some(path), keys: None },
+            || (),
+            &streamcast_sys::PanicMonitor::default(),
+        )
+        .expect("a policy");
+        for (proxy, logged) in [("10.0.0.5", "203.0.113.9"), ("10.0.0.6", "10.0.0.6")] {
+            let mut request = Request::delete("/v1/streams/a").header("x-forwarded-for", "203.0.113.9");
+            request = request.extension(PeerAddress(proxy.parse().expect("an address")));
+            let record = AuditRecord::of(&request.body(()).expect("a request"), &authenticator).expect("a record");
+            assert_eq!(record.peer.map(|peer| peer.to_string()).as_deref(), Some(logged));
+        }
+    }
+
+    #[test]
+    fn unauthenticated_lines_are_rate_limited_and_counted() {
+        let (mut limiter, now) = (AuditRateLimiter::default(), Instant::now());
+        assert_eq!((0..1000).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 20]);
+        assert_eq!([(); 2].map(|()| limiter.admit(now + Duration::from_secs(1))), [Some(980), Some(0)]);
+    }
+
+    #[test]
+    fn long_path_is_truncated_at_a_char_boundary() {
+        let request = Request::delete(format!("/v1/a{}", "é".repeat(10_000))).body(()).expect("a request");
+        assert_eq!(
+            AuditRecord::of(&request, &Authenticator::public()).expect("a record").path.len(),
+            MAX_PATH_BYTES - 1
+        );
+    }
+
+    #[test]
+    fn mutations_are_audited_but_reads_and_inserts_are_not() {
+        for (method, path, recorded) in [
+            ("PUT", "/control/v1/streams/a?x=secret", true),
+            ("POST", "/control/v1/streams/a/migrations", true),
+            ("POST", "/v1/streams", true),
+            ("DELETE", "/v1/streams/a", true),
+            ("POST", "/v1/tickets", true),
+            ("POST", "/v1/streams/a/entries", false),
+            ("GET", "/control/v1/streams", false),
+            ("POST", "/stats", false),
+        ] {
+            let request = Request::builder().method(method).uri(path).body(()).expect("a request");
+            let record = AuditRecord::of(&request, &Authenticator::public());
+            assert_eq!(record.is_some(), recorded, "{method} {path}");
+            assert!(record.is_none_or(|record| !record.path.contains("secret")));
+        }
+    }
+}

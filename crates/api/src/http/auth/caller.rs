@@ -1,0 +1,152 @@
+//! The authenticated caller of an HTTP request, and authorization checks on it.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{Request, Response, StatusCode};
+use streamcast_auth::{
+    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, GrantSet, Principal,
+    ResourcePattern, SessionGrant, is_local_request,
+};
+
+use crate::http::connection::upgrade::is_websocket_upgrade;
+use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
+
+/// The authenticated principal behind an HTTP request, available to handlers as an extractor. Authentication runs
+/// before routing, so invalid credentials have already been answered with 401.
+#[derive(Debug, Clone)]
+pub(crate) struct HttpCaller {
+    principal: Principal,
+    /// True if the request comes directly from this host and is not cross-origin.
+    local: bool,
+    /// The authenticator that admitted the caller, for re-checking its credentials later.
+    authenticator: Option<Authenticator>,
+}
+
+/// Request extension that holds the IP address of the connection's peer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PeerAddress(pub IpAddr);
+
+/// Extracts the parts of a request that authentication needs.
+pub(crate) fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
+    let peer = request.extensions().get::<PeerAddress>().map(|peer| peer.0);
+    let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+    let fields = request.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    let head = AuthRequestHead::new(request.method().as_str(), target.as_bytes(), fields, peer);
+    AuthRequestHead { for_websocket: is_websocket_upgrade(request), ..head }
+}
+
+impl HttpCaller {
+    /// Authenticates a request, or returns the response that rejects it.
+    pub(crate) async fn authenticate<B>(
+        authenticator: &Authenticator,
+        request: &Request<B>,
+    ) -> Result<Self, Response<Body>> {
+        let head = request_head(request);
+        match authenticator.authenticate(&head).await {
+            AuthOutcome::Principal(principal) => {
+                Ok(Self { principal, local: is_local_request(&head), authenticator: Some(authenticator.clone()) })
+            }
+            AuthOutcome::Anonymous => Err(authentication_required()),
+            AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
+        }
+    }
+
+    /// Returns a caller with no name and no grants.
+    pub(crate) fn unauthenticated() -> Self {
+        Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None }
+    }
+
+    /// Returns a caller with the given name and grants, without authenticating a request.
+    #[cfg(test)]
+    pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {
+        Self { principal: Principal::new(name, grants, None), local: false, authenticator: None }
+    }
+
+    /// The caller's principal, with its grants.
+    #[must_use]
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Name of the caller's principal. The control API scopes idempotency keys by this name.
+    #[must_use]
+    pub(crate) fn name(&self) -> &str {
+        self.principal.name()
+    }
+
+    /// Returns true if the request comes directly from this host: neither proxied nor cross-origin.
+    #[must_use]
+    pub(crate) fn is_local(&self) -> bool {
+        self.local
+    }
+
+    /// Returns true if the caller's grants allow `action` on `resource`.
+    #[must_use]
+    pub(crate) fn allows(&self, action: AuthAction, resource: AuthResource<'_>) -> bool {
+        self.principal.allows(action, resource)
+    }
+
+    /// Re-checks an action that was allowed when the request started, in case the credentials have expired or the
+    /// policy has changed.
+    #[must_use]
+    pub(crate) fn still_allows(&self, action: AuthAction, stream: &str) -> bool {
+        let Some(authenticator) = self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()) else {
+            return true;
+        };
+        authenticator
+            .revalidate(&SessionGrant { principal: self.principal.clone(), action, stream: stream.to_owned() })
+            .is_some()
+    }
+
+    /// Requires a grant of `action` on all present and future streams, for responses that cover every stream.
+    ///
+    /// # Errors
+    /// The 403 response, or 401 for an anonymous caller.
+    #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
+    pub(crate) fn require_all(&self, action: AuthAction) -> Result<(), Response<Body>> {
+        match self.principal.grants().patterns(action).contains(&ResourcePattern::Everything) {
+            true => Ok(()),
+            false if self.principal.is_anonymous() => Err(authentication_required()),
+            false => Err(forbidden()),
+        }
+    }
+
+    /// Requires a grant of `action` on `resource`.
+    ///
+    /// # Errors
+    /// The 403 response, or 401 for an anonymous caller.
+    #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
+    pub(crate) fn require(&self, action: AuthAction, resource: AuthResource<'_>) -> Result<(), Response<Body>> {
+        match self.allows(action, resource) {
+            true => Ok(()),
+            // An anonymous caller might succeed with credentials, so ask for them.
+            false if self.principal.is_anonymous() => Err(authentication_required()),
+            false => Err(forbidden()),
+        }
+    }
+}
+
+fn rejection_response(rejection: AuthRejection) -> Response<Body> {
+    match rejection {
+        AuthRejection::Credentials => authentication_required(),
+        AuthRejection::Origin => {
+            let reason = "the page's Origin is neither the Host of the request nor among the policy's origins; a proxy has to pass Host on";
+            error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason)
+        }
+        AuthRejection::TooManyFailures => error_envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),
+        AuthRejection::Busy => error_envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for HttpCaller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        // Fail closed: a request that somehow skipped authentication has no grants.
+        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(Self::unauthenticated))
+    }
+}

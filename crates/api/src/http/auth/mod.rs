@@ -1,0 +1,4 @@
+pub(crate) mod access;
+pub(crate) mod audit;
+pub(crate) mod caller;
+pub(crate) mod revalidation;

@@ -1,0 +1,50 @@
+//! Periodically re-checks the credentials of long-running requests.
+
+use std::time::{Duration, Instant};
+
+use streamcast_auth::AuthAction;
+
+use super::caller::HttpCaller;
+use crate::batches::BatchApiError;
+
+/// How long the result of an authorization check is reused.
+const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for
+/// WebSockets.
+pub(crate) struct CredentialRevalidator {
+    caller: HttpCaller,
+    action: AuthAction,
+    checked_at: Instant,
+}
+
+impl CredentialRevalidator {
+    /// Starts from a caller that has just been authorized for `action`.
+    pub(crate) fn new(caller: &HttpCaller, action: AuthAction) -> Self {
+        Self { caller: caller.clone(), action, checked_at: Instant::now() }
+    }
+
+    /// Returns true if the caller may still perform the action on `stream`. Checks at most once per second and returns
+    /// true in between.
+    pub(crate) fn is_still_allowed(&mut self, stream: &str) -> bool {
+        let now = Instant::now();
+        if now.saturating_duration_since(self.checked_at) < REVALIDATION_INTERVAL {
+            return true;
+        }
+        self.checked_at = now;
+        self.caller.still_allows(self.action, stream)
+    }
+
+    /// Re-checks authorization. Call this before returning rows after a wait, and before acting on a body that may have
+    /// arrived slowly.
+    ///
+    /// # Errors
+    /// 401 if the caller has lost access.
+    pub(crate) fn check(&mut self, stream: &str) -> Result<(), BatchApiError> {
+        if self.is_still_allowed(stream) {
+            return Ok(());
+        }
+        let message = "what the request was let in with does not hold any more; ask again with other credentials";
+        Err(BatchApiError::new(401, "authentication_required", message))
+    }
+}

@@ -1,0 +1,75 @@
+//! The axum extractor shared by all batch API handlers.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::rejection::RawPathParamsRejection;
+use axum::extract::{FromRequestParts, RawPathParams};
+use axum::http::Response;
+use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
+use axum::http::request::Parts;
+use axum::response::IntoResponse as _;
+
+use crate::batches::{BatchApiError, BatchService};
+use crate::http::auth::caller::HttpCaller;
+use crate::http::connection::activity::ConnectionActivity;
+
+/// The parts of a batch API request other than its body, with the service that handles it.
+pub(crate) struct BatchRequest {
+    /// The service that executes the request.
+    pub service: Arc<BatchService>,
+    /// The authenticated caller.
+    pub caller: HttpCaller,
+    /// Timeout state of the connection; `None` if the request did not arrive over one.
+    pub activity: Option<Arc<ConnectionActivity>>,
+    /// Request headers.
+    pub headers: HeaderMap,
+    /// Raw query string.
+    pub query: Option<String>,
+    /// Percent-decoded stream name or id from the path; empty for collection routes.
+    pub stream: String,
+}
+
+/// Rejects a mutation that has a query string or a precondition header. Neither is supported, and ignoring one could
+/// defeat a safeguard the client intended.
+fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
+    if parts.uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(BatchApiError::invalid(
+            "this call takes no query, and has done nothing; options go into the body, and there is no dry run",
+        ));
+    }
+    // These resources have no entity tags, so such conditions evaluate to false (RFC 9110 section 13.1).
+    let values = |name| parts.headers.get_all(name).iter();
+    if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
+        return Err(BatchApiError::invalid(
+            "this call takes no If-Match or If-None-Match, and has done nothing; to be sure of a stream, name it by its id",
+        ));
+    }
+    Ok(())
+}
+
+impl FromRequestParts<Arc<BatchService>> for BatchRequest {
+    type Rejection = Response<Body>;
+
+    async fn from_request_parts(parts: &mut Parts, service: &Arc<BatchService>) -> Result<Self, Response<Body>> {
+        let stream = match RawPathParams::from_request_parts(parts, service).await {
+            Ok(params) => params.iter().next().map(|(_, stream)| stream.to_owned()).unwrap_or_default(),
+            Err(RawPathParamsRejection::InvalidUtf8InPathParam(_)) => {
+                return Err(BatchApiError::invalid("the path is not percent-encoded UTF-8").into_response());
+            }
+            Err(_) => String::new(),
+        };
+        if !parts.method.is_safe() {
+            reject_query_and_preconditions(parts).map_err(BatchApiError::into_response)?;
+        }
+        let Ok(caller) = HttpCaller::from_request_parts(parts, service).await;
+        Ok(Self {
+            service: Arc::clone(service),
+            caller,
+            activity: parts.extensions.get().cloned(),
+            headers: std::mem::take(&mut parts.headers),
+            query: parts.uri.query().map(str::to_owned),
+            stream,
+        })
+    }
+}

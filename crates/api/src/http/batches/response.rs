@@ -1,0 +1,78 @@
+//! Error responses and authorization checks of the batch API.
+
+use axum::body::Body;
+use axum::http::header::{HeaderValue, RETRY_AFTER};
+use axum::http::{Response, StatusCode};
+use axum::response::IntoResponse;
+use streamcast_auth::{AuthAction, AuthResource};
+
+use crate::batches::{BatchApiError, BatchService};
+use crate::http::auth::caller::HttpCaller;
+use crate::http::content_encoding::with_accept_identity;
+use crate::http::response::{json, with_challenge, with_header};
+
+/// Return type of the batch API's HTTP handlers.
+pub(crate) type HandlerResult = Result<Response<Body>, BatchApiError>;
+
+impl IntoResponse for BatchApiError {
+    fn into_response(self) -> Response<Body> {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let response = json(status, self.body());
+        match status {
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                with_header(response, RETRY_AFTER, HeaderValue::from_static("1"))
+            }
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => with_accept_identity(response),
+            StatusCode::UNAUTHORIZED => with_challenge(response),
+            _ => response,
+        }
+    }
+}
+
+/// Returns the 413 error for a body larger than `max_bytes`.
+pub(crate) fn too_large(max_bytes: usize) -> BatchApiError {
+    BatchApiError::too_large(format!("a request body has at most {max_bytes} bytes; send several batches"))
+}
+
+/// Fails with 401 or 403 unless the caller may perform `action` on the stream. Does not reveal whether the stream
+/// exists.
+pub(crate) fn authorize(caller: &HttpCaller, action: AuthAction, stream: &str) -> Result<(), BatchApiError> {
+    if caller.allows(action, AuthResource::Stream(stream)) { Ok(()) } else { Err(denied(caller)) }
+}
+
+/// Fails unless the caller may create, change or delete the stream. A broker without a policy that only this host can
+/// reach allows local callers, but not proxied or cross-origin requests.
+pub(crate) fn authorize_management(
+    service: &BatchService,
+    caller: &HttpCaller,
+    stream: &str,
+) -> Result<(), BatchApiError> {
+    let local = service.allows_local_admin() && caller.name() == "public" && caller.is_local();
+    if local { Ok(()) } else { authorize(caller, AuthAction::ControlMutate, stream) }
+}
+
+fn denied(caller: &HttpCaller) -> BatchApiError {
+    if caller.principal().is_anonymous() {
+        // An anonymous caller might succeed with credentials, so ask for them.
+        return BatchApiError::new(401, "authentication_required", "this is not for everybody; show who you are");
+    }
+    BatchApiError::new(403, "forbidden", "the caller may not do this")
+}
+
+#[cfg(test)]
+mod tests {
+    use streamcast_auth::{ANONYMOUS_PRINCIPAL, GrantSet};
+
+    use super::*;
+
+    #[test]
+    fn anonymous_callers_get_401_and_known_callers_403() {
+        for (name, status) in [(ANONYMOUS_PRINCIPAL, 401), ("ann", 403)] {
+            let error = authorize(&HttpCaller::for_test(name, GrantSet::default()), AuthAction::DataRead, "r")
+                .expect_err("refused");
+            let response = error.into_response();
+            assert_eq!(response.status().as_u16(), status);
+            assert_eq!(response.headers().contains_key("www-authenticate"), status == 401);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Streaming read responses: server-sent events until the client disconnects, and NDJSON or Arrow downloads up to the
+//! head.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::http::header::{HeaderName, HeaderValue};
+use axum::http::{Response, StatusCode};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use streamcast_auth::AuthAction;
+
+use super::chunked::with_reservation;
+use super::request::BatchRequest;
+use super::response::HandlerResult;
+use crate::batches::limits::MAX_PAGE_ROWS;
+use crate::batches::read::arrow_stream::ArrowResponseEncoder;
+use crate::batches::read::coalesce::SharedPage;
+use crate::batches::read::follow::StreamingRead;
+use crate::batches::read::page::ReadRequest;
+use crate::batches::read::render;
+use crate::batches::{BatchApiError, BatchStream};
+use crate::http::auth::revalidation::CredentialRevalidator;
+use crate::http::connection::LongLivedResponse;
+use crate::http::connection::activity::ConnectionActivity;
+use crate::http::response::{with_content_type, with_header};
+use crate::http::routes::no_store;
+
+/// Media type of newline-delimited JSON.
+pub(crate) const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
+
+/// Response header with the cursor to continue from after an NDJSON or Arrow response.
+const CURSOR_HEADER: HeaderName = HeaderName::from_static("streamcast-cursor");
+
+/// Media type of an Arrow IPC stream.
+pub(crate) const ARROW_MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
+
+const EVENT_STREAM_MEDIA_TYPE: &str = "text/event-stream";
+
+/// Interval of keep-alive comments on an idle event stream.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// A download that has had nothing to send for this long is cancelled when the client closes its side.
+const IDLE_BEFORE_CLOSE_CHECK: Duration = Duration::from_secs(5);
+
+/// A streaming read that re-checks the caller's authorization before each chunk.
+struct AuthorizedRead {
+    read: StreamingRead,
+    recheck: CredentialRevalidator,
+    activity: Option<Arc<ConnectionActivity>>,
+    /// Time spent scanning since the last non-empty chunk.
+    idle: Duration,
+}
+
+impl AuthorizedRead {
+    fn new(request: &BatchRequest, read: StreamingRead) -> Self {
+        Self {
+            read,
+            recheck: CredentialRevalidator::new(&request.caller, AuthAction::DataRead),
+            activity: request.activity.clone(),
+            idle: Duration::ZERO,
+        }
+    }
+
+    /// Returns the next chunk like [`StreamingRead::next`], failing with 401 if the caller has lost access.
+    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
+        let started = Instant::now();
+        let page = self.read.next(deadline).await?;
+        self.recheck.check(&self.read.stream().served.name)?;
+        if let Some(activity) = &self.activity {
+            // A selective filter can match nothing for minutes, which must not trigger the idle timeout.
+            let now = Instant::now();
+            activity.on_bytes_sent(now);
+            let is_empty = page.as_ref().is_some_and(|page| page.rows == 0);
+            self.idle = if is_empty { self.idle + (now - started) } else { Duration::ZERO };
+            // With nothing being written, only the client closing its side reveals that it has gone.
+            activity.set_long_lived(self.read.is_out_of_memory() || self.idle > IDLE_BEFORE_CLOSE_CHECK);
+        }
+        Ok(page)
+    }
+}
+
+/// Follows the stream as server-sent events with cursors as event ids. If `is_at_head`, the start cursor is sent first,
+/// so that a reconnect before the first event does not skip to a newer head.
+pub(crate) async fn events(
+    request: &BatchRequest,
+    stream: Arc<BatchStream>,
+    read_request: ReadRequest,
+    is_at_head: bool,
+) -> HandlerResult {
+    // Sent immediately so that the client sees the connection is open. An `id` without `data` dispatches no event.
+    let start_cursor =
+        is_at_head.then(|| stream.tokens.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
+    let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
+    let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
+    // Keep-alive comments already reset the idle timeout, so no activity tracking is needed.
+    let reader = AuthorizedRead { activity: None, ..AuthorizedRead::new(request, read) };
+    let rows = stream::unfold(Some(reader), |reader| async move {
+        let mut reader = reader?;
+        match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
+            Ok(None) => None,
+            Ok(Some(page)) if page.rows == 0 => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
+            Ok(Some(page)) => {
+                let tokens = &reader.read.stream().tokens;
+                let events = page.events(|page| {
+                    let mut out = Vec::new();
+                    page.frames.iter().for_each(|frames| render::sse_events(&mut out, tokens, frames));
+                    out
+                });
+                Some((Ok(with_reservation(events, &page.reservation)), Some(reader)))
+            }
+            Err(error) => Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
+        }
+    });
+    let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
+    // Stops nginx from buffering the events.
+    let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
+    let mut response =
+        with_header(no_store(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body)), buffering, no);
+    response.extensions_mut().insert(LongLivedResponse);
+    Ok(response)
+}
+
+/// Streams all entries up to the current head as newline-delimited JSON.
+pub(crate) async fn ndjson(
+    request: &BatchRequest,
+    stream: Arc<BatchStream>,
+    read_request: ReadRequest,
+) -> HandlerResult {
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let chunks = stream::unfold(Some(AuthorizedRead::new(request, read)), |reader| async move {
+        let mut reader = reader?;
+        match reader.next(Instant::now()).await {
+            Ok(None) => None,
+            Ok(Some(page)) => {
+                let mut out = Vec::new();
+                let tokens = &reader.read.stream().tokens;
+                page.frames.iter().for_each(|frames| render::ndjson(&mut out, tokens, frames));
+                Some((Ok(with_reservation(out, &page.reservation)), Some(reader)))
+            }
+            // Abort the response, so that the client sees it is truncated.
+            Err(error) => Some((Err(std::io::Error::other(error)), None)),
+        }
+    });
+    Ok(with_cursor(no_store(with_content_type(StatusCode::OK, NDJSON_MEDIA_TYPE, Body::from_stream(chunks))), head))
+}
+
+/// Streams all entries up to the current head as an Arrow IPC stream.
+pub(crate) async fn arrow(
+    request: &BatchRequest,
+    stream: Arc<BatchStream>,
+    read_request: ReadRequest,
+) -> HandlerResult {
+    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let mut encoder = ArrowResponseEncoder::new(&stream)?;
+    // The schema is sent even if no row follows.
+    let schema = Bytes::from(encoder.encode(&[])?.0);
+    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let batches = stream::unfold(Some((AuthorizedRead::new(request, read), encoder, None)), |state| async move {
+        let (mut reader, mut encoder, unfinished) = state?;
+        let page = match unfinished {
+            Some(page) => Ok(Some(page)),
+            None => reader.next(Instant::now()).await,
+        };
+        let chunk = match page {
+            Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
+            Ok(Some(page)) => encoder
+                .encode(&page.frames)
+                .map(|(bytes, is_partial)| (with_reservation(bytes, &page.reservation), is_partial.then_some(page))),
+            Err(error) => Err(error),
+        };
+        match chunk {
+            Ok((bytes, unfinished)) => Some((Ok(bytes), Some((reader, encoder, unfinished)))),
+            // Abort the response, so that the client sees it is truncated.
+            Err(error) => Some((Err(std::io::Error::other(error)), None)),
+        }
+    });
+    let body = Body::from_stream(stream::once(async { Ok(schema) }).chain(batches));
+    Ok(with_cursor(no_store(with_content_type(StatusCode::OK, ARROW_MEDIA_TYPE, body)), head))
+}
+
+/// Adds the `Streamcast-Cursor` header to a response if there is a cursor.
+pub(crate) fn with_cursor(response: Response<Body>, cursor: Option<String>) -> Response<Body> {
+    match cursor.and_then(|cursor| HeaderValue::from_str(&cursor).ok()) {
+        Some(cursor) => with_header(response, CURSOR_HEADER, cursor),
+        None => response,
+    }
+}

@@ -1,0 +1,222 @@
+//! Tracks the phase of an HTTP connection, which selects its idle, header or request timeout.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, ready};
+use std::time::{Duration, Instant};
+
+use crate::http::settings::HttpLimits;
+
+/// If a deadline is noticed this late, the HTTP thread was stalled and the peer may not be at fault.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// Extra time that a connection gets after a stall of the HTTP thread.
+const STALL_GRACE: Duration = Duration::from_secs(5);
+
+/// The event that an HTTP connection is currently waiting for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionPhase {
+    /// Waiting for the first byte of a request.
+    Idle,
+    /// Waiting for the end of the request headers.
+    Head,
+    /// Waiting for the handler's response.
+    Response,
+}
+
+/// Timeout state of one HTTP connection, updated by its socket and by its request handlers (through a request
+/// extension).
+pub(crate) struct ConnectionActivity {
+    phase: Mutex<(ConnectionPhase, Instant)>,
+    /// True once the current phase has been extended for a thread stall.
+    has_stall_grace: AtomicBool,
+    has_unread_input: AtomicBool,
+    is_long_lived: AtomicBool,
+    is_close_delimited: AtomicBool,
+}
+
+impl ConnectionActivity {
+    /// Starts tracking a connection adopted at `now`. `has_bytes` is true if part of a request has already been read.
+    pub(crate) fn new(has_bytes: bool, now: Instant) -> Self {
+        let phase = if has_bytes { ConnectionPhase::Head } else { ConnectionPhase::Idle };
+        let [has_stall_grace, unread, is_long_lived, ends_by_close] = Default::default();
+        Self {
+            phase: Mutex::new((phase, now)),
+            has_stall_grace,
+            has_unread_input: unread,
+            is_long_lived,
+            is_close_delimited: ends_by_close,
+        }
+    }
+
+    /// Records incoming bytes. Only the first byte of a request starts the header timeout. Bytes during a long-lived
+    /// response do not, as they may be TLS key updates.
+    pub(crate) fn on_bytes_received(&self, now: Instant) {
+        self.update(|phase| {
+            (phase == ConnectionPhase::Idle && !self.is_long_lived()).then_some((ConnectionPhase::Head, now))
+        });
+    }
+
+    /// Records the end of the TLS handshake and restarts the header timeout.
+    pub(crate) fn on_handshake_done(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Head, now)));
+    }
+
+    /// Records that the request headers are complete and starts the request timeout.
+    pub(crate) fn on_request_head(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Response, now)));
+    }
+
+    /// Records that the handler has produced its response and starts the idle timeout.
+    pub(crate) fn on_response_ready(&self, now: Instant) {
+        self.update(|_| Some((ConnectionPhase::Idle, now)));
+    }
+
+    /// Records a successful write, which restarts the idle timeout while a response body is being sent.
+    pub(crate) fn on_bytes_sent(&self, now: Instant) {
+        self.update(|phase| (phase == ConnectionPhase::Idle).then_some((ConnectionPhase::Idle, now)));
+    }
+
+    /// Marks that the connection will close after this response while the peer may still be sending.
+    pub(crate) fn set_unread_input(&self) {
+        self.has_unread_input.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if the connection is closing with request bytes unread.
+    pub(crate) fn has_unread_input(&self) -> bool {
+        self.has_unread_input.load(Ordering::Relaxed)
+    }
+
+    /// Marks the current response as long-lived (a long poll or event stream), so that it is cancelled when the peer
+    /// closes its side.
+    pub(crate) fn set_long_lived(&self, is_long_lived: bool) {
+        self.is_long_lived.store(is_long_lived, Ordering::Relaxed);
+    }
+
+    /// Returns true if the connection should watch for the peer closing its side.
+    pub(crate) fn is_long_lived(&self) -> bool {
+        self.is_long_lived.load(Ordering::Relaxed)
+    }
+
+    /// Marks the next response as delimited only by closing the connection (HTTP/1.0 without a length).
+    pub(crate) fn is_close_delimited(&self) {
+        self.is_close_delimited.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns and clears the flag that marks the next response as delimited by closing the connection.
+    pub(crate) fn take_close_delimited(&self) -> bool {
+        self.is_close_delimited.swap(false, Ordering::Relaxed)
+    }
+
+    /// Time at which the connection times out unless its phase changes.
+    pub(crate) fn deadline(&self, limits: &HttpLimits) -> Instant {
+        let (phase, since) = *self.phase();
+        since
+            + match phase {
+                ConnectionPhase::Idle => limits.idle_timeout,
+                ConnectionPhase::Head => limits.head_timeout,
+                ConnectionPhase::Response => limits.request_timeout,
+            }
+    }
+
+    /// Resolves once the connection has timed out. Poll it after anything that can change the phase: an earlier
+    /// deadline is picked up on that poll, a later one when the old timer fires.
+    pub(crate) async fn expired(&self, limits: &HttpLimits) {
+        loop {
+            self.until_deadline(limits).await;
+            // The timer may fire before pending I/O is seen. Yielding lets the runtime poll the sockets first.
+            tokio::task::yield_now().await;
+            if self.is_expired(limits, Instant::now()) {
+                return;
+            }
+        }
+    }
+
+    /// Returns true if the deadline has passed. After a thread stall the phase is extended once instead, which moves
+    /// the deadline under any `limits`.
+    fn is_expired(&self, limits: &HttpLimits, now: Instant) -> bool {
+        let Some(late) = now.checked_duration_since(self.deadline(limits)) else { return false };
+        if late <= STALL_THRESHOLD || self.has_stall_grace.swap(true, Ordering::Relaxed) {
+            return true;
+        }
+        self.phase().1 += late + STALL_GRACE;
+        false
+    }
+
+    async fn until_deadline(&self, limits: &HttpLimits) {
+        let mut sleep = pin!(tokio::time::sleep_until(self.deadline(limits).into()));
+        poll_fn(|cx| {
+            loop {
+                let deadline = self.deadline(limits).into();
+                if deadline < sleep.deadline() || sleep.is_elapsed() {
+                    sleep.as_mut().reset(deadline);
+                }
+                ready!(sleep.as_mut().poll(cx));
+                if self.deadline(limits) <= Instant::now() {
+                    return Poll::Ready(());
+                }
+            }
+        })
+        .await;
+    }
+
+    fn phase(&self) -> MutexGuard<'_, (ConnectionPhase, Instant)> {
+        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update(&self, next: impl FnOnce(ConnectionPhase) -> Option<(ConnectionPhase, Instant)>) {
+        let mut state = self.phase();
+        if let Some(changed) = next(state.0) {
+            *state = changed;
+            self.has_stall_grace.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thread_stall_extends_deadlines_once_per_phase() {
+        let (limits, start) = (HttpLimits::default(), Instant::now());
+        let sooner = HttpLimits { request_timeout: Duration::from_secs(43), ..limits };
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let activity = ConnectionActivity::new(true, start);
+        assert_eq!(
+            [9, 11, 12, 16, 30].map(|at| activity.is_expired(&limits, after(at))),
+            [false, true, false, false, true]
+        );
+        activity.on_request_head(start);
+        assert!(!activity.is_expired(&sooner, after(45)));
+        assert_eq!([sooner, limits].map(|limits| activity.deadline(&limits)), [after(50), after(52)]);
+    }
+
+    #[test]
+    fn each_phase_has_its_own_timeout_and_bytes_do_not_extend_a_head() {
+        let limits = HttpLimits::default();
+        let start = Instant::now();
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let activity = ConnectionActivity::new(false, start);
+        assert_eq!(activity.deadline(&limits), after(60));
+        activity.on_bytes_received(after(3));
+        activity.on_bytes_received(after(9));
+        assert_eq!(activity.deadline(&limits), after(13));
+        activity.on_request_head(after(10));
+        activity.on_bytes_received(after(11));
+        assert_eq!(activity.deadline(&limits), after(55));
+        activity.on_bytes_sent(after(12));
+        assert_eq!(activity.deadline(&limits), after(55));
+        activity.on_response_ready(after(12));
+        assert_eq!(activity.deadline(&limits), after(72));
+        activity.on_bytes_sent(after(20));
+        assert_eq!(activity.deadline(&limits), after(80));
+        activity.set_long_lived(true);
+        activity.on_bytes_received(after(21));
+        activity.on_bytes_sent(after(30));
+        assert_eq!(activity.deadline(&limits), after(90));
+        assert_eq!(ConnectionActivity::new(true, start).deadline(&limits), after(10));
+    }
+}

@@ -1,0 +1,102 @@
+//! Drains request bodies that a handler left unread, so that the connection can be reused.
+//!
+//! An unread body blocks the next request on the connection. A short remainder is read and discarded; otherwise the
+//! response gets `Connection: close`.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::HeaderMap;
+use axum::http::header::EXPECT;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::sync::oneshot;
+
+/// Maximum number of unread body bytes that are discarded to keep a connection alive.
+const MAX_DRAIN_BYTES: usize = 256 << 10;
+
+/// A request body that returns its unread remainder to a [`BodyDrainGuard`] when dropped.
+pub(crate) struct DrainableBody {
+    /// `None` once the body has ended.
+    body: Option<Incoming>,
+    /// True while the peer waits for `100 Continue`, which the first read triggers.
+    awaits_continue: bool,
+    return_to: Option<oneshot::Sender<UnreadBody>>,
+}
+
+/// Receives the part of a request body that the handler did not read.
+pub(crate) struct BodyDrainGuard(oneshot::Receiver<UnreadBody>);
+
+struct UnreadBody {
+    body: Incoming,
+    awaits_continue: bool,
+}
+
+/// Wraps a request body, and returns the guard that drains it after the handler has finished.
+pub(crate) fn track_body(headers: &HeaderMap, body: Incoming) -> (DrainableBody, BodyDrainGuard) {
+    let (return_to, receiver) = oneshot::channel();
+    let body = (!body.is_end_stream()).then_some(body);
+    (
+        DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to) },
+        BodyDrainGuard(receiver),
+    )
+}
+
+impl BodyDrainGuard {
+    /// Discards the unread remainder of the body within `timeout`. Returns true if the connection can carry another
+    /// request.
+    pub(crate) async fn drain(mut self, timeout: Duration) -> bool {
+        let Ok(UnreadBody { mut body, awaits_continue }) = self.0.try_recv() else { return true };
+        if awaits_continue || body.size_hint().lower() > MAX_DRAIN_BYTES as u64 {
+            return false;
+        }
+        let reading = async {
+            let mut read = 0;
+            while let Some(frame) = body.frame().await {
+                let Ok(frame) = frame else { return false };
+                read += frame.data_ref().map_or(0, Bytes::len);
+                if read > MAX_DRAIN_BYTES {
+                    return false;
+                }
+            }
+            true
+        };
+        tokio::time::timeout(timeout, reading).await.unwrap_or(false)
+    }
+}
+
+impl Body for DrainableBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        self.awaits_continue = false;
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let polled = Pin::new(body).poll_frame(cx);
+        if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
+            self.body = None;
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
+    }
+}
+
+impl Drop for DrainableBody {
+    fn drop(&mut self) {
+        if let (Some(body), Some(return_to)) =
+            (self.body.take().filter(|body| !body.is_end_stream()), self.return_to.take())
+        {
+            // The receiver is gone if the connection has closed.
+            let _ = return_to.send(UnreadBody { body, awaits_continue: self.awaits_continue });
+        }
+    }
+}

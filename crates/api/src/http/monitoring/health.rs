@@ -1,0 +1,53 @@
+//! Readiness of the broker, as reported by `/readyz`.
+
+use tokio::sync::watch;
+
+/// Lifecycle phase of the broker: starting, ready or draining.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BrokerReadiness {
+    /// Streams are still being opened.
+    Starting,
+    /// The broker accepts and serves connections.
+    Ready,
+    /// The broker is shutting down: it finishes current work and accepts no more.
+    Draining,
+}
+
+impl BrokerReadiness {
+    /// The value of `status` in the `/readyz` response.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// The current readiness, set by the broker and read by request handlers.
+pub(crate) struct ReadinessState(watch::Sender<BrokerReadiness>);
+
+impl Default for ReadinessState {
+    fn default() -> Self {
+        Self(watch::channel(BrokerReadiness::Starting).0)
+    }
+}
+
+impl ReadinessState {
+    /// Returns the current readiness, initially `Starting`.
+    pub(crate) fn readiness(&self) -> BrokerReadiness {
+        *self.0.borrow()
+    }
+
+    /// Updates the readiness and wakes tasks waiting for it.
+    pub(crate) fn set(&self, readiness: BrokerReadiness) {
+        self.0.send_replace(readiness);
+    }
+
+    /// Resolves once the broker is draining.
+    pub(crate) async fn draining(&self) {
+        let mut receiver = self.0.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _ = receiver.wait_for(|readiness| *readiness == BrokerReadiness::Draining).await;
+    }
+}

@@ -1,0 +1,105 @@
+//! Constructors for HTTP responses, including the error formats in `docs/reference/http-api.md`, "Errors".
+
+use std::convert::Infallible;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
+
+/// Failure to start or stop the HTTP server.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpServerError {
+    /// The HTTP thread or its tokio runtime could not be created.
+    #[error("the http thread did not start: {0}; check the limits on threads and open files")]
+    Start(#[from] std::io::Error),
+    /// The HTTP thread panicked.
+    #[error("the http thread ended by itself, which is a defect; the log has its last words")]
+    Panicked,
+}
+
+/// Builds a JSON error response whose message is `code` with spaces in place of underscores.
+pub(crate) fn error_envelope(status: StatusCode, code: &str) -> Response<Body> {
+    error_envelope_with_message(status, code, &code.replace('_', " "))
+}
+
+/// Builds a JSON error response with a custom message. Statuses 429 and 503 are marked retryable.
+pub(crate) fn error_envelope_with_message(status: StatusCode, code: &str, message: &str) -> Response<Body> {
+    let retryable = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    let error = serde_json::json!({"error": {
+        "code": code,
+        "message": message,
+        "retryable": retryable,
+        "operation_id": null,
+    }});
+    let mut response = json(status, error.to_string());
+    if retryable {
+        response.headers_mut().insert("retry-after", HeaderValue::from_static("1"));
+    }
+    response
+}
+
+/// Builds the 401 response for a request without valid credentials.
+pub(crate) fn authentication_required() -> Response<Body> {
+    with_challenge(error_envelope(StatusCode::UNAUTHORIZED, "authentication_required"))
+}
+
+/// Adds the `WWW-Authenticate` challenge to a 401 response.
+pub(crate) fn with_challenge(response: Response<Body>) -> Response<Body> {
+    let challenge = HeaderValue::from_static("Basic realm=\"streamcast\", charset=\"UTF-8\"");
+    with_header(response, WWW_AUTHENTICATE, challenge)
+}
+
+/// Builds the 403 response for an authenticated caller that lacks a grant. Does not reveal whether the stream exists.
+pub(crate) fn forbidden() -> Response<Body> {
+    error_envelope(StatusCode::FORBIDDEN, "forbidden")
+}
+
+/// Logs `error` and builds a 500 response that does not disclose it.
+pub(crate) fn internal_error(error: &dyn std::error::Error) -> Response<Body> {
+    tracing::error!(%error, "an answer could not be made");
+    json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"detail":"Internal Server Error"}"#)
+}
+
+/// Builds the 404 response for an unknown path.
+pub(crate) fn not_found() -> Response<Body> {
+    json(StatusCode::NOT_FOUND, r#"{"detail":"Not Found"}"#)
+}
+
+/// Builds a 405 response with the given `Allow` header.
+pub(crate) fn method_not_allowed(allow: &'static str) -> Response<Body> {
+    with_header(
+        json(StatusCode::METHOD_NOT_ALLOWED, r#"{"detail":"Method Not Allowed"}"#),
+        ALLOW,
+        HeaderValue::from_static(allow),
+    )
+}
+
+/// Builds an `application/json` response.
+pub(crate) fn json(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+    with_content_type(status, "application/json", body)
+}
+
+/// Builds a 200 JSON response from chunks without concatenating them.
+pub(crate) fn json_chunked(chunks: Vec<Bytes>) -> Response<Body> {
+    let length = HeaderValue::from(chunks.iter().map(Bytes::len).sum::<usize>());
+    let body = Body::from_stream(futures_util::stream::iter(chunks.into_iter().map(Ok::<_, Infallible>)));
+    with_header(json(StatusCode::OK, body), CONTENT_LENGTH, length)
+}
+
+/// Builds a UTF-8 plain text response.
+pub(crate) fn text(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+    with_content_type(status, "text/plain; charset=utf-8", body)
+}
+
+/// Builds a response with the given `Content-Type`.
+pub(crate) fn with_content_type(status: StatusCode, media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    with_header(response, CONTENT_TYPE, HeaderValue::from_static(media_type))
+}
+
+/// Sets one header on a response.
+pub(crate) fn with_header(mut response: Response<Body>, name: HeaderName, value: HeaderValue) -> Response<Body> {
+    response.headers_mut().insert(name, value);
+    response
+}

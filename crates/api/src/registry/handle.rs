@@ -1,0 +1,509 @@
+//! The registry's public handle: answers queries and accepts mutations, which the worker then carries out.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+
+use sha2::{Digest as _, Sha256};
+use streamcast_proto::json::JsonValue;
+
+use super::api_error::ControlApiError;
+use super::definition::{object, text};
+use super::error::RegistryError;
+use super::profile::StorageProfile;
+use super::record::{
+    self, ControlOperation, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord, number,
+};
+use super::runtime::StreamRuntime;
+use super::settings::RegistrySettings;
+use super::state::RegistryState;
+use super::store::{MutationReceipt, ReceiptKey, RegistryStore};
+use super::validate::{AcceptedMutation, MutationContext, StreamMutation, validate_mutation};
+
+/// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
+const OPERATION_START_DELAY: Duration = Duration::from_millis(20);
+
+/// How long, and at what polling interval, a mutation waits for the stream's previous operation to finish.
+const PENDING_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
+const PENDING_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A page of streams ends once its schemas total this many bytes, because clients limit response sizes.
+const MAX_LISTED_SCHEMA_BYTES: usize = 8 << 20;
+
+/// A control API mutation with the identity under which its idempotency receipt is stored.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MutationRequest<'a> {
+    /// Name of the calling principal.
+    pub principal: &'a str,
+    /// Validated value of the `Idempotency-Key` header.
+    pub key: &'a str,
+    /// HTTP method of the request.
+    pub method: &'a str,
+    /// The requested change.
+    pub mutation: StreamMutation<'a>,
+}
+
+/// Handle to the registry of streams declared through the control API. Clones share the same state.
+#[derive(Clone)]
+pub struct StreamRegistry(pub(super) Arc<RegistryShared>);
+
+pub(super) struct RegistryShared {
+    pub(super) settings: RegistrySettings,
+    pub(super) boot_id: String,
+    /// Locked while a mutation is validated and stored, which serializes mutations. `None` if the registry is disabled.
+    pub(super) store: Option<Mutex<RegistryStore>>,
+    /// Locked only briefly. Lock order: `store` before `state`.
+    pub(super) state: Mutex<RegistryState>,
+    pub(super) queue: Mutex<OperationQueue>,
+    pub(super) queued: Condvar,
+    pub(super) in_flight: AtomicUsize,
+    /// The broker, set once recovery has finished.
+    runtime: OnceLock<Arc<dyn StreamRuntime>>,
+}
+
+/// Work queue and lifecycle flags of the registry's worker thread.
+#[derive(Default)]
+pub(super) struct OperationQueue {
+    /// Ids of the queued operations in acceptance order, each with its earliest start time.
+    pub(super) waiting: VecDeque<(String, Instant)>,
+    /// True once recovery has finished and requests are accepted.
+    pub(super) open: bool,
+    pub(super) closing: bool,
+    /// True if a failed commit may still be in the WAL and reappear after a restart. The worker overwrites it.
+    pub(super) needs_wal_overwrite: bool,
+    /// Operations that finished during startup but could not be written to the database. The worker retries the write.
+    pub(super) unpersisted: Vec<ControlOperation>,
+    /// True once a stream has been started, which also starts maintenance.
+    pub(super) maintenance_started: bool,
+    /// True while no worker thread is running.
+    pub(super) idle: bool,
+}
+
+impl StreamRegistry {
+    /// Returns a registry without a database, which answers queries and rejects all mutations.
+    #[must_use]
+    pub fn disabled(settings: RegistrySettings) -> Self {
+        Self::new(settings, None, RegistryState::default())
+    }
+
+    /// Opens or creates the registry in the data root `root`. Requests are rejected until [`StreamRegistry::recover`]
+    /// has run.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be opened, or if one of its streams is also in the configuration.
+    pub fn open(root: &Path, settings: RegistrySettings) -> Result<Self, RegistryError> {
+        let (store, loaded) = RegistryStore::open(root, &settings.broker_id)?;
+        if let Some(duplicate) = loaded.records.iter().find(|record| settings.static_names.contains(&record.name)) {
+            return Err(RegistryError::DuplicateStream { name: duplicate.name.clone() });
+        }
+        let now = Instant::now();
+        let waiting = loaded.pending.iter().map(|operation| (operation.id.clone(), now)).collect();
+        let registry = Self::new(settings, Some(store), RegistryState::new(loaded));
+        registry.0.queue().waiting = waiting;
+        Ok(registry)
+    }
+
+    fn new(settings: RegistrySettings, store: Option<RegistryStore>, state: RegistryState) -> Self {
+        let queue = OperationQueue { open: store.is_none(), idle: true, ..OperationQueue::default() };
+        Self(Arc::new(RegistryShared {
+            settings,
+            boot_id: uuid::Uuid::new_v4().simple().to_string(),
+            store: store.map(Mutex::new),
+            state: Mutex::new(state),
+            queue: Mutex::new(queue),
+            queued: Condvar::new(),
+            in_flight: AtomicUsize::new(0),
+            runtime: OnceLock::new(),
+        }))
+    }
+
+    /// The settings that the registry was opened with.
+    #[must_use]
+    pub(crate) fn settings(&self) -> &RegistrySettings {
+        &self.0.settings
+    }
+
+    /// Returns true if the registry has a database, so that streams can be declared.
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        self.0.store.is_some()
+    }
+
+    /// Names of all declared streams, whether served or not.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        self.0.state().records.keys().cloned().collect()
+    }
+
+    /// Number of declared streams whose last operation or recovery failed.
+    #[must_use]
+    pub(crate) fn failed_count(&self) -> usize {
+        let has_failed =
+            |state| matches!(state, ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed);
+        self.0.state().observed.values().filter(|observed| has_failed(observed.state)).count()
+    }
+
+    /// Returns true if a stream with this name is declared, whether served or not.
+    #[must_use]
+    pub fn declares(&self, name: &str) -> bool {
+        self.0.state().records.contains_key(name)
+    }
+
+    /// Finishes interrupted operations, brings every stream to its desired state and starts the worker thread. Blocks
+    /// until then, except that operations needing a bucket are left to the worker. Call exactly once.
+    ///
+    /// The worker thread calls `init_thread` first and holds the result until it exits.
+    ///
+    /// # Errors
+    /// Fails if the worker thread cannot be started.
+    pub fn recover<Guard>(
+        &self,
+        runtime: Arc<dyn StreamRuntime>,
+        init_thread: impl FnOnce() -> Guard + Send + 'static,
+    ) -> Result<(), RegistryError> {
+        super::worker::recover(&self.0, &runtime);
+        // `recover` is called only once, so the cell is empty.
+        let _already_set = self.0.runtime.set(Arc::clone(&runtime));
+        super::worker::start(self.0.clone(), runtime, init_thread)
+    }
+
+    /// Rejects new requests and waits up to `timeout` for the running operation. Queued operations run after the next
+    /// start. Returns true if the worker has exited.
+    pub fn close(&self, timeout: Duration) -> bool {
+        let mut queue = self.0.queue();
+        queue.closing = true;
+        self.0.queued.notify_all();
+        let deadline = Instant::now() + timeout;
+        while !queue.idle {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return false;
+            }
+            queue = self.0.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0;
+        }
+        true
+    }
+
+    /// Checkpoints and truncates the registry's WAL. Returns false if another connection prevents that.
+    ///
+    /// # Errors
+    /// Fails on an SQLite or disk error.
+    pub fn truncate_wal(&self) -> Result<bool, RegistryError> {
+        self.0.store().map_or(Ok(true), |store| store.truncate_wal())
+    }
+
+    /// Starts rejecting requests without waiting for the running operation.
+    pub fn begin_close(&self) {
+        self.0.queue().closing = true;
+        self.0.queued.notify_all();
+    }
+
+    /// Checks that the registry has recovered and is not closing.
+    ///
+    /// # Errors
+    /// [`ControlApiError::BrokerUnavailable`] otherwise.
+    pub(crate) fn check_open(&self) -> Result<(), ControlApiError> {
+        let queue = self.0.queue();
+        if queue.open && !queue.closing { Ok(()) } else { Err(ControlApiError::BrokerUnavailable) }
+    }
+
+    /// Returns the body of `GET /control/v1`.
+    #[must_use]
+    pub(crate) fn capabilities(&self) -> JsonValue {
+        let settings = &self.0.settings;
+        let profiles = settings.rules.profiles.iter().map(|(name, profile)| (name.clone(), profile.to_json()));
+        let guarded = settings.history_guards.keys().map(|name| text(name));
+        object([
+            ("version", JsonValue::Int(1)),
+            ("broker_id", text(&settings.broker_id)),
+            ("boot_id", text(&self.0.boot_id)),
+            ("transport_max_bytes", JsonValue::Int(i64::from(settings.rules.transport_max_bytes))),
+            ("control_max_bytes", number(settings.control_max_bytes as u64)),
+            ("max_pending", number(settings.max_pending as u64)),
+            ("storage_profiles", JsonValue::Object(profiles.collect())),
+            ("history_prefix_protected", JsonValue::Array(guarded.collect())),
+            (
+                "wire_versions",
+                object([
+                    ("write", JsonValue::Int(4)),
+                    ("read", JsonValue::Array(vec![JsonValue::Int(4), JsonValue::Int(5)])),
+                ]),
+            ),
+        ])
+    }
+
+    /// Returns the body of `GET /control/v1/streams/{name}` and the stream's revision.
+    ///
+    /// # Errors
+    /// [`ControlApiError::UnknownStream`] or [`ControlApiError::ProfileRevisionChanged`].
+    pub(crate) fn view(&self, name: &str) -> Result<(JsonValue, u64), ControlApiError> {
+        let state = self.0.state();
+        let record = state.records.get(name).ok_or(ControlApiError::UnknownStream)?;
+        Ok((self.0.view(&state, record)?, record.revision))
+    }
+
+    /// Returns the body of `GET /control/v1/streams`: up to `limit` streams after `cursor` for which `visible` is true.
+    ///
+    /// # Errors
+    /// [`ControlApiError::CollectionChanged`] for an outdated cursor, otherwise as [`StreamRegistry::view`].
+    pub(crate) fn list(
+        &self,
+        limit: usize,
+        cursor: Option<&super::cursor::ListCursor>,
+        visible: impl Fn(&str) -> bool,
+    ) -> Result<JsonValue, ControlApiError> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let state = self.0.state();
+        if cursor.is_some_and(|cursor| cursor.collection != state.collection) {
+            return Err(ControlApiError::CollectionChanged);
+        }
+        let after = cursor.map_or(Unbounded, |cursor| Excluded(cursor.after.as_str()));
+        let mut listed = state.records.range::<str, _>((after, Unbounded)).filter(|(name, _)| visible(name));
+        let (mut page, mut schema_bytes) = (Vec::<&RegistryRecord>::new(), 0);
+        while page.len() < limit
+            && schema_bytes < MAX_LISTED_SCHEMA_BYTES
+            && let Some((_, record)) = listed.next()
+        {
+            schema_bytes += record.definition.schema.to_text().len();
+            page.push(record);
+        }
+        let next = match (listed.next(), page.last()) {
+            (Some(_), Some(last)) => {
+                text(&super::cursor::ListCursor { collection: state.collection, after: last.name.clone() }.to_text())
+            }
+            _ => JsonValue::Null,
+        };
+        let streams: Result<Vec<JsonValue>, ControlApiError> =
+            page.into_iter().map(|record| self.0.view(&state, record)).collect();
+        Ok(object([
+            ("revision", number(state.collection)),
+            ("streams", JsonValue::Array(streams?)),
+            ("next_cursor", next),
+        ]))
+    }
+
+    /// Returns the name of an operation's stream and the body of `GET /control/v1/operations/{id}`. May block on the
+    /// disk.
+    ///
+    /// # Errors
+    /// [`ControlApiError::UnknownOperation`], or a 5xx error if the database fails.
+    pub(crate) fn operation(&self, id: &str) -> Result<(String, JsonValue), ControlApiError> {
+        if let Some(operation) = self.0.state().pending.get(id) {
+            return Ok((operation.name.clone(), operation.to_json()));
+        }
+        let Some(store) = self.0.store() else { return Err(ControlApiError::UnknownOperation) };
+        match store.operation(id) {
+            Ok(Some(operation)) => Ok((operation.name.clone(), operation.to_json())),
+            Ok(None) => Err(ControlApiError::UnknownOperation),
+            Err(error) => Err(storage_error(&error)),
+        }
+    }
+
+    /// Validates a mutation, stores it durably with its receipt and queues it for the worker. Blocks on the disk. An
+    /// accepted mutation runs even if the client disconnects.
+    ///
+    /// # Errors
+    /// The error of the first check that fails.
+    pub(crate) fn mutate(&self, request: MutationRequest<'_>) -> Result<MutationReceipt, ControlApiError> {
+        let deadline = Instant::now() + PENDING_WAIT_TIMEOUT;
+        loop {
+            match self.try_mutate(request) {
+                // Most operations finish quickly, so wait briefly instead of making a client poll between consecutive
+                // mutations.
+                Err(ControlApiError::TransitionPending)
+                    if Instant::now() < deadline && self.0.expedite_pending(request.mutation.name) =>
+                {
+                    std::thread::sleep(PENDING_POLL_INTERVAL);
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn try_mutate(&self, request: MutationRequest<'_>) -> Result<MutationReceipt, ControlApiError> {
+        let inner = &*self.0;
+        if inner.queue().closing {
+            return Err(ControlApiError::ControlEnded);
+        }
+        let _in_flight =
+            InFlightGuard::new(&inner.in_flight, inner.settings.max_pending).ok_or(ControlApiError::ControlBusy)?;
+        let name = request.mutation.name;
+        if inner.settings.static_names.contains(name) {
+            return Err(ControlApiError::StaticStream);
+        }
+        let mut store = inner.store().ok_or(ControlApiError::ManagementDisabled)?;
+        let digest = digest(&request);
+        match store.receipt(request.principal, request.key) {
+            Ok(None) => {}
+            Ok(Some((stored, receipt))) if stored == digest => return Ok(receipt),
+            Ok(Some(_)) => return Err(ControlApiError::IdempotencyMismatch),
+            Err(error) => return Err(storage_error(&error)),
+        }
+        let id = uuid::Uuid::new_v4().simple().to_string();
+        let closing = inner.queue().closing;
+        let (accepted, is_first) = {
+            let state = inner.state();
+            let record = state.records.get(name);
+            let context = MutationContext {
+                rules: &inner.settings.rules,
+                has_history_guard: inner.settings.history_guards.contains_key(name),
+                record,
+                pending: record.and_then(|record| state.pending_of(record)),
+                state: state.observed_state(name),
+                others_pending: state.others_pending(name),
+                max_pending: inner.settings.max_pending,
+                closing,
+            };
+            (validate_mutation(request.mutation, context, id)?, record.is_none())
+        };
+        // Reserve a new name until it is recorded, so that the stream checked below cannot be created or deleted
+        // meanwhile.
+        let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
+        inner.check(&accepted)?;
+        let key = ReceiptKey { principal: request.principal, key: request.key, digest };
+        if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
+            if !store.overwrite_failed_commit() {
+                inner.queue().needs_wal_overwrite = true;
+                inner.queued.notify_all();
+            }
+            return Err(storage_error(&error));
+        }
+        let receipt = MutationReceipt {
+            no_op: accepted.no_op,
+            operation_id: accepted.operation.id.clone(),
+            revision: accepted.record.revision,
+        };
+        let no_op = accepted.no_op;
+        let children_ready = inner.runtime.get().is_some_and(|runtime| runtime.maintenance_ready());
+        inner.state().accept(accepted, children_ready);
+        if !no_op {
+            inner.queue().waiting.push_back((receipt.operation_id.clone(), Instant::now() + OPERATION_START_DELAY));
+            inner.queued.notify_all();
+        }
+        Ok(receipt)
+    }
+}
+
+impl RegistryShared {
+    /// Rejects a valid mutation that could never succeed, given what is in the data root. May read the disk.
+    fn check(&self, accepted: &AcceptedMutation) -> Result<(), ControlApiError> {
+        let AcceptedMutation { record, operation, .. } = accepted;
+        if operation.kind != OperationKind::Definition {
+            // If its profile has changed, the stream must be declared again first.
+            self.profile(record)?;
+        }
+        let Some(runtime) = self.runtime.get() else { return Ok(()) };
+        if operation.kind == OperationKind::Definition {
+            return match record.stream_id {
+                None => runtime.check_adoptable(&record.name, &record.definition, self.profile(record)?),
+                Some(_) => runtime.check_location(&record.name, self.profile(record)?),
+            };
+        }
+        if operation.kind == OperationKind::Migration
+            && !runtime.can_migrate(
+                &record.name,
+                &record.definition,
+                &record.migrated(&operation.target, &self.settings.rules)?,
+            )
+        {
+            return Err(ControlApiError::InvalidDeclaration);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the stream has a queued or running operation, and cancels the start delay of a queued one.
+    fn expedite_pending(&self, name: &str) -> bool {
+        let id = {
+            let state = self.state();
+            let pending = state.records.get(name).and_then(|record| state.pending_of(record));
+            pending
+                .filter(|operation| operation.status != OperationStatus::Failed)
+                .map(|operation| operation.id.clone())
+        };
+        let Some(id) = id else { return false };
+        let (mut queue, now) = (self.queue(), Instant::now());
+        if let Some(at) = queue.waiting.iter().position(|(waiting, _)| *waiting == id) {
+            queue.waiting.iter_mut().take(at + 1).for_each(|(_, begin)| *begin = now.min(*begin));
+            self.queued.notify_all();
+        }
+        true
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, RegistryState> {
+        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    pub(super) fn queue(&self) -> MutexGuard<'_, OperationQueue> {
+        self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    pub(super) fn store(&self) -> Option<MutexGuard<'_, RegistryStore>> {
+        Some(self.store.as_ref()?.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
+    }
+
+    /// Returns the storage profile under which the stream was declared.
+    ///
+    /// # Errors
+    /// [`ControlApiError::ProfileRevisionChanged`] if the profile was removed or has another revision.
+    pub(super) fn profile(&self, record: &RegistryRecord) -> Result<&StorageProfile, ControlApiError> {
+        let profile = self.settings.rules.profiles.get(&record.definition.storage_profile);
+        profile
+            .filter(|profile| profile.revision == record.profile_revision)
+            .ok_or(ControlApiError::ProfileRevisionChanged)
+    }
+
+    fn view(&self, state: &RegistryState, record: &RegistryRecord) -> Result<JsonValue, ControlApiError> {
+        let profile = self.profile(record)?;
+        let observed = state.observed.get(&record.name).ok_or(ControlApiError::InternalError)?;
+        Ok(record::view(record, profile, observed, &self.boot_id))
+    }
+}
+
+/// Counts one mutation against the concurrency limit until dropped.
+pub(super) struct InFlightGuard<'a>(&'a AtomicUsize);
+
+impl<'a> InFlightGuard<'a> {
+    pub(super) fn new(in_flight: &'a AtomicUsize, limit: usize) -> Option<Self> {
+        let entered = in_flight.fetch_update(SeqCst, SeqCst, |in_flight| (in_flight < limit).then_some(in_flight + 1));
+        entered.ok().map(|_| Self(in_flight))
+    }
+}
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Hashes the parts of a request that a retry must repeat: method, name, kind, body (including key order) and
+/// preconditions.
+fn digest(request: &MutationRequest<'_>) -> [u8; 32] {
+    let change = &request.mutation;
+    let tag = |tag: Option<&str>| tag.map_or(JsonValue::Null, text);
+    let parts = JsonValue::Array(vec![
+        text(request.method),
+        text(change.name),
+        text(change.kind.as_str()),
+        change.body.clone(),
+        tag(change.if_match),
+        tag(change.if_none_match),
+    ]);
+    Sha256::digest(parts.to_text()).into()
+}
+
+fn storage_error(error: &RegistryError) -> ControlApiError {
+    use rusqlite::ErrorCode::{DiskFull, ReadOnly, SystemIoFailure};
+    tracing::error!(%error, "a control call failed");
+    match error {
+        // A disk error is transient, so a retry with the same key may succeed.
+        RegistryError::Sql { source, .. }
+            if matches!(source.sqlite_error_code(), Some(DiskFull | ReadOnly | SystemIoFailure)) =>
+        {
+            ControlApiError::BrokerUnavailable
+        }
+        _ => ControlApiError::InternalError,
+    }
+}

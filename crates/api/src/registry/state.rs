@@ -1,0 +1,129 @@
+//! In-memory state of the registry: declarations, pending operations and each stream's observed state.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use super::record::{ControlOperation, ObservedStreamState, OperationStatus, RegistryRecord, StreamObservation, now_s};
+use super::runtime::StreamAdmission;
+use super::store::RegistryContents;
+use super::validate::AcceptedMutation;
+
+/// How long a failed operation counts towards `max_pending`. It stays pending until a retry succeeds, so without this
+/// limit a few bad declarations would block changes to all other streams.
+pub(super) const FAILURE_PENDING_PERIOD: Duration = Duration::from_mins(1);
+
+/// In-memory view of all declared streams and their pending operations.
+#[derive(Default)]
+pub(super) struct RegistryState {
+    pub(super) records: BTreeMap<String, RegistryRecord>,
+    pub(super) observed: HashMap<String, StreamObservation>,
+    /// Pending operations by id.
+    pub(super) pending: HashMap<String, ControlOperation>,
+    /// Time of each stream's last failed operation, by stream name.
+    pub(super) failed_at: HashMap<String, Instant>,
+    /// Revision of the collection, incremented by every accepted change to any stream.
+    pub(super) collection: u64,
+}
+
+impl RegistryState {
+    /// Builds the state from a freshly opened database. Every stream starts as `Unknown`.
+    pub(super) fn new(loaded: RegistryContents) -> Self {
+        let mut state = Self { collection: loaded.collection, ..Self::default() };
+        for operation in loaded.pending {
+            state.pending.insert(operation.id.clone(), operation);
+        }
+        for record in loaded.records {
+            let name = record.name.clone();
+            state.records.insert(name.clone(), record);
+            state.observe(&name, ObservedStreamState::Unknown, None, None, false);
+        }
+        state
+    }
+
+    pub(super) fn observed_state(&self, name: &str) -> ObservedStreamState {
+        self.observed.get(name).map_or(ObservedStreamState::Unknown, |observed| observed.state)
+    }
+
+    pub(super) fn pending_of(&self, record: &RegistryRecord) -> Option<&ControlOperation> {
+        self.pending.get(record.pending.as_deref()?)
+    }
+
+    /// Number of streams other than `name` with an operation that is queued, running, or failed within
+    /// [`FAILURE_PENDING_PERIOD`].
+    pub(super) fn others_pending(&self, name: &str) -> usize {
+        let counts = |operation: &&ControlOperation| {
+            operation.status != OperationStatus::Failed
+                || self.failed_at.get(&operation.name).is_some_and(|at| at.elapsed() < FAILURE_PENDING_PERIOD)
+        };
+        self.pending.values().filter(|operation| operation.name != name).filter(counts).count()
+    }
+
+    /// Applies an accepted mutation. `children_ready` is the initial value for a newly declared stream.
+    pub(super) fn accept(&mut self, accepted: AcceptedMutation, children_ready: bool) {
+        let AcceptedMutation { record, operation, no_op } = accepted;
+        let name = record.name.clone();
+        let before = self.records.insert(name.clone(), record);
+        if let Some(replaced) = before.and_then(|before| before.pending) {
+            self.pending.remove(&replaced);
+        }
+        if no_op {
+            return;
+        }
+        self.pending.insert(operation.id.clone(), operation);
+        self.collection += 1;
+        // Refresh the observation so that it carries the new revision.
+        match self.observed.get(&name).cloned() {
+            // A failed state keeps its old revision, or it would look like a failure of the new operation.
+            Some(StreamObservation {
+                state: ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed,
+                ..
+            }) => {}
+            Some(previous) => {
+                let admission = StreamAdmission { read: previous.read_admission, write: previous.write_admission };
+                self.observe(&name, previous.state, previous.generation, Some(admission), previous.children_ready);
+            }
+            None => self.observe(&name, ObservedStreamState::Unknown, None, None, children_ready),
+        }
+    }
+
+    /// Stores an updated record and the new status of its operation.
+    pub(super) fn update(&mut self, record: RegistryRecord, operation: Option<ControlOperation>) {
+        self.records.insert(record.name.clone(), record);
+        if let Some(operation) = operation {
+            if operation.status == OperationStatus::Failed {
+                self.failed_at.insert(operation.name.clone(), Instant::now());
+            }
+            match operation.status {
+                OperationStatus::Succeeded => {
+                    self.pending.remove(&operation.id);
+                }
+                _ => {
+                    self.pending.insert(operation.id.clone(), operation);
+                }
+            }
+        }
+    }
+
+    /// Records the current observed state of a stream.
+    pub(super) fn observe(
+        &mut self,
+        name: &str,
+        state: ObservedStreamState,
+        generation: Option<u64>,
+        admission: Option<StreamAdmission>,
+        children_ready: bool,
+    ) {
+        let revision = self.records.get(name).map_or(0, |record| record.revision);
+        let admission = admission.unwrap_or(StreamAdmission { read: false, write: false });
+        let observed = StreamObservation {
+            state,
+            generation,
+            revision,
+            at_s: now_s(),
+            read_admission: admission.read,
+            write_admission: admission.write,
+            children_ready,
+        };
+        self.observed.insert(name.to_owned(), observed);
+    }
+}

@@ -1,0 +1,369 @@
+//! Tests of each mutation check and of the order in which the checks run.
+
+use streamcast_proto::json::JsonValue;
+
+use super::super::record::ObservedStreamState;
+use super::super::{ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry};
+use super::fake_runtime::{FakeRuntime, declaration, json, open, run_queued, settings};
+use crate::registry::state::FAILURE_PENDING_PERIOD;
+use crate::registry::validate::{MutationContext, validate_mutation};
+
+pub(super) struct RegistryFixture {
+    pub root: tempfile::TempDir,
+    pub fake: FakeRuntime,
+    pub registry: StreamRegistry,
+    pub keys: std::cell::Cell<u32>,
+}
+
+impl RegistryFixture {
+    pub(crate) fn new() -> Self {
+        let root = tempfile::tempdir().expect("a directory");
+        let fake = FakeRuntime::default();
+        let registry = open(root.path(), &fake);
+        Self { root, fake, registry, keys: 0.into() }
+    }
+
+    pub(crate) fn restart(&mut self) {
+        self.registry = open(self.root.path(), &self.fake);
+    }
+
+    pub(crate) fn work(&self) {
+        run_queued(&self.registry, &self.fake);
+    }
+
+    pub(crate) fn send(
+        &self,
+        kind: OperationKind,
+        name: &str,
+        body: &JsonValue,
+        tags: (Option<&str>, Option<&str>),
+    ) -> Result<MutationReceipt, ControlApiError> {
+        self.keys.set(self.keys.get() + 1);
+        self.send_as("p", &format!("key-{}", self.keys.get()), kind, name, body, tags)
+    }
+
+    pub(crate) fn send_as(
+        &self,
+        principal: &str,
+        key: &str,
+        kind: OperationKind,
+        name: &str,
+        body: &JsonValue,
+        (if_match, if_none_match): (Option<&str>, Option<&str>),
+    ) -> Result<MutationReceipt, ControlApiError> {
+        let method = if kind == OperationKind::Migration { "POST" } else { "PUT" };
+        let change = StreamMutation { name, kind, body, if_match, if_none_match };
+        self.registry.mutate(MutationRequest { principal, key, method, mutation: change })
+    }
+
+    pub(crate) fn create(&self, name: &str, more: &str) -> Result<MutationReceipt, ControlApiError> {
+        self.send(OperationKind::Definition, name, &declaration(more), (None, Some("*")))
+    }
+
+    pub(crate) fn change(&self, name: &str, more: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
+        self.send(OperationKind::Definition, name, &declaration(more), (Some(&format!("\"{revision}\"")), None))
+    }
+
+    pub(crate) fn desire(&self, name: &str, state: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
+        let body = json(&format!(r#"{{"state":"{state}"}}"#));
+        self.send(OperationKind::DesiredStreamState, name, &body, (Some(&format!("\"{revision}\"")), None))
+    }
+
+    pub(crate) fn migrate(&self, name: &str, body: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
+        self.send(OperationKind::Migration, name, &json(body), (Some(&format!("\"{revision}\"")), None))
+    }
+
+    pub(crate) fn view(&self, name: &str) -> String {
+        self.registry.view(name).map_or_else(|error| error.code().to_owned(), |(view, _)| view.to_text())
+    }
+
+    /// Runs all queued operations and returns the stream's desired and observed state.
+    pub(crate) fn settled(&self, name: &str) -> (String, String) {
+        self.work();
+        let view: serde_json::Value = serde_json::from_str(&self.view(name)).expect("a view");
+        let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+        (text(&view["desired"]), text(&view["observed"]["state"]))
+    }
+}
+
+fn status(outcome: &Result<MutationReceipt, ControlApiError>) -> u16 {
+    match outcome {
+        Ok(receipt) if receipt.no_op => 200,
+        Ok(_) => 202,
+        Err(error) => error.status(),
+    }
+}
+
+#[test]
+fn invalid_and_configured_names_are_rejected() {
+    let fixture = RegistryFixture::new();
+    assert_eq!(fixture.create("static1", ""), Err(ControlApiError::StaticStream));
+    let long = "n".repeat(129);
+    for name in ["bad name", ".dot", "", "é", "-x", "a/b", long.as_str(), "registry.db", "journal.db-wal"] {
+        assert_eq!(fixture.create(name, ""), Err(ControlApiError::InvalidName), "{name}");
+    }
+    assert_eq!(status(&fixture.create(&"n".repeat(128), "")), 202);
+    let none = StreamRegistry::disabled(settings());
+    let body = declaration("");
+    let change = |name| StreamMutation {
+        name,
+        kind: OperationKind::Definition,
+        body: &body,
+        if_match: None,
+        if_none_match: Some("*"),
+    };
+    let call = |name| MutationRequest { principal: "p", key: "k", method: "PUT", mutation: change(name) };
+    assert_eq!(none.mutate(call("a")), Err(ControlApiError::ManagementDisabled));
+    assert_eq!(none.mutate(call("static1")), Err(ControlApiError::StaticStream));
+}
+
+#[test]
+fn preconditions_come_before_the_body() {
+    let fixture = RegistryFixture::new();
+    let bad = json("[1]");
+    let send = |tags| fixture.send(OperationKind::Definition, "a", &bad, tags);
+    assert_eq!(send((None, None)), Err(ControlApiError::PreconditionRequired));
+    assert_eq!(send((Some("\"1\""), None)), Err(ControlApiError::PreconditionRequired));
+    assert_eq!(send((None, Some("\"*\""))), Err(ControlApiError::PreconditionFailed));
+    assert_eq!(send((Some("\"1\""), Some("*"))), Err(ControlApiError::PreconditionFailed));
+    assert_eq!(send((None, Some("*"))), Err(ControlApiError::InvalidDeclaration));
+    for kind in [OperationKind::DesiredStreamState, OperationKind::Migration] {
+        assert_eq!(fixture.send(kind, "a", &bad, (None, None)), Err(ControlApiError::UnknownStream));
+    }
+    fixture.create("a", "").expect("created");
+    assert_eq!(send((None, Some("*"))), Err(ControlApiError::PreconditionRequired));
+    for tag in ["\"2\"", "1", "*", "W/\"1\"", "\"1\", \"2\"", ""] {
+        assert_eq!(send((Some(tag), None)), Err(ControlApiError::PreconditionFailed), "{tag}");
+    }
+    assert_eq!(send((Some("\"1\""), Some("*"))), Err(ControlApiError::PreconditionFailed));
+    // The check for a pending operation also precedes validation of the body.
+    assert_eq!(send((Some("\"1\""), None)), Err(ControlApiError::TransitionPending));
+    fixture.work();
+    assert_eq!(send((Some("\"1\""), None)), Err(ControlApiError::InvalidDeclaration));
+}
+
+#[test]
+fn redeclaration_needs_a_stopped_stream_and_the_same_schema() {
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    fixture.work();
+    assert_eq!(status(&fixture.change("a", r#","exactly_once":true,"limits":{"max_backlog":5}"#, 1)), 202);
+    fixture.work();
+    assert_eq!(status(&fixture.change("a", r#","exactly_once":true,"limits":{"max_backlog":5}"#, 2)), 200);
+    assert_eq!(fixture.change("a", r#","sort_by":["id"]"#, 2), Err(ControlApiError::MigrationRequired));
+    let other = r#"{"schema":{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]},"storage_profile":"local"}"#;
+    let sent = fixture.send(OperationKind::Definition, "a", &json(other), (Some("\"2\""), None));
+    assert_eq!(sent, Err(ControlApiError::MigrationRequired));
+    // The profile can change as long as the stream has never been served.
+    let moved = json(&declaration("").to_text().replace("local", "other"));
+    let send = |revision: &str| fixture.send(OperationKind::Definition, "a", &moved, (Some(revision), None));
+    assert_eq!(status(&send("\"2\"")), 202);
+    fixture.work();
+    assert!(fixture.view("a").contains(r#""profile_revision":"7""#));
+    fixture.desire("a", "serving", 3).expect("accepted");
+    assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
+    assert_eq!(status(&send("\"4\"")), 200, "the same again is fine while it is served");
+    assert_eq!(fixture.change("a", "", 4), Err(ControlApiError::MustBeStopped));
+    fixture.desire("a", "stopped", 4).expect("accepted");
+    fixture.work();
+    assert_eq!(fixture.change("a", "", 5), Err(ControlApiError::ImmutableStorage));
+}
+
+#[test]
+fn desired_state_is_validated_and_retirement_is_final() {
+    let fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    fixture.work();
+    for bad in ["{}", r#"{"state":"running"}"#, r#"{"state":"serving","x":1}"#, "[]", r#"{"state":null}"#, r#"{"x":1}"#]
+    {
+        let sent = fixture.send(OperationKind::DesiredStreamState, "a", &json(bad), (Some("\"1\""), None));
+        assert_eq!(sent, Err(ControlApiError::InvalidDesired), "{bad}");
+    }
+    assert_eq!(fixture.desire("a", "retired", 1), Err(ControlApiError::UnboundStream));
+    assert_eq!(status(&fixture.desire("a", "stopped", 1)), 200);
+    fixture.desire("a", "serving", 1).expect("accepted");
+    assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
+    fixture.desire("a", "retired", 2).expect("accepted");
+    assert_eq!(fixture.settled("a"), ("retired".to_owned(), "retired".to_owned()));
+    assert!(fixture.view("a").contains(r#""read_admission":true,"write_admission":false"#));
+    for word in ["serving", "stopped"] {
+        assert_eq!(fixture.desire("a", word, 3), Err(ControlApiError::RetiredStream));
+    }
+    assert_eq!(status(&fixture.desire("a", "retired", 3)), 200);
+}
+
+const NEW_SCHEMA: &str =
+    r#"{"type":"object","properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}"#;
+
+#[test]
+fn migration_needs_the_right_id_and_a_stopped_stream() {
+    let fixture = RegistryFixture::new();
+    let body = |id: &str, schema: &str| format!(r#"{{"stream_id":"{id}","schema":{schema},"sort_by":["id"]}}"#);
+    fixture.create("a", "").expect("created");
+    fixture.work();
+    assert_eq!(
+        fixture.migrate("a", &body("id-1", NEW_SCHEMA), 1),
+        Err(ControlApiError::IdentityMismatch),
+        "never served"
+    );
+    fixture.desire("a", "serving", 1).expect("accepted");
+    fixture.work();
+    assert_eq!(fixture.migrate("a", &body("id-1", NEW_SCHEMA), 2), Err(ControlApiError::MustBeStopped));
+    fixture.desire("a", "stopped", 2).expect("accepted");
+    fixture.work();
+    for bad in
+        ["{}", "[]", r#"{"stream_id":"id-1","schema":{},"sort_by":[],"x":1}"#, r#"{"stream_id":"id-1","schema":{}}"#]
+    {
+        assert_eq!(fixture.migrate("a", bad, 3), Err(ControlApiError::InvalidMigration), "{bad}");
+    }
+    assert_eq!(fixture.migrate("a", &body("id-2", NEW_SCHEMA), 3), Err(ControlApiError::IdentityMismatch));
+    let unsorted = body("id-1", NEW_SCHEMA).replace(r#"["id"]"#, r#"["zz"]"#);
+    assert_eq!(fixture.migrate("a", &unsorted, 3), Err(ControlApiError::InvalidDeclaration));
+    assert_eq!(
+        fixture.migrate("a", &body("id-1", r#"{"type":"object"}"#), 3),
+        Err(ControlApiError::InvalidDeclaration)
+    );
+    let before = fixture.fake.state().stored["a"].clone();
+    assert_eq!(status(&fixture.migrate("a", &body("id-1", NEW_SCHEMA), 3)), 202);
+    assert_eq!(fixture.settled("a"), ("stopped".to_owned(), "stopped".to_owned()));
+    let after = fixture.fake.state().stored["a"].clone();
+    assert_eq!((after.stream_id, after.logs, after.schema.as_str()), (before.stream_id, 2, NEW_SCHEMA));
+    assert!(fixture.view("a").contains(&format!(r#""definition":{{"schema":{NEW_SCHEMA},"sort_by":["id"]"#)));
+    // A migration is never a no-op.
+    assert_eq!(status(&fixture.migrate("a", &body("id-1", NEW_SCHEMA), 4)), 202);
+}
+
+#[test]
+fn guarded_stream_cannot_be_created_migrated_or_retired() {
+    let fixture = RegistryFixture::new();
+    assert_eq!(fixture.create("guarded", ""), Err(ControlApiError::HistoryPrefixProtected));
+    let open_existing = json(&declaration("").to_text().replace("create_if_absent", "open_existing"));
+    let sent = fixture.send(OperationKind::Definition, "guarded", &open_existing, (None, Some("*")));
+    assert_eq!(status(&sent), 202);
+    fixture.work();
+    assert_eq!(fixture.change("guarded", "", 1), Err(ControlApiError::HistoryPrefixProtected));
+    assert_eq!(fixture.desire("guarded", "retired", 1), Err(ControlApiError::HistoryPrefixProtected));
+    assert_eq!(fixture.migrate("guarded", "{}", 1), Err(ControlApiError::HistoryPrefixProtected));
+    fixture.desire("guarded", "serving", 1).expect("accepted");
+    assert_eq!(fixture.settled("guarded"), ("serving".to_owned(), "error".to_owned()), "it is not there");
+}
+
+#[test]
+fn failed_operation_accepts_only_a_retry() {
+    let mut fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    fixture.work();
+    fixture.fake.state().failing.push("a".to_owned());
+    let first = fixture.desire("a", "serving", 1).expect("accepted");
+    assert_eq!(fixture.settled("a"), ("serving".to_owned(), "error".to_owned()));
+    let operation = fixture.registry.operation(&first.operation_id).expect("an operation").1.to_text();
+    assert!(operation.ends_with(r#""status":"failed","error":"transition_failed"}"#), "{operation}");
+    assert!(fixture.view("a").contains(&format!(r#""pending":"{}""#, first.operation_id)));
+    assert!(fixture.view("a").ends_with(r#""children_ready":true,"error":"transition_failed"}}"#));
+    assert_eq!(fixture.desire("a", "stopped", 2), Err(ControlApiError::TransitionPending));
+    assert_eq!(fixture.change("a", "", 2), Err(ControlApiError::TransitionPending));
+    let second = fixture.desire("a", "serving", 2).expect("accepted");
+    assert_ne!(first.operation_id, second.operation_id);
+    assert_eq!(fixture.desire("a", "serving", 3), Err(ControlApiError::TransitionPending), "not before it has failed");
+    fixture.fake.state().failing.clear();
+    assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
+    // A restart retries a failed operation once.
+    fixture.fake.state().failing.push("a".to_owned());
+    fixture.desire("a", "stopped", 3).expect("accepted");
+    assert_eq!(fixture.settled("a").1, "error");
+    fixture.fake.state().failing.clear();
+    fixture.restart();
+    assert_eq!(fixture.settled("a"), ("stopped".to_owned(), "stopped".to_owned()));
+}
+
+#[test]
+fn pending_operations_are_limited() {
+    let fixture = RegistryFixture::new();
+    for name in ["a", "b", "c"] {
+        fixture.create(name, "").expect("created");
+    }
+    assert_eq!(fixture.create("d", ""), Err(ControlApiError::OperationQueueFull));
+    fixture.work();
+    assert_eq!(status(&fixture.create("d", "")), 202);
+}
+
+#[test]
+fn failed_operations_count_as_pending_only_for_a_while() {
+    let fixture = RegistryFixture::new();
+    for name in ["a", "b", "c"] {
+        fixture.create(name, "").expect("created");
+        fixture.work();
+        fixture.fake.state().failing.push(name.to_owned());
+        fixture.desire(name, "serving", 1).expect("accepted");
+        assert_eq!(fixture.settled(name).1, "error");
+    }
+    assert_eq!(fixture.create("d", ""), Err(ControlApiError::OperationQueueFull));
+    fixture.registry.0.state().failed_at.values_mut().for_each(|at| *at -= FAILURE_PENDING_PERIOD);
+    assert_eq!(
+        fixture.desire("a", "stopped", 2),
+        Err(ControlApiError::TransitionPending),
+        "it is still to be done again"
+    );
+    // A retried operation counts as pending again.
+    fixture.desire("a", "serving", 2).expect("accepted");
+    let created = ["d", "e", "f"].map(|name| status(&fixture.create(name, "")));
+    assert_eq!(created, [202, 202, 429]);
+}
+
+#[test]
+fn failed_operation_can_finish_after_a_profile_change() {
+    for redeclares in [false, true] {
+        let mut fixture = RegistryFixture::new();
+        fixture.create("a", "").expect("created");
+        fixture.work();
+        fixture.fake.state().failing.push("a".to_owned());
+        fixture.desire("a", "serving", 1).expect("accepted");
+        assert_eq!(fixture.settled("a").1, "error");
+        fixture.fake.state().failing.clear();
+        let mut changed = settings();
+        changed.rules.profiles.insert("local".to_owned(), super::super::StorageProfile::new("2"));
+        fixture.registry = StreamRegistry::open(fixture.root.path(), changed).expect("a registry");
+        let sent = if redeclares { fixture.change("a", "", 2) } else { fixture.desire("a", "serving", 2) };
+        assert_eq!(status(&sent), 202);
+        assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
+    }
+}
+
+#[test]
+fn changed_profile_revision_is_reported() {
+    let mut fixture = RegistryFixture::new();
+    fixture.create("a", "").expect("created");
+    fixture.work();
+    let mut changed = settings();
+    changed.rules.profiles.insert("local".to_owned(), super::super::StorageProfile::new("2"));
+    fixture.registry = StreamRegistry::open(fixture.root.path(), changed).expect("a registry");
+    assert_eq!(fixture.registry.view("a").map(drop), Err(ControlApiError::ProfileRevisionChanged));
+    assert_eq!(fixture.registry.list(10, None, |_| true).map(drop), Err(ControlApiError::ProfileRevisionChanged));
+}
+
+#[test]
+fn shutdown_during_validation_is_reported() {
+    let fixture = RegistryFixture::new();
+    let body = declaration("");
+    let validate = |closing| {
+        let change = StreamMutation {
+            name: "a",
+            kind: OperationKind::Definition,
+            body: &body,
+            if_match: None,
+            if_none_match: Some("*"),
+        };
+        let context = MutationContext {
+            rules: &fixture.registry.0.settings.rules,
+            has_history_guard: false,
+            record: None,
+            pending: None,
+            state: ObservedStreamState::Unknown,
+            others_pending: 0,
+            max_pending: 1,
+            closing,
+        };
+        validate_mutation(change, context, "id".to_owned()).map(drop)
+    };
+    assert_eq!((validate(true), validate(false)), (Err(ControlApiError::BrokerStopping), Ok(())));
+}

@@ -1,0 +1,285 @@
+//! Decides whether a control API mutation is accepted, as a pure function of the request and the registry state
+//! (`docs/reference/http-api.md`, "Operations").
+
+use streamcast_proto::check_durable_name;
+use streamcast_proto::json::JsonValue;
+
+use super::api_error::ControlApiError;
+use super::definition::{DefinitionRules, StreamDefinition, json_member};
+use super::record::{
+    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+};
+
+/// Maximum JSON nesting depth of a new schema. Listings return schemas verbatim, and many clients' parsers have low
+/// depth limits.
+const MAX_SCHEMA_DEPTH: usize = 128;
+
+/// An authorized, syntactically valid request to change one stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamMutation<'a> {
+    /// Name of the stream.
+    pub name: &'a str,
+    /// Whether the request changes the declaration or the desired state, or migrates the stream.
+    pub kind: OperationKind,
+    /// Parsed request body.
+    pub body: &'a JsonValue,
+    /// Value of the `If-Match` header, if sent.
+    pub if_match: Option<&'a str>,
+    /// Value of the `If-None-Match` header, if sent.
+    pub if_none_match: Option<&'a str>,
+}
+
+/// Snapshot of the registry state against which a mutation is validated.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MutationContext<'a> {
+    /// Storage profiles and size limit from the configuration.
+    pub rules: &'a DefinitionRules,
+    /// True if the stream may not be recreated, migrated or retired.
+    pub has_history_guard: bool,
+    /// The stream's record, if it is declared.
+    pub record: Option<&'a RegistryRecord>,
+    /// The stream's pending operation, if any.
+    pub pending: Option<&'a ControlOperation>,
+    /// The stream's last observed state.
+    pub state: ObservedStreamState,
+    /// Number of other streams with a pending operation, excluding old failures.
+    pub others_pending: usize,
+    /// Maximum number of streams with a pending operation.
+    pub max_pending: usize,
+    /// True once the broker has begun shutting down.
+    pub closing: bool,
+}
+
+/// The record and operation that result from a valid mutation.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct AcceptedMutation {
+    /// The stream's record after the mutation.
+    pub record: RegistryRecord,
+    /// The operation that carries out the mutation.
+    pub operation: ControlOperation,
+    /// True if the stream is already in the requested state, so that nothing has to run.
+    pub no_op: bool,
+}
+
+/// Validates a mutation and computes the resulting record and operation, which gets the id `operation_id`.
+///
+/// # Errors
+/// The error of the first check that fails.
+pub(crate) fn validate_mutation(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    operation_id: String,
+) -> Result<AcceptedMutation, ControlApiError> {
+    if context.closing {
+        return Err(ControlApiError::BrokerStopping);
+    }
+    if !is_managed_name(mutation.name) {
+        return Err(ControlApiError::InvalidName);
+    }
+    let mut record = match context.record {
+        None => create(mutation, context)?,
+        Some(record) => update(mutation, context, record.clone())?,
+    };
+    check_schema_depth(mutation, context)?;
+    if context.others_pending >= context.max_pending {
+        return Err(ControlApiError::OperationQueueFull);
+    }
+    let no_op = mutation.kind != OperationKind::Migration
+        && context.state.satisfies(record.desired)
+        && context.record.is_some_and(|before| {
+            before.desired == record.desired && same_text(&before.definition.to_json(), &record.definition.to_json())
+        });
+    if let (true, Some(before)) = (no_op, context.record) {
+        record.revision = before.revision;
+    }
+    record.pending = (!no_op).then(|| operation_id.clone());
+    let operation = ControlOperation {
+        id: operation_id,
+        name: record.name.clone(),
+        kind: mutation.kind,
+        revision: record.revision,
+        target: mutation.body.clone(),
+        status: if no_op { OperationStatus::Succeeded } else { OperationStatus::Accepted },
+    };
+    Ok(AcceptedMutation { record, operation, no_op })
+}
+
+fn create(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<RegistryRecord, ControlApiError> {
+    if mutation.kind != OperationKind::Definition {
+        return Err(ControlApiError::UnknownStream);
+    }
+    match (mutation.if_none_match, mutation.if_match) {
+        (None, _) => return Err(ControlApiError::PreconditionRequired),
+        (Some("*"), None) => {}
+        _ => return Err(ControlApiError::PreconditionFailed),
+    }
+    let definition = read_definition(mutation, context)?;
+    Ok(RegistryRecord {
+        name: mutation.name.to_owned(),
+        profile_revision: profile_revision(&definition, context)?,
+        definition,
+        desired: DesiredStreamState::Stopped,
+        revision: 1,
+        stream_id: None,
+        pending: None,
+    })
+}
+
+fn update(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    mut record: RegistryRecord,
+) -> Result<RegistryRecord, ControlApiError> {
+    match (mutation.if_match, mutation.if_none_match) {
+        (None, _) => return Err(ControlApiError::PreconditionRequired),
+        (Some(tag), None) if tag == revision_etag(record.revision) => {}
+        _ => return Err(ControlApiError::PreconditionFailed),
+    }
+    if let Some(pending) = context.pending {
+        // A failed operation may be half done, so only an identical retry is accepted.
+        let is_retry = pending.status == OperationStatus::Failed
+            && pending.kind == mutation.kind
+            && same_text(&pending.target, mutation.body);
+        // Exception: after its profile has changed no retry can succeed, so the stream may be declared again.
+        let redeclares = pending.status == OperationStatus::Failed
+            && pending.kind == OperationKind::DesiredStreamState
+            && mutation.kind == OperationKind::Definition
+            && profile_revision(&record.definition, context).is_ok_and(|revision| revision != record.profile_revision);
+        if !(is_retry || redeclares) {
+            return Err(ControlApiError::TransitionPending);
+        }
+        if is_retry {
+            // A retry adopts the current revision of the profile.
+            record.profile_revision = profile_revision(&record.definition, context)?;
+        }
+    }
+    match mutation.kind {
+        OperationKind::Definition => define(mutation, context, &mut record)?,
+        OperationKind::DesiredStreamState => record.desired = parse_desired(mutation, context, &record)?,
+        OperationKind::Migration => migrate(mutation, context, &record)?,
+    }
+    record.revision += 1;
+    Ok(record)
+}
+
+fn define(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &mut RegistryRecord,
+) -> Result<(), ControlApiError> {
+    let definition = read_definition(mutation, context)?;
+    let before = &record.definition;
+    if !same_text(&definition.to_json(), &before.to_json()) {
+        if context.state != ObservedStreamState::Stopped {
+            return Err(ControlApiError::MustBeStopped);
+        }
+        if definition.sort_by != before.sort_by || !same_text(&definition.schema, &before.schema) {
+            return Err(ControlApiError::MigrationRequired);
+        }
+        if definition.storage_profile != before.storage_profile && record.stream_id.is_some() {
+            return Err(ControlApiError::ImmutableStorage);
+        }
+    }
+    record.profile_revision = profile_revision(&definition, context)?;
+    record.definition = definition;
+    Ok(())
+}
+
+fn parse_desired(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &RegistryRecord,
+) -> Result<DesiredStreamState, ControlApiError> {
+    let desired = match mutation.body {
+        JsonValue::Object(members) if members.len() == 1 => match json_member(mutation.body, "state") {
+            Some(JsonValue::String(word)) => DesiredStreamState::parse(word),
+            _ => None,
+        },
+        _ => None,
+    };
+    let desired = desired.ok_or(ControlApiError::InvalidDesired)?;
+    if record.desired == DesiredStreamState::Retired && desired != DesiredStreamState::Retired {
+        return Err(ControlApiError::RetiredStream);
+    }
+    if desired == DesiredStreamState::Retired && context.has_history_guard {
+        return Err(ControlApiError::HistoryPrefixProtected);
+    }
+    if desired == DesiredStreamState::Retired && record.stream_id.is_none() {
+        return Err(ControlApiError::UnboundStream);
+    }
+    Ok(desired)
+}
+
+fn migrate(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+    record: &RegistryRecord,
+) -> Result<(), ControlApiError> {
+    if context.has_history_guard {
+        return Err(ControlApiError::HistoryPrefixProtected);
+    }
+    let parts = ["stream_id", "schema", "sort_by"].map(|key| json_member(mutation.body, key));
+    let ([Some(stream_id), Some(schema), Some(sort_by)], JsonValue::Object(members)) = (parts, mutation.body) else {
+        return Err(ControlApiError::InvalidMigration);
+    };
+    if members.len() != parts.len() {
+        return Err(ControlApiError::InvalidMigration);
+    }
+    match (stream_id, &record.stream_id) {
+        (JsonValue::String(requested), Some(bound)) if requested == bound => {}
+        _ => return Err(ControlApiError::IdentityMismatch),
+    }
+    let idle = matches!(
+        context.state,
+        ObservedStreamState::Stopped | ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed
+    );
+    if !idle || record.desired != DesiredStreamState::Stopped {
+        return Err(ControlApiError::MustBeStopped);
+    }
+    record.definition.migrated(schema, sort_by, context.rules).map(drop)
+}
+
+fn check_schema_depth(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<(), ControlApiError> {
+    // Check only new schemas: a redeclaration keeps its schema, and a failed migration must stay retryable.
+    let is_new = context.record.is_none() || (mutation.kind == OperationKind::Migration && context.pending.is_none());
+    let levels = json_member(mutation.body, "schema").filter(|_| is_new).map_or(0, JsonValue::depth);
+    if levels > MAX_SCHEMA_DEPTH {
+        // Log the reason, because the error response cannot carry one.
+        tracing::warn!(stream = mutation.name, levels, "a schema is refused: over {MAX_SCHEMA_DEPTH} levels of JSON");
+        return Err(ControlApiError::InvalidDeclaration);
+    }
+    Ok(())
+}
+
+fn read_definition(
+    mutation: StreamMutation<'_>,
+    context: MutationContext<'_>,
+) -> Result<StreamDefinition, ControlApiError> {
+    let definition = StreamDefinition::parse(mutation.body, context.rules)?;
+    if context.has_history_guard && definition.initialization != super::definition::InitializationMode::OpenExisting {
+        return Err(ControlApiError::HistoryPrefixProtected);
+    }
+    Ok(definition)
+}
+
+fn profile_revision(definition: &StreamDefinition, context: MutationContext<'_>) -> Result<String, ControlApiError> {
+    let profile = context.rules.profiles.get(&definition.storage_profile).ok_or(ControlApiError::InvalidDeclaration)?;
+    Ok(profile.revision.clone())
+}
+
+/// Formats a stream's revision as an HTTP entity tag.
+#[must_use]
+pub(crate) fn revision_etag(revision: u64) -> String {
+    format!("\"{revision}\"")
+}
+
+/// Compares two JSON values by their serialization, so key order matters and `1` differs from `1.0`.
+fn same_text(a: &JsonValue, b: &JsonValue) -> bool {
+    a.to_text() == b.to_text()
+}
+
+/// Returns true if `name` is valid for a declared stream and its directory would not collide with a file in the data
+/// root.
+fn is_managed_name(name: &str) -> bool {
+    streamcast_proto::is_managed_name(name) && check_durable_name(name).is_ok()
+}

@@ -1,0 +1,410 @@
+//! Request authentication. Every request goes through the [`Authenticator`] before any stream is looked up.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use argon2::password_hash::rand_core::{OsRng, RngCore};
+use streamcast_sys::PanicMonitor;
+
+use super::action::{AuthAction, AuthResource};
+use super::error::AuthError;
+use super::principal::Principal;
+use super::tickets::TicketStore;
+use crate::policy::grants::GrantSet;
+use crate::policy::loaded::{LoadedPolicy, PolicySources};
+use crate::policy::overview::PolicyOverview;
+use crate::request::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
+use crate::request::head::AuthRequestHead;
+use crate::request::origin;
+use crate::verify::limiter::FailureLimiter;
+use crate::verify::pool::{VerificationCallback, VerificationOutcome, VerificationPool};
+
+/// Maximum time that a request waits for its password or token to be verified.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Result of authenticating a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AuthOutcome {
+    /// The request acts as this principal: it is authenticated, or the broker allows access without credentials.
+    Principal(Principal),
+    /// The request has no credentials, and the policy has no `[anonymous]` table.
+    Anonymous,
+    /// The request is rejected, regardless of the action it asks for.
+    Refused(AuthRejection),
+}
+
+/// Reason why authentication rejected a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AuthRejection {
+    /// The credential is malformed, wrong, unknown, revoked or expired.
+    Credentials,
+    /// The request's `Origin` header is not allowed by the policy.
+    Origin,
+    /// The client address is rate-limited after too many failed attempts.
+    TooManyFailures,
+    /// The credential cannot be verified right now: the verification queue is full, the wait timed out, or the token
+    /// issuer's keys are unavailable.
+    Busy,
+}
+
+/// Result of a non-blocking authentication attempt, as made on a shard thread.
+pub enum FastAuthResult {
+    /// The request is authenticated as this principal.
+    Authenticated(Principal),
+    /// The credential is not cached and must be verified with [`Authenticator::verify`].
+    NeedsVerification(VerificationRequest),
+    /// The request is rejected, lacks credentials or uses a ticket. Pass it to [`Authenticator::authenticate`].
+    NeedsSlowPath,
+}
+
+/// A password or token to be verified on the verification thread pool.
+pub struct VerificationRequest {
+    policy: Arc<LoadedPolicy>,
+    credential: Credential,
+    fingerprint: CredentialFingerprint,
+    peer: Option<IpAddr>,
+}
+
+/// The authorization under which a WebSocket was opened, kept for revalidation after a policy reload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionGrant {
+    /// Principal that opened the connection.
+    pub principal: Principal,
+    /// Action that the connection performs: reading or publishing.
+    pub action: AuthAction,
+    /// Name of the stream that the connection was authorized for.
+    pub stream: String,
+}
+
+/// Authenticates requests against the current policy. Clones share their state and can be used on any thread.
+#[derive(Clone)]
+pub struct Authenticator(Arc<AuthenticatorState>);
+
+struct AuthenticatorState {
+    sources: PolicySources,
+    policy: RwLock<Option<Arc<LoadedPolicy>>>,
+    pool: Option<VerificationPool>,
+    limiter: Arc<FailureLimiter>,
+    tickets: TicketStore,
+    salt: [u8; 32],
+    /// Incremented whenever a reload installs a new policy.
+    generation: AtomicU64,
+    public: Principal,
+    /// Principal for loopback clients when no policy is configured.
+    local: Principal,
+}
+
+impl std::fmt::Debug for Authenticator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Gate").field("generation", &self.generation()).finish_non_exhaustive()
+    }
+}
+
+enum CredentialLookup {
+    Done(AuthOutcome),
+    /// A malformed credential whose failure has not been counted against the client address yet.
+    Malformed,
+    Ticket(String),
+    NeedsVerification(VerificationRequest),
+}
+
+impl Authenticator {
+    /// Creates an authenticator without a policy, which treats every request as the principal `public`.
+    #[must_use]
+    pub fn public() -> Self {
+        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, Principal::public())))
+    }
+
+    /// Creates an authenticator without a policy that additionally gives local clients control access. Used by a broker
+    /// that listens on loopback and has a registry.
+    #[must_use]
+    pub fn public_with_local_control() -> Self {
+        let local = Principal::new("public", GrantSet::all(), None);
+        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, local)))
+    }
+
+    /// Loads the policy and starts the verification threads, each of which calls `init_thread` first. Without any
+    /// source, returns [`Authenticator::public`].
+    ///
+    /// # Errors
+    /// [`AuthError`] if the policy or key file is unreadable or invalid, or a thread cannot be spawned.
+    pub fn open(
+        sources: &PolicySources,
+        init_thread: impl Fn() + Send + Clone + 'static,
+        vitals: &PanicMonitor,
+    ) -> Result<Self, AuthError> {
+        if !sources.is_configured() {
+            return Ok(Self::public());
+        }
+        let policy = LoadedPolicy::load(sources)?;
+        let threads = policy.limits.threads;
+        let mut failed = None;
+        let inner = Arc::new_cyclic(|weak: &Weak<AuthenticatorState>| {
+            let mut inner = AuthenticatorState::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
+            let weak = Weak::clone(weak);
+            let current = move || weak.upgrade().and_then(|inner| inner.policy());
+            match VerificationPool::start(threads, init_thread, vitals, Arc::clone(&inner.limiter), current) {
+                Ok(pool) => inner.pool = Some(pool),
+                Err(error) => failed = Some(error),
+            }
+            inner
+        });
+        failed.map_or(Ok(Self(inner)), Err)
+    }
+
+    /// Returns whether a policy file or key file is configured.
+    #[must_use]
+    pub fn has_policy(&self) -> bool {
+        self.0.sources.is_configured()
+    }
+
+    /// Returns a summary of the current policy without secrets; `None` if there is no policy.
+    #[must_use]
+    pub fn overview(&self) -> Option<PolicyOverview> {
+        self.0.policy().map(|policy| policy.overview(SystemTime::now()))
+    }
+
+    /// Reloads the policy and key files, which clears the credential cache.
+    ///
+    /// # Errors
+    /// [`AuthError`] if a file is unreadable or invalid. That file's previous contents stay in force, and changes to
+    /// the other file still apply.
+    pub fn reload(&self) -> Result<(), AuthError> {
+        let Some(previous) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
+        let (files, outcome) = previous.files.reload(&self.0.sources);
+        if outcome.is_ok() || files != previous.files {
+            let policy = LoadedPolicy::from_files(files, &self.0.sources, Some(&previous))?;
+            *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
+            self.0.generation.fetch_add(1, Ordering::Release);
+        }
+        outcome
+    }
+
+    /// Returns the number of token issuers whose last JWKS refresh failed.
+    #[must_use]
+    pub fn failing_issuers(&self) -> usize {
+        self.0.policy().map_or(0, |policy| policy.failing_issuers())
+    }
+
+    /// Returns a counter that changes whenever a new policy takes effect.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.0.generation.load(Ordering::Acquire)
+    }
+
+    /// Revalidates a connection's grant against the current policy. Returns the updated principal, or `None` if access
+    /// has been revoked.
+    #[must_use]
+    pub fn revalidate(&self, grant: &SessionGrant) -> Option<Principal> {
+        let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
+        let renewed = policy.revalidate(&grant.principal, SystemTime::now());
+        renewed.filter(|renewed| renewed.allows(grant.action, AuthResource::Stream(&grant.stream)))
+    }
+
+    /// Returns whether `origin` is in the policy's `origins` list.
+    #[must_use]
+    pub fn is_origin_listed(&self, origin: &[u8]) -> bool {
+        self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
+    }
+
+    /// Returns the client's IP address: the TCP peer, or the last `X-Forwarded-For` entry if the peer is a trusted
+    /// proxy.
+    #[must_use]
+    pub fn client_address(&self, head: &AuthRequestHead<'_>) -> Option<IpAddr> {
+        match self.0.policy() {
+            Some(policy) => client_address(head, &policy),
+            None => head.peer.map(|peer| peer.to_canonical()),
+        }
+    }
+
+    /// Authenticates a request if that is possible without blocking. Redeems no ticket and counts no failure.
+    #[must_use]
+    pub fn try_authenticate(&self, head: &AuthRequestHead<'_>) -> FastAuthResult {
+        match self.0.lookup(head) {
+            CredentialLookup::Done(AuthOutcome::Principal(principal)) => FastAuthResult::Authenticated(principal),
+            CredentialLookup::NeedsVerification(request) => FastAuthResult::NeedsVerification(request),
+            CredentialLookup::Done(AuthOutcome::Anonymous | AuthOutcome::Refused(_))
+            | CredentialLookup::Malformed
+            | CredentialLookup::Ticket(_) => FastAuthResult::NeedsSlowPath,
+        }
+    }
+
+    /// Queues a credential for verification. `done` runs on the verification thread once
+    /// [`Authenticator::try_authenticate`] can be retried.
+    ///
+    /// Returns false, without calling `done`, if the queue is full.
+    #[must_use]
+    pub fn verify(&self, request: VerificationRequest, done: impl FnOnce() + Send + 'static) -> bool {
+        self.0.verify(request, Box::new(|_| done()))
+    }
+
+    /// Authenticates a request, waiting up to 10 seconds for a password or token to be verified. Does not authorize the
+    /// request or look up any stream.
+    pub async fn authenticate(&self, head: &AuthRequestHead<'_>) -> AuthOutcome {
+        self.authenticate_within(head, VERIFICATION_TIMEOUT).await
+    }
+
+    async fn authenticate_within(&self, head: &AuthRequestHead<'_>, timeout: Duration) -> AuthOutcome {
+        let rejected = AuthOutcome::Refused(AuthRejection::Credentials);
+        let deadline = tokio::time::Instant::now() + timeout;
+        loop {
+            let request = match self.0.lookup(head) {
+                CredentialLookup::Done(outcome) => return outcome,
+                CredentialLookup::Malformed => {
+                    self.0.count_failure(head);
+                    return rejected;
+                }
+                // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
+                // get its visitors blocked.
+                CredentialLookup::Ticket(ticket) => {
+                    let found = head.for_websocket.then_some(ticket).and_then(|ticket| self.0.redeem(&ticket));
+                    return found.map_or(rejected, AuthOutcome::Principal);
+                }
+                CredentialLookup::NeedsVerification(request) => request,
+            };
+            let policy = Arc::clone(&request.policy);
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            let done: VerificationCallback = Box::new(move |result| drop(sender.send(result.clone())));
+            if !self.0.verify(request, done) {
+                return AuthOutcome::Refused(AuthRejection::Busy);
+            }
+            // On timeout the verification continues, and its result is cached for the client's retry.
+            let Ok(Ok(result)) = tokio::time::timeout_at(deadline, receiver).await else {
+                return AuthOutcome::Refused(AuthRejection::Busy);
+            };
+            // The policy was reloaded during verification, so the result is stale.
+            if !self.0.policy().is_some_and(|current| Arc::ptr_eq(&current, &policy)) {
+                continue;
+            }
+            return match result {
+                VerificationOutcome::Valid(principal) => AuthOutcome::Principal(principal),
+                VerificationOutcome::Invalid => rejected,
+                VerificationOutcome::Undecided => AuthOutcome::Refused(AuthRejection::Busy),
+                VerificationOutcome::Blocked => AuthOutcome::Refused(AuthRejection::TooManyFailures),
+            };
+        }
+    }
+
+    /// Issues a single-use ticket for `principal`, valid for [`TICKET_LIFETIME`](crate::TICKET_LIFETIME). Returns
+    /// `None` if the ticket limit is reached.
+    #[must_use]
+    pub fn issue_ticket(&self, principal: &Principal) -> Option<String> {
+        self.0.tickets.issue(principal, Instant::now())
+    }
+}
+
+impl AuthenticatorState {
+    fn new(sources: PolicySources, policy: Option<Arc<LoadedPolicy>>, local: Principal) -> Self {
+        let mut salt = [0; 32];
+        OsRng.fill_bytes(&mut salt);
+        Self {
+            sources,
+            policy: RwLock::new(policy),
+            pool: None,
+            limiter: Arc::new(FailureLimiter::new()),
+            tickets: TicketStore::default(),
+            salt,
+            generation: AtomicU64::new(0),
+            public: Principal::public(),
+            local,
+        }
+    }
+
+    fn policy(&self) -> Option<Arc<LoadedPolicy>> {
+        self.policy.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialLookup {
+        let Some(policy) = self.policy() else {
+            let local = self.local != self.public && origin::is_local_request(head);
+            return CredentialLookup::Done(AuthOutcome::Principal(if local {
+                self.local.clone()
+            } else {
+                self.public.clone()
+            }));
+        };
+        if !origin::is_allowed(head, &policy.origins) {
+            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Origin));
+        }
+        let credential = match presented_credential(head) {
+            PresentedCredential::Missing => {
+                let anonymous = policy.anonymous().cloned();
+                return CredentialLookup::Done(anonymous.map_or(AuthOutcome::Anonymous, AuthOutcome::Principal));
+            }
+            PresentedCredential::Malformed => return CredentialLookup::Malformed,
+            PresentedCredential::Credential(Credential::Ticket(ticket)) => return CredentialLookup::Ticket(ticket),
+            PresentedCredential::Credential(Credential::Key(key)) => {
+                // Invalid API keys do not count as failures: keys cannot be guessed, and a client may retry a revoked
+                // key forever.
+                let found = policy.verify_api_key(&key, SystemTime::now());
+                return CredentialLookup::Done(
+                    found.map_or(AuthOutcome::Refused(AuthRejection::Credentials), AuthOutcome::Principal),
+                );
+            }
+            PresentedCredential::Credential(credential) => credential,
+        };
+        let now = Instant::now();
+        let peer = client_address(head, &policy);
+        let fingerprint = credential.fingerprint(&self.salt);
+        let cached = match policy.cache.get(&fingerprint, now) {
+            Some(Ok(found)) if found.expires().is_none_or(|expires| SystemTime::now() < expires) => Some(found),
+            Some(Err(error)) if error.is_undecided() => {
+                return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Busy));
+            }
+            // The failure was counted at verification; repeating the same credential is not a new guess.
+            Some(_) => return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Credentials)),
+            None => None,
+        };
+        // Passwords can be guessed, so a blocked address must not learn that a cached password is correct.
+        let is_password = matches!(credential, Credential::Password { .. });
+        // A cached password must also queue behind pending attempts that could block the address. Read the pending
+        // count before the failure count: an attempt is counted as a failure before it stops being pending.
+        let pool = self.pool.as_ref().filter(|_| is_password && !head.is_reattempt);
+        let pending_attempts =
+            peer.zip(pool).map_or(0.0, |(peer, pool)| pool.pending_attempts(peer, policy.failure_rate(), now));
+        let is_rate_limited = cached.is_none() || is_password;
+        if is_rate_limited && peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now)) {
+            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::TooManyFailures));
+        }
+        let must_queue = pending_attempts > 0.0
+            && peer.is_some_and(|peer| self.limiter.would_block(peer, pending_attempts, policy.failure_rate(), now));
+        match cached.filter(|_| !must_queue) {
+            Some(principal) => CredentialLookup::Done(AuthOutcome::Principal(principal)),
+            None => CredentialLookup::NeedsVerification(VerificationRequest { policy, credential, fingerprint, peer }),
+        }
+    }
+
+    fn verify(&self, request: VerificationRequest, done: VerificationCallback) -> bool {
+        let VerificationRequest { policy, credential, fingerprint, peer } = request;
+        self.pool.as_ref().is_some_and(|pool| pool.submit(&policy, credential, fingerprint, peer, done))
+    }
+
+    fn redeem(&self, ticket: &str) -> Option<Principal> {
+        let principal = self.tickets.redeem(ticket, Instant::now())?;
+        self.policy()?.revalidate(&principal, SystemTime::now())
+    }
+
+    fn count_failure(&self, head: &AuthRequestHead<'_>) {
+        let Some(policy) = self.policy() else { return };
+        if let Some(peer) = client_address(head, &policy) {
+            self.limiter.record_and_log(peer, policy.failure_rate(), Instant::now());
+        }
+    }
+}
+
+fn client_address(head: &AuthRequestHead<'_>, policy: &LoadedPolicy) -> Option<IpAddr> {
+    let peer = head.peer?.to_canonical();
+    if !policy.trusted_proxies.iter().any(|proxy| proxy.contains(peer)) {
+        return Some(peer);
+    }
+    let forwarded = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
+    // Some proxies append the client's port.
+    let parse = |text: &str| text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok();
+    let forwarded = forwarded.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
+    Some(forwarded.map_or(peer, |address: IpAddr| address.to_canonical()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,3 @@
+pub(crate) mod issuer;
+pub(crate) mod jwks;
+pub(crate) mod unverified;

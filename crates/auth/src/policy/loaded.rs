@@ -1,0 +1,354 @@
+//! The loaded policy, which maps credentials to principals and revalidates principals after a reload.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use argon2::password_hash::rand_core::OsRng;
+use argon2::password_hash::{self, Output, Salt, SaltString};
+use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
+
+use super::file::{AuthLimits, PolicyFile, StringOrList, hasher_for};
+use super::grants::GrantSet;
+use super::lints;
+use super::overview::{ApiKeyView, IssuerView, PolicyOverview, PrincipalView, grants_view};
+use crate::api_key;
+use crate::api_key::{ApiKeyFile, ApiKeyRecord};
+use crate::error::AuthError;
+use crate::jwt::issuer;
+use crate::jwt::issuer::{CredentialError, JwtIssuer};
+use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
+use crate::request::credential::Credential;
+use crate::verify::cache::CredentialCache;
+use crate::verify::limiter::FailureRate;
+
+/// Paths of the files that make up the policy.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PolicySources {
+    /// Path of the TOML policy file.
+    pub policy: Option<PathBuf>,
+    /// Path of the JSON file of API keys.
+    pub keys: Option<PathBuf>,
+}
+
+impl PolicySources {
+    /// Returns whether a policy file or a key file is configured.
+    #[must_use]
+    pub fn is_configured(&self) -> bool {
+        self.policy.is_some() || self.keys.is_some()
+    }
+}
+
+/// Parsed contents of the policy file and the key file.
+#[derive(Clone, PartialEq)]
+pub(crate) struct PolicyFiles {
+    policy: PolicyFile,
+    keys: ApiKeyFile,
+}
+
+impl PolicyFiles {
+    /// Reloads both files and returns the first error alongside the result. A file that fails to load keeps its
+    /// previous contents, so it does not block changes to the other.
+    pub(crate) fn reload(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
+        let mut reloaded = self.clone();
+        let policy = reload_file(sources.policy.as_deref(), PolicyFile::load, &mut reloaded.policy);
+        let checked =
+            |path: &Path| ApiKeyFile::load(path).and_then(|file| keys(path, &file, &HashMap::new()).and(Ok(file)));
+        let outcome = policy.and(reload_file(sources.keys.as_deref(), checked, &mut reloaded.keys));
+        (reloaded, outcome)
+    }
+}
+
+fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
+    let Some(path) = path else { return Ok(()) };
+    // Reading a pipe again would block or yield an empty file.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(AuthError::invalid_file(path, "it is not a regular file, and is read only at the start"));
+    }
+    *into = load(path)?;
+    Ok(())
+}
+
+/// A policy compiled for authentication, with its credential cache and issuer keys.
+pub(crate) struct LoadedPolicy {
+    pub(crate) files: PolicyFiles,
+    /// Cached verification results for this policy.
+    pub cache: CredentialCache,
+    /// Rate limits and verification settings.
+    pub limits: AuthLimits,
+    /// Browser origins allowed to make cross-origin requests.
+    pub origins: Vec<String>,
+    /// Proxy addresses whose `X-Forwarded-For` header is trusted.
+    pub trusted_proxies: Vec<super::file::IpRange>,
+    /// Trusted JWT issuers.
+    pub issuers: Vec<JwtIssuer>,
+    anonymous: Option<Principal>,
+    users: HashMap<String, PrincipalEntry>,
+    keys: HashMap<String, (ApiKeyRecord, Principal)>,
+    /// Hash that the password of an unknown user is verified against, so that timing does not reveal which users exist.
+    dummy_hash: String,
+}
+
+struct PrincipalEntry {
+    hashes: Vec<Arc<str>>,
+    grants: GrantSet,
+}
+
+impl LoadedPolicy {
+    /// Loads the policy file, the key file and each issuer's JWKS.
+    ///
+    /// # Errors
+    /// [`AuthError`] if the policy or key file is unreadable or invalid. JWKS failures are only logged.
+    pub(crate) fn load(sources: &PolicySources) -> Result<Self, AuthError> {
+        let policy = sources.policy.as_deref().map(PolicyFile::load).transpose()?.unwrap_or_default();
+        let keys = sources.keys.as_deref().map(ApiKeyFile::load).transpose()?.unwrap_or_default();
+        Self::from_files(PolicyFiles { policy, keys }, sources, None)
+    }
+
+    /// Compiles parsed files into a policy. An issuer whose JWKS cannot be loaded keeps its keys from `previous`, if
+    /// the source is unchanged.
+    pub(crate) fn from_files(
+        files: PolicyFiles,
+        sources: &PolicySources,
+        previous: Option<&Self>,
+    ) -> Result<Self, AuthError> {
+        let file = &files.policy;
+        let default_path = PathBuf::from("policy");
+        let policy_path = sources.policy.as_ref().unwrap_or(&default_path);
+        let invalid = |detail: String| AuthError::invalid_file(policy_path, detail);
+        let mut users = HashMap::new();
+        for text in &file.principals {
+            let hashes =
+                text.password.iter().flat_map(StringOrList::as_slice).map(|hash| Arc::from(hash.as_str())).collect();
+            users.insert(text.name.clone(), PrincipalEntry { hashes, grants: text.grants.compile().map_err(invalid)? });
+        }
+        let keys = match &sources.keys {
+            Some(path) => keys(path, &files.keys, &users)?,
+            None => HashMap::new(),
+        };
+        lints::log_warnings(file, &files.keys);
+        let issuers = file.issuers.iter().map(JwtIssuer::new).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+        for issuer in &issuers {
+            let existing = previous.and_then(|previous| {
+                previous.issuers.iter().find(|existing| existing.config.issuer == issuer.config.issuer)
+            });
+            if let Some(existing) = existing {
+                issuer.jwks.inherit_keys(&existing.jwks);
+            }
+            issuer.jwks.refresh(Instant::now());
+        }
+        let anonymous = match &file.anonymous {
+            Some(anonymous) => {
+                Some(Principal::new(ANONYMOUS_PRINCIPAL, anonymous.grants.compile().map_err(invalid)?, None))
+            }
+            None => None,
+        };
+        let first = users.values().find_map(|entry: &PrincipalEntry| entry.hashes.first());
+        let dummy_hash = match first {
+            Some(hash) => hash.to_string(),
+            None => hash_password("").map_err(invalid)?,
+        };
+        Ok(Self {
+            cache: CredentialCache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
+            limits: file.limits,
+            origins: file.origins.clone(),
+            trusted_proxies: file.trusted_proxies.clone(),
+            issuers,
+            anonymous,
+            users,
+            keys,
+            dummy_hash,
+            files,
+        })
+    }
+
+    /// Returns the principal for requests without credentials, if the policy allows anonymous access.
+    #[must_use]
+    pub(crate) fn anonymous(&self) -> Option<&Principal> {
+        self.anonymous.as_ref()
+    }
+
+    /// Returns a summary of the policy without secrets.
+    #[must_use]
+    pub(crate) fn overview(&self, now: SystemTime) -> PolicyOverview {
+        let now_s = api_key::unix_seconds(now);
+        let mut keys_of: HashMap<&str, usize> = HashMap::new();
+        for (key, _) in self.keys.values() {
+            *keys_of.entry(&key.name).or_default() += 1;
+        }
+        let mut principals: Vec<PrincipalView> = self
+            .users
+            .iter()
+            .map(|(name, entry)| PrincipalView {
+                name: name.clone(),
+                passwords: entry.hashes.len(),
+                keys: keys_of.get(name.as_str()).copied().unwrap_or(0),
+                grants: grants_view(&entry.grants),
+            })
+            .collect();
+        principals.sort_by(|one, other| one.name.cmp(&other.name));
+        let mut listed: Vec<ApiKeyView> = self
+            .keys
+            .values()
+            .map(|(key, principal)| ApiKeyView {
+                id: key.id.clone(),
+                name: key.name.clone(),
+                created: key.created,
+                expires: key.expires,
+                expired: key.expires.is_some_and(|expires| expires <= now_s),
+                own_grants: key.grants.is_some(),
+                grants: grants_view(principal.grants()),
+            })
+            .collect();
+        listed.sort_by(|one, other| one.id.cmp(&other.id));
+        let issuers = self.issuers.iter().map(|existing| IssuerView {
+            issuer: existing.config.issuer.clone(),
+            grants: existing.config.grants.compile().map(|grants| grants_view(&grants)).unwrap_or_default(),
+        });
+        PolicyOverview {
+            anonymous: self.anonymous.as_ref().map(|anonymous| grants_view(anonymous.grants())),
+            issuers: issuers.collect(),
+            principals,
+            keys: listed,
+        }
+    }
+
+    /// Returns the allowed rate of failed attempts per client address.
+    #[must_use]
+    pub(crate) fn failure_rate(&self) -> FailureRate {
+        FailureRate {
+            burst: self.limits.failures,
+            decay_interval: Duration::from_secs(u64::from(self.limits.failure_s)),
+        }
+    }
+
+    /// Returns the principal of a valid API key. Takes microseconds, so it can run on any thread.
+    #[must_use]
+    pub(crate) fn verify_api_key(&self, key: &str, now: SystemTime) -> Option<Principal> {
+        let (record, principal) = self.keys.get(api_key::api_key_id(key)?)?;
+        record.matches(key, now).then(|| principal.clone())
+    }
+
+    /// Verifies a credential and returns its principal. Takes milliseconds of CPU time and may fetch a JWKS, so call it
+    /// only on a verification thread.
+    ///
+    /// # Errors
+    /// [`CredentialError`] if the credential is invalid or cannot be verified now.
+    pub(crate) fn verify(&self, credential: &Credential, now: Instant) -> Result<Principal, CredentialError> {
+        let found = match credential {
+            Credential::Password { user, password } => self.verify_password(user, password),
+            Credential::Key(key) => self.verify_api_key(key, SystemTime::now()),
+            Credential::Token(token) => return issuer::verify(&self.issuers, token, now),
+            Credential::Ticket(_) => None,
+        };
+        found.ok_or(CredentialError::Invalid)
+    }
+
+    /// Refreshes the JWKS of each issuer whose refresh is due. Blocks while fetching.
+    pub(crate) fn refresh_keys(&self, now: Instant) {
+        self.issuers.iter().filter(|issuer| issuer.jwks.is_due(now)).for_each(|issuer| issuer.jwks.refresh(now));
+    }
+
+    /// Returns the number of issuers whose last JWKS refresh failed.
+    #[must_use]
+    pub(crate) fn failing_issuers(&self) -> usize {
+        self.issuers.iter().filter(|issuer| issuer.jwks.has_failed()).count()
+    }
+
+    /// Returns whether any issuer's JWKS is currently being refreshed.
+    #[must_use]
+    pub(crate) fn is_refreshing_keys(&self) -> bool {
+        self.issuers.iter().any(|issuer| issuer.jwks.is_refreshing())
+    }
+
+    fn verify_password(&self, user: &str, password: &str) -> Option<Principal> {
+        let entry = self.users.get(user).filter(|entry| !entry.hashes.is_empty());
+        let Some(entry) = entry else {
+            let _ = password_matches(&self.dummy_hash, password);
+            return None;
+        };
+        let hash = entry.hashes.iter().find(|hash| password_matches(hash, password))?;
+        Some(Principal::new(user, entry.grants.clone(), None).with_method(AuthMethod::Password(Arc::clone(hash))))
+    }
+
+    /// Recomputes the grants of a principal that authenticated under an earlier policy. Returns `None` if its
+    /// credential is no longer valid.
+    #[must_use]
+    pub(crate) fn revalidate(&self, principal: &Principal, now: SystemTime) -> Option<Principal> {
+        let renewed = match principal.method() {
+            AuthMethod::Unauthenticated => self.anonymous.clone().filter(|_| principal.is_anonymous()),
+            AuthMethod::Password(hash) => {
+                let entry = self.users.get(principal.name()).filter(|entry| entry.hashes.contains(hash))?;
+                let renewed = Principal::new(principal.name(), entry.grants.clone(), None);
+                Some(renewed.with_method(AuthMethod::Password(Arc::clone(hash))))
+            }
+            AuthMethod::ApiKey(id) => self.keys.get(id).map(|(_, renewed)| renewed.clone()),
+            AuthMethod::Token { issuer, audiences, roles } => {
+                let issuer = self.issuers.iter().find(|existing| existing.config.issuer == *issuer)?;
+                issuer.config.audience.as_slice().iter().find(|audience| audiences.contains(audience))?;
+                let has = |claim: &str, value: &str| {
+                    roles.iter().any(|role| (role.0.as_str(), role.1.as_str()) == (claim, value))
+                };
+                let renewed = Principal::new(principal.name(), issuer.grants(has), principal.expires());
+                Some(renewed.with_method(principal.method().clone()))
+            }
+        };
+        // The reload may have changed an API key's expiry time.
+        renewed.filter(|renewed| renewed.expires().is_none_or(|expires| now < expires))
+    }
+}
+
+fn keys(
+    path: &Path,
+    file: &ApiKeyFile,
+    users: &HashMap<String, PrincipalEntry>,
+) -> Result<HashMap<String, (ApiKeyRecord, Principal)>, AuthError> {
+    let mut keys = HashMap::new();
+    for key in &file.keys {
+        let grants = match &key.grants {
+            Some(own) => {
+                own.compile().map_err(|detail| AuthError::invalid_file(path, format!("key {}: {detail}", key.id)))?
+            }
+            None => users.get(&key.name).map(|entry| entry.grants.clone()).unwrap_or_default(),
+        };
+        let principal =
+            Principal::new(&key.name, grants, key.expires_at()).with_method(AuthMethod::ApiKey(key.id.clone()));
+        keys.insert(key.id.clone(), (key.clone(), principal));
+    }
+    Ok(keys)
+}
+
+fn password_matches(hash: &str, password: &str) -> bool {
+    let Ok(hash) = PasswordHash::new(hash) else { return false };
+    // `RowOutput` equality is constant-time.
+    hash.hash.is_some_and(|existing| hash_with_parameters_of(&hash, password) == Ok(existing))
+}
+
+/// Hashes `password` with the salt and parameters of `other`. Supplies its own working memory, because with the argon2
+/// crate's allocation the allocator retains about twenty times as much.
+fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
+    /// glibc serves allocations above 32 MiB with `mmap` and unmaps them on free. Untouched pages use no memory.
+    const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
+    let (salt, existing) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
+    let mut decoded = [0; Salt::MAX_LENGTH];
+    let salt = salt.decode_b64(&mut decoded)?;
+    let argon = hasher_for(other)?;
+    let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
+    memory.resize(argon.params().block_count(), Block::new());
+    Output::init_with(existing.len(), |out| {
+        Ok(argon.hash_password_into_with_memory(password.as_bytes(), salt, out, memory)?)
+    })
+}
+
+/// Hashes a password with Argon2id and a random salt, in the PHC format that the policy file uses.
+///
+/// # Errors
+/// If Argon2 rejects the input, which happens only for passwords of 4 GiB or more.
+pub fn hash_password(password: &str) -> Result<String, String> {
+    let salt = SaltString::generate(&mut OsRng);
+    Argon2::default()
+        .hash_password(password.as_bytes(), &salt)
+        .map(|hash| hash.to_string())
+        .map_err(|error| error.to_string())
+}

@@ -1,0 +1,5 @@
+pub(crate) mod file;
+pub(crate) mod grants;
+pub(crate) mod lints;
+pub(crate) mod loaded;
+pub(crate) mod overview;

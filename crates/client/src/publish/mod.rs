@@ -1,0 +1,5 @@
+pub(crate) mod batch;
+pub(crate) mod connection;
+pub(crate) mod input;
+pub(crate) mod reconnecting;
+pub(crate) mod window;

@@ -1,0 +1,354 @@
+//! Publishes an entire input, with pipelining and reconnects.
+
+use std::ops::ControlFlow;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use streamcast_proto::PublisherRun;
+use tokio::time::{Instant, sleep_until};
+
+use super::batch::{BatchEvent, InputBatcher};
+use super::connection::PublisherConnection;
+use super::window::{PublishWindow, RejectedLine, ReplyOutcome};
+use crate::address::StreamAddress;
+use crate::backoff::RetryBackoff;
+use crate::close::{CloseKind, ReceivedClose};
+use crate::connection::ConnectionOptions;
+use crate::error::ClientError;
+use crate::greeting::Greeting;
+use crate::subscribe::resuming::seed;
+
+/// Run id shared by all runs that publish the input from its first row. Such runs assign the same sequence numbers to
+/// the same rows, so one may resume another. A run that continues with new rows needs its own id.
+const FROM_START_RUN_ID: u64 = u64::MAX;
+
+/// Destination and retry settings for publishing an input.
+#[derive(Debug, Clone)]
+pub struct PublishOptions {
+    /// URL of the stream to publish to.
+    pub address: StreamAddress,
+    /// Publisher id, which enables exactly-once publishing (docs/reference/protocol.md#exactly-once).
+    pub publisher: Option<String>,
+    /// UUID of the stream that earlier runs published this input to, if known.
+    pub stream_id: Option<String>,
+    /// Whether the input holds new rows that follow the publisher's mark. If false, the input starts at sequence number
+    /// 1 and rows up to the mark are skipped.
+    pub continued: bool,
+    /// Maximum number of unacknowledged frames.
+    pub window_frames: usize,
+    /// How long to retry the first connection; zero makes a single attempt.
+    pub connect_retry_timeout: Duration,
+    /// How long to retry after a lost connection or failed commit; `None` retries forever, and zero never retries.
+    pub reconnect_timeout: Option<Duration>,
+    /// Timeouts and TLS settings for each connection.
+    pub connection: ConnectionOptions,
+}
+
+/// Progress event reported while publishing an input.
+#[derive(Debug)]
+pub enum PublishEvent<'e> {
+    /// A connection was established. Holds the broker's greeting.
+    Connected(&'e Greeting),
+    /// The broker already has this many leading rows of the input, which are skipped.
+    AlreadyStored(u64),
+    /// The broker acknowledged rows.
+    Stored {
+        /// Number of rows acknowledged.
+        rows: u64,
+        /// Number of acknowledged rows that were duplicates.
+        dup: u64,
+    },
+    /// A row was rejected and not stored. Returning `Break` from the callback ends the run.
+    Refused(&'e RejectedLine),
+    /// A commit failed or the connection was lost, and the publisher will retry.
+    Retrying {
+        /// Description of the failure.
+        error: &'e str,
+        /// Delay before the next attempt.
+        delay: Duration,
+        /// Number of rows that will be resent although they may already be stored. Always 0 with exactly-once.
+        possible_duplicates: u64,
+    },
+}
+
+/// Error that ends publishing before the end of the input.
+#[derive(Debug, thiserror::Error)]
+pub enum PublishError {
+    /// Connecting to or communicating with the broker failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// Reading the input failed.
+    #[error("the input cannot be read: {0}")]
+    Input(String),
+    /// The callback stopped the run at a rejected row. All earlier rows were acknowledged or rejected.
+    #[error("stopped at the refused row in line {line}")]
+    Stopped {
+        /// Line number of the rejected row in the input.
+        line: u64,
+    },
+    /// An invalid line lies among the rows that the broker already has, but is missing from the dead-letter file.
+    #[error("line {line} is no row, and the run that stored the rows behind it has not set it aside")]
+    Unlisted {
+        /// Number of the invalid line in the input.
+        line: u64,
+    },
+}
+
+/// State of one publishing run across reconnects.
+struct ReconnectingPublisher<'f, F> {
+    feed: &'f PublishOptions,
+    batches: &'f mut InputBatcher,
+    window: PublishWindow,
+    backoff: RetryBackoff,
+    has_connected: bool,
+    /// Distinguishes this run from runs that send different rows under the same publisher id.
+    run_id: u64,
+    /// UUID of the stream that the sequence numbers refer to.
+    stream_id: Option<String>,
+    /// Time at which the connection was established, if no rows were pending and no reply has arrived since.
+    idle_since: Option<Instant>,
+    /// Whether the run has stopped reading input.
+    ended: bool,
+    /// Error to return once the rows in flight are acknowledged, if input stopped early.
+    stopped: Option<PublishError>,
+    report: F,
+}
+
+/// Publishes all of `batches`, reconnecting as needed, and passes progress events to `report`.
+///
+/// Returns `None` if `interrupted` completes first. After the last acknowledgement, `interrupted` only cuts the close
+/// handshake short.
+///
+/// # Errors
+/// [`PublishError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
+/// stored.
+pub async fn feed<F>(
+    feed: &PublishOptions,
+    batches: &mut InputBatcher,
+    interrupted: impl Future<Output = ()>,
+    report: F,
+) -> Option<Result<(), PublishError>>
+where
+    F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
+{
+    let window = PublishWindow::new(feed.publisher.is_some(), feed.window_frames);
+    let backoff = RetryBackoff::new(Some(feed.connect_retry_timeout), seed());
+    let mut publisher_run = ReconnectingPublisher {
+        feed,
+        batches,
+        window,
+        backoff,
+        has_connected: false,
+        run_id: if feed.continued { seed().max(1) } else { FROM_START_RUN_ID },
+        stream_id: feed.stream_id.clone(),
+        idle_since: None,
+        ended: false,
+        stopped: None,
+        report,
+    };
+    let mut interrupted = pin!(interrupted);
+    let ended = tokio::select! {
+        ended = publisher_run.run_to_completion() => ended,
+        () = &mut interrupted => return None,
+    };
+    match ended {
+        Ok(Some(publisher)) => tokio::select! {
+            () = publisher.close() => {}
+            () = interrupted => {}
+        },
+        Ok(None) => {}
+        Err(error) => return Some(Err(error)),
+    }
+    Some(publisher_run.stopped.map_or(Ok(()), Err))
+}
+
+impl<F> ReconnectingPublisher<'_, F>
+where
+    F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
+{
+    /// Publishes and reconnects until all rows are acknowledged. Returns the last connection if it is still open.
+    async fn run_to_completion(&mut self) -> Result<Option<PublisherConnection>, PublishError> {
+        loop {
+            let error = match self.connect().await {
+                Ok(mut publisher) => match self.run(&mut publisher).await {
+                    Ok(()) => return Ok(Some(publisher)),
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            if self.recover(error).await?.is_break() {
+                return Ok(None);
+            }
+        }
+    }
+
+    async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
+        let PublishOptions { address, connection: options, publisher, .. } = self.feed;
+        let after = self.has_connected.then_some(self.window.last_acked_seq());
+        let run = publisher.is_some().then_some(PublisherRun { id: self.run_id, after });
+        let options = ConnectionOptions { run, ..options.clone() };
+        let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
+        if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
+            && let expected = self.stream_id.get_or_insert_with(|| found.clone())
+            && expected != found
+        {
+            return Err(ClientError::MarkMismatch(format!(
+                "another stream: it is {found}, and the rows were numbered for {expected}. If it was made anew, publish the input from \
+                 its beginning, and set refused rows aside in another file"
+            )));
+        }
+        let _ = (self.report)(PublishEvent::Connected(publisher.greeting()));
+        match (publisher.mark(), self.has_connected) {
+            (Some(mark), false) => {
+                self.window.begin(mark.last_seq);
+                if mark.last_seq > 0 && !self.feed.continued {
+                    self.batches.skip(mark.last_seq);
+                    let _ = (self.report)(PublishEvent::AlreadyStored(mark.last_seq));
+                }
+            }
+            // Detect a competing publisher here, because not every broker supports the run header.
+            (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
+                return Err(ClientError::MarkMismatch(format!(
+                    "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \
+                     under the same id",
+                    mark.last_seq
+                )));
+            }
+            (Some(mark), true) => match self.window.resume(mark.last_seq)? {
+                0 => {}
+                // These rows were stored, but their acknowledgements were lost with the connection.
+                rows => {
+                    self.backoff.reset();
+                    let _ = (self.report)(PublishEvent::Stored { rows, dup: 0 });
+                }
+            },
+            (None, _) => {}
+        }
+        if !self.has_connected {
+            self.has_connected = true;
+            self.backoff = RetryBackoff::new(self.feed.reconnect_timeout, seed());
+        }
+        self.idle_since = self.window.is_drained().then(Instant::now);
+        Ok(publisher)
+    }
+
+    /// Sends frames and handles replies until all rows are acknowledged or the connection fails.
+    async fn run(&mut self, publisher: &mut PublisherConnection) -> Result<(), ClientError> {
+        let mut paused_until: Option<Instant> = None;
+        loop {
+            while paused_until.is_none()
+                && let Some(frame) = self.window.next_frame()
+            {
+                publisher.send(frame);
+            }
+            if self.ended && self.window.is_drained() {
+                return Ok(());
+            }
+            let wants_input = !self.ended && self.window.has_capacity();
+            tokio::select! {
+                reply = publisher.reply() => {
+                    let outcome = self.window.handle_reply(reply?)?;
+                    paused_until = self.handle_outcome(outcome)?.or(paused_until);
+                }
+                next = self.batches.next(), if wants_input => self.accept(next),
+                () = sleep_until(paused_until.unwrap_or_else(Instant::now)), if paused_until.is_some() => paused_until = None,
+            }
+        }
+    }
+
+    /// Handles the next event from the input batcher.
+    fn accept(&mut self, next: BatchEvent) {
+        match next {
+            BatchEvent::Batch(lines) => {
+                let refused = self.window.push(lines);
+                self.report_rejected(&refused);
+            }
+            BatchEvent::Refused(refused) => self.report_rejected(&[refused]),
+            BatchEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
+            BatchEvent::End => self.ended = true,
+            BatchEvent::Failed(error) => self.stop(PublishError::Input(error)),
+        }
+    }
+
+    fn stop(&mut self, cause: PublishError) {
+        (self.ended, self.stopped) = (true, Some(cause));
+    }
+
+    /// Handles the outcome of a reply. After a failed commit, returns the time until which sending is paused.
+    fn handle_outcome(&mut self, outcome: ReplyOutcome) -> Result<Option<Instant>, ClientError> {
+        // The first reply on an idle connection resets the backoff; later replies decide success or failure.
+        if self.idle_since.take().is_some() {
+            self.backoff.reset();
+        }
+        match outcome {
+            ReplyOutcome::Stored { rows, dup } => {
+                self.backoff.reset();
+                let _ = (self.report)(PublishEvent::Stored { rows, dup });
+                Ok(None)
+            }
+            ReplyOutcome::Rejected(refused) => {
+                self.backoff.reset();
+                self.report_rejected(&[refused]);
+                Ok(None)
+            }
+            ReplyOutcome::Requeued => Ok(None),
+            ReplyOutcome::RetryLater(detail) => {
+                let error = format!("the broker could not store rows: {detail}");
+                let now = Instant::now();
+                let Some(pause) = self.backoff.next_delay(now.into_std()) else {
+                    return Err(ClientError::CommitFailed(detail));
+                };
+                let _ = (self.report)(PublishEvent::Retrying { error: &error, delay: pause, possible_duplicates: 0 });
+                Ok(Some(now + pause))
+            }
+            ReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
+        }
+    }
+
+    /// Reports rejected rows in line order, and stops the run at the first for which the callback returns `Break`.
+    fn report_rejected(&mut self, refused: &[RejectedLine]) {
+        if let Some(refused) = refused.iter().find(|refused| (self.report)(PublishEvent::Refused(refused)).is_break()) {
+            let line = refused.line.number;
+            self.window.discard_unsent_after(line);
+            self.stop(PublishError::Stopped { line });
+        }
+    }
+
+    /// Handles a lost connection by waiting for the next attempt or returning the error. Returns `Break` if nothing is
+    /// left to publish.
+    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, PublishError> {
+        if let Some(since) = self.idle_since.take() {
+            self.backoff.record_uptime(since.elapsed());
+        }
+        let unsure = self.window.disconnected();
+        let is_settled = self.has_connected && self.window.is_drained();
+        if is_settled && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
+            return Ok(ControlFlow::Break(()));
+        }
+        if let ClientError::Closed(ReceivedClose { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
+            if self.window.is_drained() {
+                return Err(error.into());
+            }
+            let refused = self.window.shrink(*limit);
+            self.report_rejected(&refused);
+            return Ok(ControlFlow::Continue(()));
+        }
+        self.window.reset_frame_limit();
+        if !(error.is_retryable() || self.has_connected && error.is_retryable_after_connect()) {
+            return Err(error.into());
+        }
+        let now = Instant::now();
+        let Some(pause) = self.backoff.next_delay(now.into_std()) else { return Err(error.into()) };
+        let unsure = if self.feed.publisher.is_none() { unsure } else { 0 };
+        let _ = (self.report)(PublishEvent::Retrying {
+            error: &error.to_string(),
+            delay: pause,
+            possible_duplicates: unsure,
+        });
+        tokio::select! {
+            () = sleep_until(now + pause) => Ok(ControlFlow::Continue(())),
+            () = self.batches.exhausted(), if is_settled => Ok(ControlFlow::Break(())),
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! The publisher's sliding window: queued batches in order, with a bounded number of unacknowledged frames.
+//!
+//! A state machine without I/O: [`PublishWindow::next_frame`] yields frames and [`PublishWindow::handle_reply`]
+//! consumes replies. With exactly-once, all frames in flight after a rejected one get `gap` replies and are resent with
+//! new sequence numbers (docs/reference/protocol.md#marks).
+
+use std::collections::VecDeque;
+use std::fmt::Write as _;
+
+use super::connection::PublishReply;
+use crate::error::ClientError;
+
+/// One line of JSON Lines input.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InputLine {
+    /// One-based line number in the input.
+    pub number: u64,
+    /// Text of the line, without the line ending.
+    pub text: String,
+}
+
+/// An input line that the client or the broker rejected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RejectedLine {
+    /// The rejected line and its number.
+    pub line: InputLine,
+    /// Reason for the rejection.
+    pub detail: String,
+}
+
+/// Effect of one broker reply on the publish window.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ReplyOutcome {
+    /// The broker acknowledged the oldest batch.
+    Stored {
+        /// Number of rows acknowledged.
+        rows: u64,
+        /// Number of acknowledged rows that were duplicates.
+        dup: u64,
+    },
+    /// A row was rejected permanently.
+    Rejected(RejectedLine),
+    /// The frame's rows were requeued and will be resent; there is nothing to report.
+    Requeued,
+    /// The broker's commit failed. Back off before calling [`PublishWindow::next_frame`] again.
+    RetryLater(String),
+    /// The sequence numbers are out of sync. Reconnect to read the broker's mark.
+    Reconnect(String),
+}
+
+/// Sliding window over a publisher's batches, which tracks unacknowledged frames and resends them after failures.
+#[derive(Debug)]
+pub struct PublishWindow {
+    /// Whether frames carry sequence numbers.
+    exactly_once: bool,
+    /// Maximum number of unacknowledged frames.
+    max_frames: usize,
+    /// Unacknowledged batches. The first `sent` of them are in flight.
+    queue: VecDeque<Vec<InputLine>>,
+    sent: usize,
+    /// Number of rows in the batches that are in flight.
+    sent_rows: u64,
+    /// Number of outstanding replies. Differs from `sent` only while draining.
+    awaited_replies: usize,
+    /// Whether outstanding replies are being discarded, because their frames will be resent.
+    draining: bool,
+    /// Outstanding replies to frames that were in flight when a commit failed. Their failures count as the same failure
+    /// for backoff.
+    replies_before_failure: usize,
+    /// Sequence number of the last acknowledged row.
+    acked_seq: u64,
+    /// Number of rows that may have been stored although no reply arrived.
+    in_doubt_rows: u64,
+    /// Frame size limit learned from the broker, in bytes.
+    max_frame_bytes: usize,
+}
+
+impl PublishWindow {
+    /// Creates a window of at most `max_frames` unacknowledged frames.
+    #[must_use]
+    pub fn new(exactly_once: bool, max_frames: usize) -> Self {
+        Self {
+            exactly_once,
+            max_frames: max_frames.max(1),
+            queue: VecDeque::new(),
+            sent: 0,
+            sent_rows: 0,
+            awaited_replies: 0,
+            draining: false,
+            replies_before_failure: 0,
+            acked_seq: 0,
+            in_doubt_rows: 0,
+            max_frame_bytes: usize::MAX,
+        }
+    }
+
+    /// Sets the sequence number of the last stored row, from the first greeting.
+    ///
+    /// # Panics
+    /// If a batch is already queued.
+    pub fn begin(&mut self, last_seq: u64) {
+        assert!(self.queue.is_empty(), "numbering begins before rows are queued");
+        self.acked_seq = last_seq;
+    }
+
+    /// Returns the sequence number of the last row known to be stored.
+    #[must_use]
+    pub fn last_acked_seq(&self) -> u64 {
+        self.acked_seq
+    }
+
+    /// Returns whether the window can take another batch.
+    #[must_use]
+    pub fn has_capacity(&self) -> bool {
+        self.queue.len() < self.max_frames
+    }
+
+    /// Returns whether no batch is queued and no reply is outstanding.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.queue.is_empty() && self.awaited_replies == 0
+    }
+
+    /// Queues a batch, splitting it if it exceeds the broker's frame size limit. Returns the rows that exceed the limit
+    /// on their own.
+    pub fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
+        let mut refused = Vec::new();
+        let mut pieces = Vec::new();
+        let mut number = self.sequence_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
+        split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
+        self.queue.extend(pieces);
+        refused
+    }
+
+    /// Discards the unsent batches that contain input line `line` or later lines.
+    pub fn discard_unsent_after(&mut self, line: u64) {
+        let unsent = self.queue.split_off(self.sent);
+        self.queue.extend(unsent.into_iter().filter(|batch| batch.iter().all(|row| row.number < line)));
+    }
+
+    /// Returns the next frame to send, or `None` if the window is full or has nothing to send.
+    pub fn next_frame(&mut self) -> Option<String> {
+        if self.draining || self.awaited_replies >= self.max_frames {
+            return None;
+        }
+        let batch = self.queue.get(self.sent)?;
+        let frame = encode_frame(batch, self.sequence_after(self.sent_rows));
+        self.sent += 1;
+        self.sent_rows += batch.len() as u64;
+        self.awaited_replies += 1;
+        Some(frame)
+    }
+
+    /// Handles the reply to the oldest unacknowledged frame.
+    ///
+    /// # Errors
+    /// [`ClientError::Protocol`] if no reply is outstanding, or the reply has the wrong number of offsets.
+    pub fn handle_reply(&mut self, reply: PublishReply) -> Result<ReplyOutcome, ClientError> {
+        if self.awaited_replies == 0 {
+            return Err(ClientError::Protocol("a reply although every frame is answered".to_owned()));
+        }
+        self.awaited_replies -= 1;
+        if self.draining {
+            return Ok(self.drain(&reply));
+        }
+        let is_repeat_failure = self.replies_before_failure > 0;
+        self.replies_before_failure = self.replies_before_failure.saturating_sub(1);
+        let rows = self.queue.front().map_or(0, Vec::len);
+        match reply {
+            PublishReply::Ok { offsets, dup } => {
+                if offsets.len() != rows {
+                    let found = offsets.len();
+                    return Err(ClientError::Protocol(format!("{found} offsets in the reply to {rows} rows")));
+                }
+                self.drop_front();
+                self.acked_seq += rows as u64;
+                Ok(ReplyOutcome::Stored { rows: rows as u64, dup })
+            }
+            PublishReply::Rejected(detail) => {
+                let batch = self.drop_front();
+                let outcome = match <[InputLine; 1]>::try_from(batch) {
+                    Ok([line]) => ReplyOutcome::Rejected(RejectedLine { line, detail }),
+                    Err(batch) => {
+                        self.requeue(batch.into_iter().map(|line| vec![line]).collect());
+                        ReplyOutcome::Requeued
+                    }
+                };
+                self.start_draining();
+                Ok(outcome)
+            }
+            PublishReply::CommitFailed(detail) => {
+                let batch = self.drop_front();
+                self.requeue(vec![batch]);
+                self.start_draining();
+                if is_repeat_failure {
+                    return Ok(ReplyOutcome::Requeued);
+                }
+                self.replies_before_failure = if self.draining { 0 } else { self.awaited_replies };
+                Ok(ReplyOutcome::RetryLater(detail))
+            }
+            PublishReply::Gap { expected, got } => {
+                Ok(ReplyOutcome::Reconnect(format!("the broker expects row number {expected} and got {got}")))
+            }
+        }
+    }
+
+    /// Requeues all unacknowledged frames after a disconnect. Returns the number of rows that may or may not have been
+    /// stored.
+    pub fn disconnected(&mut self) -> u64 {
+        // While draining, the frames in flight are known not to be stored. Taking the maximum keeps the count across
+        // failed connection attempts.
+        let in_doubt = if self.draining { 0 } else { self.sent_rows };
+        self.in_doubt_rows = self.in_doubt_rows.max(in_doubt);
+        self.sent = 0;
+        self.sent_rows = 0;
+        self.awaited_replies = 0;
+        self.draining = false;
+        self.replies_before_failure = 0;
+        in_doubt
+    }
+
+    /// Returns whether `last_seq` falls strictly inside a queued batch. Frames are stored atomically, so such a mark
+    /// must come from another publisher.
+    #[must_use]
+    pub fn is_inside_batch(&self, last_seq: u64) -> bool {
+        let mut end = self.acked_seq;
+        self.queue.iter().any(|batch| {
+            let start = end;
+            end += batch.len() as u64;
+            start < last_seq && last_seq < end
+        })
+    }
+
+    /// Applies the mark from a new connection's greeting, dropping the rows it covers. Returns the number of those
+    /// rows.
+    ///
+    /// # Errors
+    /// If the mark is below the acknowledged rows or above the rows that were sent.
+    pub fn resume(&mut self, last_seq: u64) -> Result<u64, ClientError> {
+        let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
+            return Err(ClientError::MarkMismatch(format!(
+                "the broker knows {last_seq} rows of this publisher and had acknowledged {}: it has lost rows",
+                self.acked_seq
+            )));
+        };
+        if stored > self.in_doubt_rows {
+            return Err(ClientError::MarkMismatch(format!(
+                "the broker knows {last_seq} rows of this publisher and at most {} were sent: somebody else publishes \
+                 under the same id",
+                self.acked_seq + self.in_doubt_rows
+            )));
+        }
+        let mut remaining = stored;
+        while remaining > 0
+            && let Some(front) = self.queue.front_mut()
+        {
+            let taken = front.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            front.drain(..taken);
+            remaining -= taken as u64;
+            if front.is_empty() {
+                self.queue.pop_front();
+            }
+        }
+        self.acked_seq = last_seq;
+        self.in_doubt_rows = 0;
+        Ok(stored)
+    }
+
+    /// Handles close code 1009 by splitting the queued batches to fit `limit`, the broker's frame size limit if known.
+    /// Returns the rows that exceed the limit on their own. Call after [`PublishWindow::disconnected`].
+    pub fn shrink(&mut self, limit: Option<u64>) -> Vec<RejectedLine> {
+        let (mut rows, mut largest) = (0, 0);
+        for batch in &self.queue {
+            largest = frame_size(batch, self.sequence_after(rows)).max(largest);
+            rows += batch.len() as u64;
+        }
+        let unknown = largest.saturating_sub(1);
+        // Ignore a limit that every frame already meets, and assume that the largest frame was the cause.
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
+        self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
+        let mut refused = Vec::new();
+        let mut pieces = Vec::new();
+        let mut number = self.sequence_after(0);
+        for batch in std::mem::take(&mut self.queue) {
+            split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
+        }
+        self.queue = pieces.into();
+        refused
+    }
+
+    /// Clears the learned frame size limit, since a restarted broker may have a different one.
+    pub fn reset_frame_limit(&mut self) {
+        self.max_frame_bytes = usize::MAX;
+    }
+
+    /// Returns the sequence number of the row queued after `rows` others; `None` without exactly-once.
+    fn sequence_after(&self, rows: u64) -> Option<u64> {
+        self.exactly_once.then(|| self.acked_seq + 1 + rows)
+    }
+
+    fn drop_front(&mut self) -> Vec<InputLine> {
+        let batch = self.queue.pop_front().unwrap_or_default();
+        self.sent -= 1;
+        self.sent_rows -= batch.len() as u64;
+        batch
+    }
+
+    /// Requeues batches for resending. Exactly-once batches go to the front, to keep sequence numbers contiguous. Other
+    /// batches go after those in flight, in line order.
+    fn requeue(&mut self, batches: Vec<Vec<InputLine>>) {
+        let first_line = |batch: &Vec<InputLine>| batch.first().map(|line| line.number);
+        let is_earlier = |batch: &&Vec<InputLine>| first_line(batch) < batches.first().and_then(first_line);
+        let at = if self.exactly_once {
+            0
+        } else {
+            self.sent + self.queue.range(self.sent..).take_while(is_earlier).count()
+        };
+        for (index, batch) in batches.into_iter().enumerate() {
+            self.queue.insert(at + index, batch);
+        }
+    }
+
+    /// With exactly-once, frames in flight after a rejected one get `gap` replies. Discard those replies, then resend
+    /// from the front of the queue.
+    fn start_draining(&mut self) {
+        if self.exactly_once {
+            self.sent = 0;
+            self.sent_rows = 0;
+            self.draining = self.awaited_replies > 0;
+        }
+    }
+
+    fn drain(&mut self, reply: &PublishReply) -> ReplyOutcome {
+        self.draining = self.awaited_replies > 0;
+        match reply {
+            PublishReply::Ok { .. } => {
+                ReplyOutcome::Reconnect("the broker stored a row behind one it had refused".to_owned())
+            }
+            PublishReply::Rejected(_) | PublishReply::CommitFailed(_) | PublishReply::Gap { .. } => {
+                ReplyOutcome::Requeued
+            }
+        }
+    }
+}
+
+/// Returns the encoded size of a batch's publish frame, including the sequence number if given.
+fn frame_size(batch: &[InputLine], number: Option<u64>) -> usize {
+    let commas = batch.len().saturating_sub(1);
+    let brackets = if batch.len() == 1 { 0 } else { 2 };
+    let number = number.map_or(0, |number| number.ilog10() as usize + 1 + "[,]".len());
+    number + brackets + commas + batch.iter().map(|line| line.text.len()).sum::<usize>()
+}
+
+/// Recursively halves a batch until each piece fits `max_frame_bytes`. `number` is the first row's sequence number, and
+/// is advanced past the accepted rows.
+fn split_to_fit(
+    mut batch: Vec<InputLine>,
+    number: &mut Option<u64>,
+    max_frame_bytes: usize,
+    pieces: &mut Vec<Vec<InputLine>>,
+    refused: &mut Vec<RejectedLine>,
+) {
+    if frame_size(&batch, *number) <= max_frame_bytes {
+        *number = number.map(|first| first + batch.len() as u64);
+        pieces.push(batch);
+    } else if batch.len() > 1 {
+        let rest = batch.split_off(batch.len() / 2);
+        split_to_fit(batch, number, max_frame_bytes, pieces, refused);
+        split_to_fit(rest, number, max_frame_bytes, pieces, refused);
+    } else if let Some(line) = batch.pop() {
+        let detail = format!(
+            "a row of {} bytes is larger than a frame may be, by the broker's max_message_bytes or transport_max_bytes",
+            line.text.len()
+        );
+        refused.push(RejectedLine { line, detail });
+    }
+}
+
+/// Encodes a publish frame: one row or an array of rows, paired with the first sequence number if given
+/// (docs/reference/protocol.md#publishing).
+fn encode_frame(batch: &[InputLine], number: Option<u64>) -> String {
+    let mut frame = String::with_capacity(frame_size(batch, number));
+    if let Some(number) = number {
+        // Writing to a `String` cannot fail.
+        let _ = write!(frame, "[{number},");
+    }
+    if let [line] = batch {
+        frame.push_str(&line.text);
+    } else {
+        for (index, line) in batch.iter().enumerate() {
+            frame.push(if index == 0 { '[' } else { ',' });
+            frame.push_str(&line.text);
+        }
+        frame.push(']');
+    }
+    if number.is_some() {
+        frame.push(']');
+    }
+    frame
+}
+
+#[cfg(test)]
+mod tests;

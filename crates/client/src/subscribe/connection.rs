@@ -1,0 +1,61 @@
+//! A single subscriber connection.
+
+use crate::address::StreamAddress;
+use crate::connection::{BrokerConnection, ConnectionOptions};
+use crate::error::ClientError;
+use crate::greeting::Greeting;
+use crate::row::RowFrame;
+
+/// A WebSocket connection that receives a stream's rows in offset order. It does not reconnect.
+pub struct SubscriberConnection {
+    connection: BrokerConnection,
+    greeting: Greeting,
+    last_offset: Option<u64>,
+}
+
+impl SubscriberConnection {
+    /// Subscribes to a stream. `offset` is the first offset to receive: 0 for the earliest row, or `None` for new rows
+    /// only. `filter` is a `where=` filter as JSON text (docs/reference/protocol.md#filters).
+    ///
+    /// # Errors
+    /// [`ClientError`] if connecting fails or the broker refuses the request.
+    pub async fn open(
+        address: &StreamAddress,
+        options: &ConnectionOptions,
+        offset: Option<u64>,
+        filter: Option<&str>,
+    ) -> Result<Self, ClientError> {
+        let target = address.subscribe_target(offset, filter);
+        let (connection, greeting) = BrokerConnection::open(address, &target, options).await?;
+        if offset.is_some() && greeting.replay.is_none() {
+            return Err(ClientError::Protocol("an offset was asked for and the greeting has no replay".to_owned()));
+        }
+        Ok(Self { connection, greeting, last_offset: None })
+    }
+
+    /// Returns the greeting received on connect.
+    #[must_use]
+    pub fn greeting(&self) -> &Greeting {
+        &self.greeting
+    }
+
+    /// Receives the next row. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`ClientError`] if the connection ends, a frame is malformed or offsets do not increase.
+    pub async fn next(&mut self) -> Result<RowFrame, ClientError> {
+        let row = RowFrame::parse(self.connection.next().await?)?;
+        if let (Some(last), Some(offset)) = (self.last_offset, row.offset)
+            && offset <= last
+        {
+            return Err(ClientError::Protocol(format!("offset {offset} came after {last}")));
+        }
+        self.last_offset = row.offset.or(self.last_offset);
+        Ok(row)
+    }
+
+    /// Closes the connection with a close handshake.
+    pub async fn close(self) {
+        self.connection.close().await;
+    }
+}

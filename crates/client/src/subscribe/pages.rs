@@ -1,0 +1,177 @@
+//! Paginated HTTP reads of rows that are too old for a replay (docs/reference/http-api.md#reading).
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::pin::Pin;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use streamcast_proto::json;
+
+use crate::address::StreamAddress;
+use crate::control::ControlClient;
+use crate::error::ClientError;
+use crate::row::RowFrame;
+use crate::transport::TrustStore;
+
+/// Maximum number of consecutive pages whose cursor does not advance. A broker that stalls for seconds can return such
+/// a page.
+const MAX_IDLE_PAGES: usize = 5;
+
+type PageFuture = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Send>>;
+
+/// Reads a stream's rows over HTTP, page by page, from an offset up to the frontier.
+pub(crate) struct PageReader {
+    control: ControlClient,
+    /// Request target for all pages, without the start position.
+    target: String,
+    /// The page request in flight. Stored here so that cancelling `next` does not restart the request.
+    fetch: Option<PageFuture>,
+    /// Rows received but not yet returned.
+    rows: VecDeque<RowFrame>,
+    /// Query parameter with the next page's start position; `None` after the last page.
+    next: Option<String>,
+    /// The stream's frontier when reading started.
+    end: u64,
+    /// Lowest offset that the next row may have.
+    min_offset: u64,
+    /// Number of consecutive pages whose cursor did not advance.
+    idle_pages: usize,
+    /// Earliest available offset, if the broker reported that the requested rows were evicted.
+    earliest: Option<u64>,
+    /// Conflation key columns, if the subscription is conflated.
+    conflate: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct PageResponse<'p> {
+    #[serde(borrow)]
+    entries: Vec<PageEntry<'p>>,
+    cursor: String,
+    head: String,
+}
+
+#[derive(Deserialize)]
+struct PageEntry<'p> {
+    offset: u64,
+    ts: i64,
+    #[serde(borrow)]
+    entry: &'p RawValue,
+}
+
+impl PageReader {
+    /// Creates a reader for the rows in `offset..end` that match `filter`, on the stream with UUID `id`.
+    pub(crate) fn new(
+        address: &StreamAddress,
+        trust: &TrustStore,
+        id: &str,
+        (offset, end): (u64, u64),
+        filter: Option<&str>,
+    ) -> Self {
+        Self {
+            control: ControlClient::for_address(address.clone(), trust.clone()),
+            target: StreamAddress::page_target(id, filter),
+            fetch: None,
+            rows: VecDeque::new(),
+            next: Some(format!("offset={offset}")),
+            end,
+            min_offset: offset,
+            idle_pages: 0,
+            earliest: None,
+            conflate: None,
+        }
+    }
+
+    /// Keeps only the last row per conflation key within each page, like a conflated replay
+    /// (docs/reference/protocol.md#conflation).
+    pub(crate) fn conflated(self, columns: Option<Vec<String>>) -> Self {
+        Self { conflate: columns, ..self }
+    }
+
+    /// Returns the frontier at the start of reading. All rows below it have been returned once `next` yields `None`.
+    pub(crate) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Returns the earliest available offset, if a page request failed because its rows were evicted.
+    pub(crate) fn earliest(&self) -> Option<u64> {
+        self.earliest
+    }
+
+    /// Returns the next row, or `None` after the last page. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`ClientError`] if the broker is unreachable or rejects the request.
+    pub(crate) async fn next(&mut self) -> Result<Option<RowFrame>, ClientError> {
+        while self.rows.is_empty() && self.next.is_some() {
+            self.fetch_page().await?;
+        }
+        Ok(self.rows.pop_front())
+    }
+
+    /// Fetches the next page, if any. Cancel-safe.
+    ///
+    /// # Errors
+    /// As [`PageReader::next`].
+    pub(crate) async fn fetch_page(&mut self) -> Result<(), ClientError> {
+        let Some(from) = &self.next else { return Ok(()) };
+        let fetch = self.fetch.get_or_insert_with(|| {
+            let (control, target) = (self.control.clone(), format!("{}&{from}", self.target));
+            Box::pin(async move { control.fetch(&target).await })
+        });
+        let fetched = fetch.await;
+        self.fetch = None;
+        match fetched? {
+            (200, body) => self.accept_page(&body),
+            (status, body) => {
+                let error_body: Value = json::deserialize(&body).unwrap_or_default();
+                self.earliest = error_body["error"]["details"]["earliestOffset"].as_u64();
+                Err(ClientError::Http { status, expected: "a page of rows" })
+            }
+        }
+    }
+
+    fn accept_page(&mut self, body: &[u8]) -> Result<(), ClientError> {
+        let page: PageResponse<'_> = serde_json::from_slice(body)
+            .map_err(|error| ClientError::Protocol(format!("no page of rows ({error})")))?;
+        for PageEntry { offset, ts, entry } in &page.entries {
+            if *offset < self.min_offset {
+                return Err(no_progress_error(&format!("offset {offset} came where {} was due", self.min_offset)));
+            }
+            self.rows.push_back(RowFrame::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
+            self.min_offset = offset + 1;
+        }
+        if let Some(columns) = &self.conflate {
+            keep_latest(&mut self.rows, columns);
+        }
+        let is_last = page.cursor == page.head || page.entries.last().is_some_and(|last| last.offset + 1 >= self.end);
+        let next = (!is_last).then(|| format!("after={}", page.cursor));
+        self.idle_pages = if next == self.next { self.idle_pages + 1 } else { 0 };
+        if self.idle_pages > MAX_IDLE_PAGES {
+            return Err(no_progress_error("the cursor stays the same"));
+        }
+        self.next = next;
+        Ok(())
+    }
+}
+
+/// Keeps only the last row for each combination of values in `columns`. An absent value equals null.
+fn keep_latest(rows: &mut VecDeque<RowFrame>, columns: &[String]) {
+    let key = |row: &RowFrame| -> Option<Vec<String>> {
+        let values: HashMap<String, &RawValue> = serde_json::from_str(row.json()).ok()?;
+        Some(columns.iter().map(|column| values.get(column).map_or("null", |value| value.get()).to_owned()).collect())
+    };
+    let mut later = HashSet::new();
+    for row in std::mem::take(rows).into_iter().rev() {
+        if key(&row).is_none_or(|key| later.insert(key)) {
+            rows.push_front(row);
+        }
+    }
+}
+
+fn no_progress_error(detail: &str) -> ClientError {
+    ClientError::Protocol(format!(
+        "pages of rows do not get on: {detail} (is there a cache that leaves out the query?)"
+    ))
+}

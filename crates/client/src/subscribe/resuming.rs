@@ -1,0 +1,300 @@
+//! A subscriber that reconnects and resumes at its last offset, without gaps or duplicates.
+
+use std::time::{Duration, Instant};
+
+use super::connection::SubscriberConnection;
+use super::pages::PageReader;
+use crate::address::StreamAddress;
+use crate::backoff::RetryBackoff;
+use crate::close::{CloseKind, NotReplayableReason, ReceivedClose};
+use crate::connection::ConnectionOptions;
+use crate::error::ClientError;
+use crate::greeting::Greeting;
+use crate::row::RowFrame;
+
+/// Stream, start position and retry settings of a [`ResumingSubscriber`].
+#[derive(Debug, Clone)]
+pub struct SubscribeOptions {
+    /// URL of the stream to subscribe to.
+    pub address: StreamAddress,
+    /// First offset to receive; 0 means the earliest row, and `None` only new rows.
+    pub offset: Option<u64>,
+    /// The `where=` filter, as JSON text.
+    pub filter: Option<String>,
+    /// UUID of the stream that `offset` belongs to, if known. A stream with another id is refused.
+    pub stream_id: Option<String>,
+    /// How long to retry the first connection; zero makes a single attempt.
+    pub connect_retry_timeout: Duration,
+    /// How long to retry after a lost connection; `None` retries forever, and zero never retries.
+    pub reconnect_timeout: Option<Duration>,
+    /// Timeouts and TLS settings for each connection.
+    pub connection: ConnectionOptions,
+}
+
+impl SubscribeOptions {
+    /// Opens a short-lived subscription to read the stream's current greeting, and checks the stream id.
+    async fn fetch_greeting(&self) -> Result<Greeting, ClientError> {
+        let subscription =
+            SubscriberConnection::open(&self.address, &self.connection, None, self.filter.as_deref()).await?;
+        let greeting = subscription.greeting().clone();
+        subscription.close().await;
+        check_stream_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
+    }
+}
+
+/// Event yielded by a [`ResumingSubscriber`].
+#[derive(Debug)]
+pub enum SubscriberEvent {
+    /// A connection was established. Holds the broker's greeting.
+    Connected(Box<Greeting>),
+    /// A row was received.
+    Row(RowFrame),
+    /// The offset is too old for a replay, so the subscriber first catches up over HTTP.
+    CatchingUp {
+        /// First offset to read over HTTP.
+        from: u64,
+        /// The stream's frontier when the catch-up started.
+        end: u64,
+    },
+    /// Connecting failed or the connection was lost, and the subscriber will retry.
+    Retrying {
+        /// Cause of the failure.
+        error: ClientError,
+        /// Delay before the next attempt.
+        delay: Duration,
+    },
+}
+
+/// A subscriber that reconnects after failures and resumes at the next offset.
+pub struct ResumingSubscriber {
+    options: SubscribeOptions,
+    subscription: Option<SubscriberConnection>,
+    /// HTTP reader for rows that are too old for a replay, while catching up.
+    pages: Option<PageReader>,
+    /// Whether any connection has succeeded so far.
+    has_connected: bool,
+    /// Time at which the current connection was established; cleared when it delivers its first row.
+    connected_at: Option<Instant>,
+    /// Offset of the next row to yield.
+    next: Option<u64>,
+    backoff: RetryBackoff,
+    retry_at: Option<tokio::time::Instant>,
+}
+
+impl ResumingSubscriber {
+    /// Creates a subscriber. It connects on the first call to [`ResumingSubscriber::next`].
+    #[must_use]
+    pub fn new(follow: SubscribeOptions) -> Self {
+        let backoff = RetryBackoff::new(Some(follow.connect_retry_timeout), seed());
+        let next = follow.offset;
+        Self {
+            options: follow,
+            subscription: None,
+            pages: None,
+            has_connected: false,
+            connected_at: None,
+            next,
+            backoff,
+            retry_at: None,
+        }
+    }
+
+    /// Returns the next row or connection event. Cancel-safe.
+    ///
+    /// # Errors
+    /// A permanent [`ClientError`], or the last transient one when the retry timeout elapses.
+    pub async fn next(&mut self) -> Result<SubscriberEvent, ClientError> {
+        loop {
+            if let Some(pages) = &mut self.pages {
+                match pages.next().await {
+                    Ok(Some(row)) => {
+                        self.on_row();
+                        self.next = row.offset.map(|offset| offset + 1).or(self.next);
+                        return Ok(SubscriberEvent::Row(row));
+                    }
+                    Ok(None) => {
+                        self.next = self.next.max(Some(pages.end()));
+                        self.pages = None;
+                    }
+                    Err(error) => {
+                        self.pages = None;
+                        return self.on_error(match error {
+                            // The stream was stopped, migrated or trimmed during the catch-up. Resubscribing reveals
+                            // which.
+                            ClientError::Http { status: status @ (404 | 410), .. } => {
+                                ClientError::ConnectionLost(format!("no further rows come over HTTP (status {status})"))
+                            }
+                            other => other,
+                        });
+                    }
+                }
+            }
+            let Some(subscription) = &mut self.subscription else { return self.connect().await };
+            match subscription.next().await {
+                Ok(row) => {
+                    self.on_row();
+                    if let Some(offset) = row.offset {
+                        if self.next.is_some_and(|next| offset < next) {
+                            continue;
+                        }
+                        self.next = Some(offset + 1);
+                    }
+                    return Ok(SubscriberEvent::Row(row));
+                }
+                Err(error) => {
+                    self.subscription = None;
+                    return self.on_error(error);
+                }
+            }
+        }
+    }
+
+    /// Returns the offset of the next row to yield, once the broker has accepted a connection.
+    #[must_use]
+    pub fn position(&self) -> Option<u64> {
+        self.next.filter(|_| self.has_connected)
+    }
+
+    /// Returns the stream's UUID, once it is known.
+    #[must_use]
+    pub fn stream_id(&self) -> Option<&str> {
+        self.options.stream_id.as_deref()
+    }
+
+    /// Closes the current connection with a close handshake.
+    pub async fn close(self) {
+        if let Some(subscription) = self.subscription {
+            subscription.close().await;
+        }
+    }
+
+    async fn connect(&mut self) -> Result<SubscriberEvent, ClientError> {
+        if let Some(until) = self.retry_at {
+            tokio::time::sleep_until(until).await;
+            self.retry_at = None;
+        }
+        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
+        let opened = SubscriberConnection::open(address, options, self.next, filter.as_deref()).await;
+        match opened.and_then(|subscription| self.accept_subscription(subscription)) {
+            Ok(greeting) => Ok(SubscriberEvent::Connected(Box::new(greeting))),
+            Err(ClientError::Closed(refusal @ ReceivedClose { kind: CloseKind::NotReplayable(_), .. })) => {
+                self.handle_replay_refusal(refusal).await
+            }
+            Err(error) => self.on_error(error),
+        }
+    }
+
+    /// Handles close code 4416. Reports a stream id mismatch if that is the cause, and falls back to HTTP if the offset
+    /// is only too old.
+    async fn handle_replay_refusal(&mut self, mut refusal: ReceivedClose) -> Result<SubscriberEvent, ClientError> {
+        let greeting = match self.options.fetch_greeting().await {
+            Ok(greeting) => greeting,
+            Err(error) => return self.on_error(error),
+        };
+        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
+        let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayableReason::TooOld { .. }));
+        // At the frontier an HTTP read returns nothing, and the same refusal would repeat in a busy loop.
+        let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
+        let (true, Some(from), Some((end, id))) =
+            (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
+        else {
+            return Err(refusal.into());
+        };
+        let mut pages =
+            PageReader::new(address, &options.trust, id, (from, end), filter.as_deref()).conflated(greeting.conflate);
+        match pages.fetch_page().await {
+            Ok(()) => {}
+            Err(error) if error.is_retryable() => return self.on_error(error),
+            Err(_) => {
+                // The broker also reports evicted rows as too old if many rows follow them. Report the eviction, since
+                // raising `max_replay` would not help.
+                if let earliest @ Some(_) = pages.earliest() {
+                    refusal.kind =
+                        CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(from), earliest });
+                }
+                return match self.options.fetch_greeting().await.and_then(|now| check_stream_id(Some(id), &now)) {
+                    // The broker does not serve HTTP reads, or not to this client.
+                    Ok(()) => Err(refusal.into()),
+                    // The stream was deleted or replaced in the meantime.
+                    Err(error) => self.on_error(error),
+                };
+            }
+        }
+        self.pages = Some(pages);
+        self.options.stream_id = greeting.stream_id;
+        self.on_connected();
+        Ok(SubscriberEvent::CatchingUp { from, end })
+    }
+
+    /// Adopts a new subscription after checking its stream id and replay start.
+    fn accept_subscription(&mut self, subscription: SubscriberConnection) -> Result<Greeting, ClientError> {
+        let greeting = subscription.greeting().clone();
+        check_stream_id(self.options.stream_id.as_deref(), &greeting)?;
+        if self.options.stream_id.is_none() {
+            self.options.stream_id.clone_from(&greeting.stream_id);
+        }
+        let requested = self.next.filter(|next| *next != 0);
+        if let (Some(requested), Some((start, _))) = (requested, greeting.replay)
+            && start > requested
+        {
+            return Err(ClientError::Protocol(format!(
+                "offset {requested} was asked for and the replay begins at {start}"
+            )));
+        }
+        if self.next.is_none() {
+            self.next = greeting.end_offset;
+        } else if self.next == Some(0) {
+            self.next = greeting.replay.map(|(start, _)| start);
+        }
+        self.on_connected();
+        self.subscription = Some(subscription);
+        Ok(greeting)
+    }
+
+    fn on_connected(&mut self) {
+        if !self.has_connected {
+            self.has_connected = true;
+            self.backoff = RetryBackoff::new(self.options.reconnect_timeout, seed());
+        }
+        self.connected_at = Some(Instant::now());
+    }
+
+    /// Resets the backoff when a connection delivers its first row.
+    fn on_row(&mut self) {
+        if self.connected_at.take().is_some() {
+            self.backoff.reset();
+        }
+    }
+
+    fn on_error(&mut self, error: ClientError) -> Result<SubscriberEvent, ClientError> {
+        if let Some(at) = self.connected_at.take() {
+            self.backoff.record_uptime(at.elapsed());
+        }
+        if !(error.is_retryable() || self.has_connected && error.is_retryable_after_connect()) {
+            return Err(error);
+        }
+        let now = Instant::now();
+        let Some(pause) = self.backoff.next_delay(now) else { return Err(error) };
+        self.retry_at = Some((now + pause).into());
+        Ok(SubscriberEvent::Retrying { error, delay: pause })
+    }
+}
+
+/// Fails if the greeting's stream id differs from the `expected` one.
+fn check_stream_id(expected: Option<&str>, greeting: &Greeting) -> Result<(), ClientError> {
+    match (expected, greeting.stream_id.as_deref()) {
+        (Some(expected), Some(found)) if expected != found => {
+            Err(ClientError::StreamIdMismatch { expected: expected.to_owned(), found: found.to_owned() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a seed that differs between processes, derived from the clock and the process id.
+pub(crate) fn seed() -> u64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    now.as_nanos() as u64 ^ (u64::from(std::process::id()) << 32)
+}
+
+#[cfg(test)]
+mod tests;

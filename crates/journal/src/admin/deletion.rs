@@ -1,0 +1,188 @@
+//! Admin operations that delete a stream, purge its data in steps, or replace its validator.
+
+use rusqlite::{Connection, Transaction, params};
+
+use super::context::WriterContext;
+use crate::error::JournalError;
+use crate::storage::database;
+use crate::storage::eviction::ONLINE_STEP;
+
+pub(crate) const TABLES: &str = "
+    CREATE TABLE deleted (
+        stream_id TEXT PRIMARY KEY,
+        stream INTEGER NOT NULL,
+        name TEXT NOT NULL,
+        deleted_us INTEGER NOT NULL,
+        purged_us INTEGER
+    ) STRICT, WITHOUT ROWID;
+";
+
+/// Maximum number of receipts or batches deleted per purge step of a deleted stream.
+const STEP_BATCHES: i64 = 256;
+/// Maximum number of marks, holes or erasures deleted per step. These records are small and stored contiguously.
+const STEP_RECORDS: i64 = 4096;
+
+/// Deletes up to [`STEP_RECORDS`] publisher marks of a stream. Returns false if none were left.
+pub(crate) fn delete_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+    let sql = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
+               (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
+    Ok(connection.execute(sql, params![stream, STEP_RECORDS])? > 0)
+}
+
+/// Deletes up to [`STEP_RECORDS`] erasures or holes of a stream. Returns false if none were left.
+fn delete_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+    let erasures = "DELETE FROM erasures WHERE stream = ?1 AND marker IN
+                    (SELECT marker FROM erasures WHERE stream = ?1 LIMIT ?2)";
+    let holes = "DELETE FROM skipped WHERE stream = ?1 AND first_offset IN
+                 (SELECT first_offset FROM skipped WHERE stream = ?1 LIMIT ?2)";
+    let delete = |sql: &str| connection.execute(sql, params![stream, STEP_RECORDS]);
+    Ok(delete(erasures)? > 0 || delete(holes)? > 0)
+}
+
+/// Tombstone of a deleted stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletedStream {
+    /// UUID of the deleted stream.
+    pub stream_id: String,
+    /// Journal id of the deleted stream.
+    pub stream: u32,
+    /// Name of the deleted stream, which a new stream may reuse.
+    pub name: String,
+    /// Time of the deletion, in microseconds since the Unix epoch.
+    pub deleted_us: i64,
+    /// Time at which the stream's storage was fully removed, in microseconds; `None` while the purge is pending.
+    pub purged_us: Option<i64>,
+}
+
+/// Stores or clears a stream's validator and returns the new validator version, starting at 1.
+pub(crate) fn record_validator(
+    transaction: &Transaction<'_>,
+    stream: u32,
+    source: Option<&str>,
+) -> rusqlite::Result<u64> {
+    let version = transaction.query_row(
+        "INSERT INTO validators (stream, version, source) VALUES (?1, 1, ?2)
+         ON CONFLICT DO UPDATE SET version = version + 1, source = excluded.source RETURNING version",
+        params![stream, source],
+        |row| row.get::<_, i64>(0),
+    )?;
+    Ok(version as u64)
+}
+
+impl WriterContext<'_> {
+    /// Replaces or removes a stream's validator and returns the new version. Queued inserts that were checked against
+    /// an older version get [`AppendOutcome::StaleValidator`](crate::AppendOutcome::StaleValidator).
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn set_validator(&mut self, stream: u32, source: Option<&str>) -> Result<u64, JournalError> {
+        let version =
+            self.transact("record a validator", |transaction| record_validator(transaction, stream, source))?;
+        if let Some(position) = self.index.get(&stream) {
+            self.streams[*position].validator_version = version;
+        }
+        Ok(version)
+    }
+
+    /// Deletes the record of a detached stream and writes its tombstone. The name becomes free; the id is never reused.
+    /// Rows, receipts, marks, holes and erasures remain until [`WriterContext::purge_deleted`] removes them.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn delete(&mut self, deleted: &DeletedStream) -> Result<(), JournalError> {
+        let DeletedStream { stream_id, stream, name, deleted_us, .. } = deleted;
+        self.transact("delete a stream", |connection| {
+            // A tombstone already exists if the stream was deleted before and then restored from a backup.
+            connection.execute(
+                "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
+                params![stream_id, stream, name, deleted_us],
+            )?;
+            connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
+            connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
+        })
+    }
+
+    /// Returns the tombstones of all deleted streams that had this name.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
+        let fail = |source| JournalError::Sql { action: "read deletions", path: self.path.to_owned(), source };
+        deleted(self.connection, Some(name)).map_err(fail)
+    }
+
+    /// Deletes a bounded amount of a deleted stream's rows, receipts, marks, holes or erasures. Returns true while more
+    /// remain.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails. The step can be retried.
+    pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
+        let mut receipts = 0;
+        let has_more = self.transact("purge a deleted stream", |connection| {
+            // The extra `SELECT` level keeps SQLite from scanning the whole receipts table.
+            receipts = connection.execute(
+                "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
+                 (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",
+                params![stream, STEP_BATCHES],
+            )?;
+            if receipts > 0 || delete_some_marks(connection, stream)? {
+                return Ok(true);
+            }
+            if !database::has_batches(connection, stream)? {
+                return Ok(false);
+            }
+            let sql = format!(
+                "DELETE FROM batches_{stream} WHERE first_offset IN
+                 (SELECT first_offset FROM batches_{stream} ORDER BY first_offset LIMIT ?1)"
+            );
+            if connection.execute(&sql, [batches_per_step(connection, stream)?])? > 0 {
+                return Ok(true);
+            }
+            // Holes are deleted after the rows; otherwise a replay still in progress would return erased rows.
+            if delete_some_holes(connection, stream)? {
+                return Ok(true);
+            }
+            connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;
+            Ok(false)
+        })?;
+        self.receipts.remove(receipts as u64);
+        Ok(has_more)
+    }
+
+    /// Records in the tombstone that all storage of a deleted stream has been removed.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn mark_deletion_purged(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
+        let sql = "UPDATE deleted SET purged_us = ?2 WHERE stream_id = ?1";
+        self.transact("note a deletion", |connection| connection.execute(sql, params![stream_id, now_us]).map(drop))
+    }
+}
+
+/// Number of leading batches to delete in one step. Commit latency depends on the bytes deleted, so the eviction byte
+/// budget applies.
+fn batches_per_step(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
+    let sql = format!(
+        "SELECT count(*) FROM
+         (SELECT sum(bytes) OVER (ORDER BY first_offset) - bytes AS before FROM
+          (SELECT first_offset, octet_length(body) AS bytes FROM batches_{stream} ORDER BY first_offset LIMIT ?1))
+         WHERE before < ?2"
+    );
+    connection.query_row(&sql, [STEP_BATCHES, ONLINE_STEP.bytes as i64], |row| row.get(0))
+}
+
+/// Reads the tombstones of deleted streams, optionally only those with the given name.
+pub(crate) fn deleted(connection: &Connection, name: Option<&str>) -> rusqlite::Result<Vec<DeletedStream>> {
+    let sql = "SELECT stream_id, stream, name, deleted_us, purged_us FROM deleted WHERE ?1 IS NULL OR name = ?1";
+    let mut statement = connection.prepare(sql)?;
+    let rows = statement.query_map([name], |row| {
+        Ok(DeletedStream {
+            stream_id: row.get(0)?,
+            stream: row.get(1)?,
+            name: row.get(2)?,
+            deleted_us: row.get(3)?,
+            purged_us: row.get(4)?,
+        })
+    })?;
+    rows.collect()
+}

@@ -1,0 +1,229 @@
+//! Logical erasure of rows (docs/reference/http-api.md, "Erasures").
+//!
+//! One transaction turns the rows' offsets into holes, assigns the erasure its own offset (the marker) and writes the
+//! receipt. After that commit no reader returns the rows, wherever they are stored. Their bytes are removed later by
+//! the [purge](super::purge).
+
+use rusqlite::{Connection, OptionalExtension as _, params};
+use streamcast_proto::{CommitProof, ErasureRecord, FrameBlock};
+
+use super::context::WriterContext;
+use super::transaction::{TransactionFailure, in_transaction};
+use crate::error::JournalError;
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
+use crate::storage::{holes, receipts};
+use crate::writer::plan::WriterStreamState;
+
+pub(crate) const TABLES: &str = "
+    ALTER TABLE skipped ADD COLUMN marker INTEGER;
+    CREATE TABLE erasures (
+        stream INTEGER NOT NULL REFERENCES streams(id),
+        marker INTEGER NOT NULL,
+        records INTEGER NOT NULL,
+        ts_us INTEGER NOT NULL,
+        purged_us INTEGER,
+        PRIMARY KEY (stream, marker)
+    ) STRICT, WITHOUT ROWID;
+";
+
+/// A committed erasure, identified by the offset that it consumed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ErasureMarker {
+    /// Offset assigned to the erasure itself.
+    pub offset: i64,
+    /// Number of rows erased.
+    pub records: u32,
+    /// Timestamp of the erasure, in microseconds since the Unix epoch.
+    pub ts_us: i64,
+    /// Time at which the rows' bytes were removed from all storage, in microseconds; `None` until then.
+    pub purged_us: Option<i64>,
+    /// Whether the erasure was made by an earlier request with the same idempotency key.
+    pub duplicate: bool,
+}
+
+/// Result of [`WriterContext::erase`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErasureOutcome {
+    /// The erasure is committed.
+    Recorded(ErasureMarker),
+    /// The idempotency key was already used with a different request body.
+    KeyReused,
+    /// The idempotency key is new, and the receipt table is full.
+    ReceiptsFull,
+    /// The stream is detached or stopping.
+    NotServed,
+    /// The stream has no offset left for the marker.
+    OffsetsExhausted,
+}
+
+impl WriterContext<'_> {
+    /// Returns the outcome of an earlier erasure with the same idempotency key, if any.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn find_earlier_erasure(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> Result<Option<ErasureOutcome>, JournalError> {
+        let Some(receipt) = self.receipt(stream, idempotency_key, now_us)? else { return Ok(None) };
+        if receipt.body_hash != idempotency_key.body_hash {
+            return Ok(Some(ErasureOutcome::KeyReused));
+        }
+        let fail = |source| JournalError::Sql { action: "read an erasure", path: self.path.to_owned(), source };
+        let purged_us = self.purged_us(stream, receipt.first_offset).map_err(fail)?;
+        let IdempotencyReceipt { first_offset: offset, count: records, ts_us, .. } = receipt;
+        Ok(Some(ErasureOutcome::Recorded(ErasureMarker { offset, records, ts_us, purged_us, duplicate: true })))
+    }
+
+    /// Erases the rows at `offsets`, which must be in ascending order. Offsets that hold no row are ignored.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails; nothing is erased in that case.
+    pub fn erase(
+        &mut self,
+        stream: u32,
+        offsets: &[i64],
+        idempotency_key: Option<&IdempotencyKey>,
+        now_us: i64,
+    ) -> Result<ErasureOutcome, JournalError> {
+        let Some(position) = self.index.get(&stream).copied() else { return Ok(ErasureOutcome::NotServed) };
+        if let Some(idempotency_key) = idempotency_key
+            && let Some(erased) = self.find_earlier_erasure(stream, idempotency_key, now_us)?
+        {
+            return Ok(erased);
+        }
+        if self.streams[position].is_stopping() {
+            return Ok(ErasureOutcome::NotServed);
+        }
+        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
+            return Ok(ErasureOutcome::ReceiptsFull);
+        }
+        self.ensure_can_commit("erase rows")?;
+        let state = &mut self.streams[position];
+        let Some(marker) = state.end.assign(1) else { return Ok(ErasureOutcome::OffsetsExhausted) };
+        let ts_us = now_us.max(state.last_ts_us);
+        let receipts = self.receipts.get();
+        let written =
+            write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
+        let records = match written {
+            Ok(records) => records,
+            Err(error) => {
+                state.end.rollback();
+                self.receipts.restore(receipts);
+                return Err(self.record_failure("erase rows", error));
+            }
+        };
+        let proof = CommitProof::after_commit();
+        state.end.commit(&proof);
+        self.high_watermarks.record(stream, state.tag, state.end.durable());
+        state.last_ts_us = ts_us;
+        if let Some(counters) = &state.counters {
+            let end = state.end.durable();
+            // The erasure is already committed, and only readers waiting for the last rows use this value, so fall back
+            // on error.
+            let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
+            counters.note_erased_tail(rows_end, end);
+            counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
+        }
+        // A block without frames notifies the shards of the new end offset and of the erased offsets.
+        let taken_back = if records > 0 { offsets.to_vec() } else { Vec::new() };
+        let block =
+            FrameBlock { end_offset: Some(state.end.durable()), erased_offsets: taken_back, ..FrameBlock::default() };
+        self.advanced_streams.push((stream, block, ts_us));
+        Ok(ErasureOutcome::Recorded(ErasureMarker {
+            offset: marker.get(),
+            records,
+            ts_us,
+            purged_us: None,
+            duplicate: false,
+        }))
+    }
+
+    /// Returns up to `limit` of a stream's most recent erasures, newest first.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<ErasureMarker>, JournalError> {
+        let fail = |source| JournalError::Sql { action: "read erasures", path: self.path.to_owned(), source };
+        let mut statement = self
+            .connection
+            .prepare_cached(
+                "SELECT marker, records, ts_us, purged_us FROM erasures WHERE stream = ?1 ORDER BY marker DESC LIMIT ?2",
+            )
+            .map_err(fail)?;
+        let rows = statement
+            .query_map(params![stream, limit], |row| {
+                Ok(ErasureMarker {
+                    offset: row.get(0)?,
+                    records: row.get(1)?,
+                    ts_us: row.get(2)?,
+                    purged_us: row.get(3)?,
+                    duplicate: false,
+                })
+            })
+            .map_err(fail)?;
+        rows.collect::<rusqlite::Result<_>>().map_err(fail)
+    }
+
+    fn purged_us(&self, stream: u32, marker: i64) -> rusqlite::Result<Option<i64>> {
+        let mut statement =
+            self.connection.prepare_cached("SELECT purged_us FROM erasures WHERE stream = ?1 AND marker = ?2")?;
+        Ok(statement.query_row(params![stream, marker], |row| row.get(0)).optional()?.flatten())
+    }
+}
+
+/// Commits an erasure with its holes and receipt. Returns the number of rows erased.
+fn write(
+    connection: &mut Connection,
+    state: &WriterStreamState,
+    (marker, ts_us): (i64, i64),
+    offsets: &[i64],
+    idempotency_key: Option<&IdempotencyKey>,
+    (receipt_count, now_us): (&ReceiptCounter, i64),
+) -> Result<u32, TransactionFailure> {
+    let stream = state.id;
+    in_transaction(connection, |connection| {
+        let mut holes = holes::HoleCursor::new(connection, stream);
+        let mut new_holes: Vec<(i64, i64)> = Vec::new();
+        let mut records = 0;
+        for &offset in offsets.iter().filter(|offset| **offset < marker) {
+            if holes.contains(offset)? {
+                continue;
+            }
+            records += 1;
+            match new_holes.last_mut() {
+                Some((_, end)) if *end == offset => *end += 1,
+                Some((_, end)) if *end > offset => records -= 1,
+                _ => new_holes.push((offset, offset + 1)),
+            }
+        }
+        let mut insert = connection
+            .prepare_cached("INSERT INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)")?;
+        for (first, end) in new_holes.into_iter().chain([(marker, marker + 1)]) {
+            insert.execute(params![stream, first, end, marker])?;
+        }
+        connection
+            .prepare_cached("INSERT INTO erasures (stream, marker, records, ts_us) VALUES (?1, ?2, ?3, ?4)")?
+            .execute(params![stream, marker, records, ts_us])?;
+        connection
+            .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
+            .execute(params![stream, marker + 1, ts_us])?;
+        let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key else { return Ok(records) };
+        let receipt = IdempotencyReceipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
+        receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
+        receipt_count.add(connection, 1, now_us)?;
+        Ok(records)
+    })
+}
+
+/// Reads all erasures of a stream in marker order.
+pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<ErasureRecord>> {
+    let mut statement =
+        connection.prepare_cached("SELECT marker, records, ts_us FROM erasures WHERE stream = ?1 ORDER BY marker")?;
+    let erasures = statement.query_map([stream], |row| {
+        Ok(ErasureRecord { marker: row.get(0)?, records: row.get(1)?, ts_us: row.get(2)? })
+    })?;
+    erasures.collect()
+}

@@ -1,0 +1,299 @@
+//! Purge: physical removal of erased rows from the journal (docs/internals/storage-format.md, "Purging").
+//!
+//! Each step is a short transaction between two commits, and a purge can resume after a crash. The phases are:
+//!
+//! 1. Overwrite erased rows with spaces, in place. Rewriting a batch at another size could split pages, which leaves
+//!    stale copies in their unused parts.
+//! 2. Delete the batches that contain only erased rows.
+//! 3. Overwrite all free pages, which still hold the bytes of evicted batches.
+//! 4. Reset the WAL, which holds copies of all those pages.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use rusqlite::{Connection, OptionalExtension as _, params};
+
+use super::context::WriterContext;
+use super::transaction::{TransactionFailure, in_transaction};
+use crate::error::JournalError;
+use crate::storage::{checksum, holes};
+use crate::wal::file::checkpoint_with_timeout;
+use crate::writer::store;
+
+/// Approximate bytes of batches rewritten per purge step.
+const STEP_BYTES: usize = 1 << 20;
+
+/// Maximum batches and holes examined per purge step.
+const STEP_LOOKUPS: usize = 4096;
+
+/// Maximum bytes of free pages overwritten per scrub step.
+const STEP_FREE_BYTES: i64 = 256 << 10;
+
+/// Number of zero-filled rows deleted per scrub step.
+const STEP_ZERO_ROWS: i64 = 4;
+
+/// How long a WAL reset waits for readers.
+const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Position at which the purge of a stream's batches resumes. The default starts from the beginning and covers all
+/// erasures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PurgeCursor {
+    /// Marker of the oldest erasure to purge.
+    since: i64,
+    /// False while rows are being overwritten; true while fully erased batches are being deleted.
+    is_deleting: bool,
+    /// Offset at which the next step starts.
+    from: i64,
+}
+
+impl PurgeCursor {
+    /// Returns a cursor at the beginning that covers the erasures from `marker` on.
+    #[must_use]
+    pub fn since(marker: i64) -> Self {
+        Self { since: marker, ..Self::default() }
+    }
+}
+
+/// Result of [`WriterContext::reset_wal`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WalResetOutcome {
+    /// The WAL was truncated.
+    Done,
+    /// A checkpoint is running or a sync has failed. Nothing was attempted, so retrying is cheap.
+    CheckpointPending,
+    /// A reader blocked the reset, and commits were stalled while the writer waited.
+    BlockedByReader,
+}
+
+impl WriterContext<'_> {
+    /// Returns the markers of a stream's oldest and newest unpurged erasures, and the timestamp of the oldest in
+    /// microseconds. If given, `from` is a marker below which all erasures are known to be purged. Returns `None` for a
+    /// deleted stream, whose rows are removed anyway.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn unpurged(&self, stream: u32, from: Option<i64>) -> Result<Option<(i64, i64, i64)>, JournalError> {
+        // Erasures are purged in order and never deleted, so search backwards for the last purged one.
+        let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1), ts_us FROM erasures
+                   WHERE stream = (SELECT id FROM streams WHERE id = ?1) AND purged_us IS NULL AND marker >= coalesce(?2,
+                   (SELECT marker FROM erasures WHERE stream = ?1 AND purged_us IS NOT NULL ORDER BY marker DESC LIMIT 1), 0)
+                   ORDER BY marker LIMIT 1";
+        let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
+        read().optional().map_err(self.sql_error("read erasures"))
+    }
+
+    /// Purges a bounded amount of a stream's erased rows. Returns the cursor for the next step, or `None` when done.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails. The step can be retried.
+    pub fn purge_step(&mut self, stream: u32, cursor: PurgeCursor) -> Result<Option<PurgeCursor>, JournalError> {
+        self.with_secure_delete("purge erased rows", |connection| purge(connection, stream, cursor))
+    }
+
+    /// Overwrites a bounded number of free pages. Returns false when done. Set `first` on the first step, to restart a
+    /// scrub that was interrupted while releasing pages.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails. The step can be retried.
+    pub fn scrub_step(&mut self, first: bool) -> Result<bool, JournalError> {
+        self.with_secure_delete("overwrite free pages", |connection| {
+            in_transaction(connection, |connection| scrub(connection, first))
+        })
+    }
+
+    /// Checkpoints and truncates the WAL, then starts preallocating it again with zeros.
+    ///
+    /// # Errors
+    /// Fails if SQLite or the file system fails.
+    pub fn reset_wal(&mut self) -> Result<WalResetOutcome, JournalError> {
+        if !self.checkpointer.can_reset_wal() {
+            return Ok(WalResetOutcome::CheckpointPending);
+        }
+        // Readers normally take milliseconds, and commits must not wait for a slower one.
+        match checkpoint_with_timeout(self.connection, "TRUNCATE", WAL_RESET_TIMEOUT) {
+            Ok(true) => self.preallocator.begin().map(|()| WalResetOutcome::Done),
+            Ok(false) => Ok(WalResetOutcome::BlockedByReader),
+            Err(error) if is_busy(&error) => Ok(WalResetOutcome::BlockedByReader),
+            Err(error) => {
+                self.checkpointer.record_reset_failure(&error);
+                Err(self.sql_error("begin the write-ahead log anew")(error))
+            }
+        }
+    }
+
+    /// Records that the erasures in `markers` are fully purged.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn mark_purged(&mut self, stream: u32, markers: RangeInclusive<i64>, now_us: i64) -> Result<(), JournalError> {
+        let sql =
+            "UPDATE erasures SET purged_us = ?4 WHERE stream = ?1 AND marker BETWEEN ?2 AND ?3 AND purged_us IS NULL";
+        let (first, last) = markers.into_inner();
+        self.transact("note a purge", |connection| {
+            connection.execute(sql, params![stream, first, last, now_us]).map(drop)
+        })
+    }
+
+    /// Runs `step` with SQLite's `secure_delete` on, so that freed pages are zeroed immediately.
+    fn with_secure_delete<T>(
+        &mut self,
+        action: &'static str,
+        step: impl FnOnce(&mut Connection) -> Result<T, TransactionFailure>,
+    ) -> Result<T, JournalError> {
+        self.ensure_can_commit(action)?;
+        self.connection.pragma_update(None, "secure_delete", true).map_err(self.sql_error(action))?;
+        let done = step(self.connection);
+        // Full `secure_delete` is too expensive for ordinary deletes.
+        self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.sql_error(action))?;
+        done.map_err(|failed| self.record_failure(action, failed))
+    }
+}
+
+fn is_busy(error: &rusqlite::Error) -> bool {
+    let code = error.sqlite_error_code();
+    matches!(code, Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked))
+}
+
+/// Runs one purge step from `cursor`, limited to about [`STEP_BYTES`]: blanks erased rows or deletes fully erased
+/// batches.
+fn purge(
+    connection: &mut Connection,
+    stream: u32,
+    mut cursor: PurgeCursor,
+) -> Result<Option<PurgeCursor>, TransactionFailure> {
+    let next_phase = if cursor.is_deleting { None } else { Some(PurgeCursor { is_deleting: true, from: 0, ..cursor }) };
+    in_transaction(connection, |connection| {
+        let mut bytes = 0;
+        for _ in 0..STEP_LOOKUPS {
+            let Some((first, end)) = batch_range(connection, stream, cursor.from)? else { return Ok(next_phase) };
+            let Some(hole) = next_erased(connection, stream, first.max(cursor.from), cursor.since)? else {
+                return Ok(next_phase);
+            };
+            if hole >= end {
+                cursor.from = hole;
+                continue;
+            }
+            bytes += match cursor.is_deleting {
+                false => blank_erased_rows(connection, stream, first, end)?,
+                true if holes::count_between(connection, stream, first, end)? == end.abs_diff(first) => {
+                    delete(connection, stream, first)?
+                }
+                true => 0,
+            };
+            cursor.from = end;
+            if bytes >= STEP_BYTES {
+                break;
+            }
+        }
+        Ok(Some(cursor))
+    })
+}
+
+/// First offset at or above `offset` that was erased by the erasure `since` or a later one. Earlier erasures are
+/// already purged.
+fn next_erased(connection: &Connection, stream: u32, offset: i64, since: i64) -> rusqlite::Result<Option<i64>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT max(first_offset, ?2) FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND marker >= ?3 AND first_offset >=
+         coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
+         ORDER BY first_offset LIMIT 1",
+    )?;
+    statement.query_row(params![stream, offset, since], |row| row.get(0)).optional()
+}
+
+/// Offset range of the batch that contains `offset`, or else of the first batch above it.
+fn batch_range(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
+    let sql = format!(
+        "SELECT first_offset, first_offset + count FROM batches_{stream}
+         WHERE first_offset + count > ?1 AND first_offset >=
+         coalesce((SELECT max(first_offset) FROM batches_{stream} WHERE first_offset <= ?1), ?1)
+         ORDER BY first_offset LIMIT 1"
+    );
+    let mut statement = connection.prepare_cached(&sql)?;
+    statement.query_row([offset], |row| Ok((row.get(0)?, row.get(1)?))).optional()
+}
+
+/// Overwrites a batch's erased rows with spaces; readers skip them by offset. Returns the size of the batch in bytes.
+fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> rusqlite::Result<usize> {
+    let sql = format!("SELECT {} FROM batches_{stream} WHERE first_offset = ?1", checksum::COLUMNS);
+    let mut statement = connection.prepare_cached(&sql)?;
+    let mut rows = statement.query([first_offset])?;
+    let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
+    let mut body = row.get_ref(4)?.as_bytes()?.to_vec();
+    let count = end.abs_diff(first_offset);
+    // Rows are identified by line number. With a wrong line count, this would destroy recoverable rows and miss the
+    // erased ones.
+    if memchr::memchr_iter(b'\n', &body).count() as u64 != count {
+        let message =
+            format!("the batch at offset {first_offset} of the journal is damaged: it does not have {count} lines");
+        return Err(rusqlite::Error::SqliteFailure(
+            rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CORRUPT),
+            Some(message),
+        ));
+    }
+    let mut holes = holes::within(connection, stream, first_offset, end)?.into_iter().peekable();
+    let mut is_changed = false;
+    for (line, offset) in body.split_mut(|byte| *byte == b'\n').zip(first_offset..end) {
+        while holes.next_if(|(_, end)| *end <= offset).is_some() {}
+        if holes.peek().is_some_and(|(first, _)| *first <= offset) && line.iter().any(|byte| *byte != b' ') {
+            line.fill(b' ');
+            is_changed = true;
+        }
+    }
+    if is_changed {
+        let sum = checksum::recompute_for_body(row, &body)?;
+        drop(rows);
+        // The record keeps its size, so SQLite overwrites it in place.
+        let sql = format!("UPDATE batches_{stream} SET body = ?2, checksum = ?3 WHERE first_offset = ?1");
+        connection.prepare_cached(&sql)?.execute(params![first_offset, store::UncheckedText(&body), sum])?;
+    }
+    Ok(body.len())
+}
+
+/// Deletes one batch and returns its size in bytes.
+fn delete(connection: &Connection, stream: u32, first_offset: i64) -> rusqlite::Result<usize> {
+    let sql = format!("DELETE FROM batches_{stream} WHERE first_offset = ?1 RETURNING octet_length(body)");
+    let bytes = connection.prepare_cached(&sql)?.query_row([first_offset], |row| row.get::<_, i64>(0))?;
+    Ok(usize::try_from(bytes).unwrap_or(0))
+}
+
+/// Runs one scrub step: fills the free pages with rows of zeros, then deletes those rows. The next purge deletes rows
+/// left by a crash.
+fn scrub(connection: &Connection, first: bool) -> rusqlite::Result<bool> {
+    let number = |pragma: &str| connection.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get::<_, i64>(0));
+    let zeros_table =
+        connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = 'zeros'", [], |_| Ok(())).optional()?;
+    if first && zeros_table.is_some() {
+        connection.execute("DELETE FROM zeros WHERE id < 0", [])?;
+    }
+    let is_releasing = match zeros_table {
+        Some(()) => connection.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).optional()?.is_some(),
+        None => false,
+    };
+    let free = number("freelist_count")?;
+    if !is_releasing && free > 0 {
+        connection.execute_batch("CREATE TABLE IF NOT EXISTS zeros (id INTEGER PRIMARY KEY, bytes BLOB) STRICT")?;
+        let bytes = (free * (number("page_size")? - 4)).min(STEP_FREE_BYTES);
+        connection.execute("INSERT INTO zeros (bytes) VALUES (zeroblob(?1))", [bytes])?;
+        return Ok(true);
+    }
+    if zeros_table.is_none() {
+        return Ok(false);
+    }
+    // The row with id -1 marks the release phase, so that pages freed from now on are not filled again.
+    connection.execute("INSERT OR IGNORE INTO zeros (id) VALUES (-1)", [])?;
+    let sql = "DELETE FROM zeros WHERE id IN (SELECT id FROM zeros WHERE id > 0 LIMIT ?1)";
+    if connection.execute(sql, [STEP_ZERO_ROWS])? > 0 {
+        return Ok(true);
+    }
+    connection.execute_batch("DROP TABLE zeros")?;
+    Ok(false)
+}
+
+/// Ids of the streams that have unpurged erasures.
+pub(crate) fn unpurged(connection: &Connection) -> rusqlite::Result<Vec<u32>> {
+    let mut statement =
+        connection.prepare("SELECT DISTINCT stream FROM erasures WHERE purged_us IS NULL ORDER BY stream")?;
+    let rows = statement.query_map([], |row| row.get(0))?;
+    rows.collect()
+}

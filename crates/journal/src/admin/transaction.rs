@@ -1,0 +1,73 @@
+//! Transactions other than row commits. Each is durably committed or voided before its result is reported.
+
+use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
+
+use super::context::WriterContext;
+use crate::error::JournalError;
+use crate::wal::checkpointer::SYNC_FAILED_MESSAGE;
+use crate::writer::store::VOID_COMMIT_SQL;
+
+/// A failed transaction's SQLite error, and whether its commit is in doubt.
+pub(crate) struct TransactionFailure {
+    pub source: rusqlite::Error,
+    /// Whether crash recovery could still apply the transaction: its `COMMIT` failed, and so did voiding its WAL
+    /// frames.
+    in_doubt: bool,
+}
+
+impl From<rusqlite::Error> for TransactionFailure {
+    fn from(source: rusqlite::Error) -> Self {
+        Self { source, in_doubt: false }
+    }
+}
+
+/// Runs `work` in an immediate transaction and commits it. A failed commit is voided.
+///
+/// Writes must not rely on autocommit: a statement that returns rows commits when it is reset, and an error at that
+/// point is lost.
+pub(crate) fn in_transaction<T>(
+    connection: &mut Connection,
+    work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
+) -> Result<T, TransactionFailure> {
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let done = work(&transaction)?;
+    match transaction.commit() {
+        Ok(()) => Ok(done),
+        Err(source) => Err(TransactionFailure { source, in_doubt: connection.execute(VOID_COMMIT_SQL, []).is_err() }),
+    }
+}
+
+impl WriterContext<'_> {
+    /// Runs `work` in a transaction. A failed commit is voided so that a crash cannot resurrect it; until that
+    /// succeeds, nothing else is committed.
+    pub(crate) fn transact<T>(
+        &mut self,
+        action: &'static str,
+        work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
+    ) -> Result<T, JournalError> {
+        self.ensure_can_commit(action)?;
+        in_transaction(self.connection, work).map_err(|failed| self.record_failure(action, failed))
+    }
+
+    /// Fails if a sync of the main file has failed, after which nothing is committed until a restart.
+    pub(crate) fn ensure_can_commit(&self, action: &'static str) -> Result<(), JournalError> {
+        if !self.checkpointer.has_sync_failed() {
+            return Ok(());
+        }
+        let code = ffi::Error::new(ffi::SQLITE_IOERR_FSYNC);
+        Err(self.sql_error(action)(rusqlite::Error::SqliteFailure(code, Some(SYNC_FAILED_MESSAGE.to_owned()))))
+    }
+
+    /// Reports a failed transaction to the writer and the checkpointer, and converts it to a [`JournalError`].
+    pub(crate) fn record_failure(&mut self, action: &'static str, failed: TransactionFailure) -> JournalError {
+        *self.commit_failed |= failed.in_doubt;
+        self.checkpointer.request_reopen();
+        self.sql_error(action)(failed.source)
+    }
+
+    /// Returns a function that wraps a SQLite error with `action` and the journal's path.
+    pub(crate) fn sql_error(&self, action: &'static str) -> impl FnOnce(rusqlite::Error) -> JournalError + use<> {
+        let path = self.path.to_owned();
+        move |source| JournalError::Sql { action, path, source }
+    }
+}

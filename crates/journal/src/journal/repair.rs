@@ -1,0 +1,64 @@
+//! Detection of lost acknowledged rows, and the repair that lets a stream continue without them.
+
+use streamcast_proto::{ErasureRecord, OffsetHole};
+
+use super::Journal;
+use super::adopt::{advance_stream_end, write_holes};
+use crate::admin::transaction::in_transaction;
+use crate::error::JournalError;
+use crate::storage::high_watermark::LostOffsets;
+use crate::storage::{database, high_watermark};
+
+/// The state that [`Journal::repair_loss`] records for a stream in place of its lost commits.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LossRepair {
+    /// Offset ranges without rows, added to the holes already recorded.
+    pub holes: Vec<OffsetHole>,
+    /// Erasures that created some of these holes.
+    pub erasures: Vec<ErasureRecord>,
+    /// Offset that the next row will get.
+    pub end_offset: i64,
+    /// Timestamp of the last known row, in microseconds.
+    pub last_ts_us: Option<i64>,
+}
+
+impl Journal {
+    /// Returns the acknowledged offsets that lie beyond the streams' ends in the journal.
+    ///
+    /// # Errors
+    /// Fails if the high-watermark file cannot be read.
+    pub fn lost_offsets(&self) -> Result<Vec<LostOffsets>, JournalError> {
+        high_watermark::lost(self.root(), &self.streams)
+    }
+
+    /// Runs SQLite's full integrity check and then prepares the journal for commits. Losing the WAL during a checkpoint
+    /// leaves a mix of old and new pages.
+    ///
+    /// # Errors
+    /// [`JournalError::Corrupt`] if the check fails.
+    pub fn check_integrity(&self) -> Result<(), JournalError> {
+        let found = self.connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
+        match found.unwrap_or_else(|error| error.to_string()) {
+            found if found == "ok" => database::prepare_for_commits(&self.connection, &self.path, &self.settings),
+            found => Err(JournalError::Corrupt { path: self.path.clone(), detail: found.replace('\n', " ") }),
+        }
+    }
+
+    /// Atomically records the holes and the new end offset of a stream that lost commits.
+    ///
+    /// # Errors
+    /// Fails if the stream is unknown or SQLite fails.
+    pub fn repair_loss(&mut self, stream: u32, repair: &LossRepair) -> Result<(), JournalError> {
+        let name = self.stream_name(stream)?;
+        let recorded = in_transaction(&mut self.connection, |transaction| {
+            write_holes(transaction, stream.into(), &repair.holes, &repair.erasures)?;
+            advance_stream_end(transaction, stream, repair.end_offset, repair.last_ts_us)
+        });
+        recorded.map_err(|failed| JournalError::Sql {
+            action: "give up rows",
+            path: self.path.clone(),
+            source: failed.source,
+        })?;
+        self.reload(&name).map(drop)
+    }
+}

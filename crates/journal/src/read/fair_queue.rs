@@ -1,0 +1,209 @@
+//! Fair scheduling of read requests.
+//!
+//! In FIFO order, a greeting or a small read would wait for one page of every long replay. Instead, short and long
+//! requests each get half of the reader time while both are queued. Within each class, streams are served round-robin,
+//! with a stream's filtered replays in a separate lane.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
+use std::time::Duration;
+
+/// Cap on the excess time charged to short requests, so that one stalled request does not penalise the others for as
+/// long again.
+const MAX_SHORT_DEBT: Duration = Duration::from_millis(100);
+
+/// FIFO queues, one per key, served in round-robin order.
+pub(crate) struct RoundRobinQueues<K, T> {
+    queues: HashMap<K, VecDeque<T>>,
+    /// Keys of the non-empty queues, in service order.
+    order: VecDeque<K>,
+}
+
+impl<K: Copy + Eq + Hash, T> RoundRobinQueues<K, T> {
+    pub(crate) fn new() -> Self {
+        Self { queues: HashMap::new(), order: VecDeque::new() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    pub(crate) fn contains_key(&self, key: K) -> bool {
+        self.queues.contains_key(&key)
+    }
+
+    pub(crate) fn push(&mut self, key: K, item: T) {
+        let waiting = self.queues.entry(key).or_default();
+        if waiting.is_empty() {
+            self.order.push_back(key);
+        }
+        waiting.push_back(item);
+    }
+
+    /// Inserts `item` after the last item in its queue for which `precedes` holds. Returns `item` if there is none.
+    pub(crate) fn insert_after(&mut self, key: K, item: T, precedes: impl Fn(&T) -> bool) -> Option<T> {
+        let Some(waiting) = self.queues.get_mut(&key) else { return Some(item) };
+        let Some(last) = waiting.iter().rposition(precedes) else { return Some(item) };
+        waiting.insert(last + 1, item);
+        None
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<T> {
+        let mut first = None;
+        self.pop_while(|item| {
+            first = Some(item);
+            false
+        });
+        first
+    }
+
+    /// Pops items from the next queue and passes them to `consume` until it returns false or the queue is empty.
+    pub(crate) fn pop_while(&mut self, mut consume: impl FnMut(T) -> bool) {
+        let Some((key, mut waiting)) = self.order.pop_front().and_then(|key| self.queues.remove_entry(&key)) else {
+            return;
+        };
+        while waiting.pop_front().is_some_and(&mut consume) {}
+        if !waiting.is_empty() {
+            self.queues.insert(key, waiting);
+            self.order.push_back(key);
+        }
+    }
+}
+
+/// Scheduling key of a read request. Lanes of the same class are served round-robin.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct RequestLane {
+    pub is_long: bool,
+    pub stream: u32,
+    /// Filtered pages may scan far more than they return. Queued behind them, an unfiltered replay could not keep up
+    /// with its stream.
+    pub is_filtered: bool,
+}
+
+/// Queue that divides reader time equally between short and long requests.
+pub(crate) struct FairQueue<T> {
+    short: RoundRobinQueues<RequestLane, T>,
+    long: RoundRobinQueues<RequestLane, T>,
+    /// Service time used by each class since both have been non-empty.
+    short_time: Duration,
+    long_time: Duration,
+}
+
+impl<T> FairQueue<T> {
+    pub(crate) fn new() -> Self {
+        Self {
+            short: RoundRobinQueues::new(),
+            long: RoundRobinQueues::new(),
+            short_time: Duration::ZERO,
+            long_time: Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn push(&mut self, lane: RequestLane, request: T) {
+        if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
+    }
+
+    /// Iterates over the requests queued in `lane`, in service order.
+    pub(crate) fn waiting_in(&self, lane: RequestLane) -> impl Iterator<Item = &T> {
+        if lane.is_long { &self.long } else { &self.short }.queues.get(&lane).into_iter().flatten()
+    }
+
+    /// Charges the service time of a request to its class.
+    pub(crate) fn charge(&mut self, lane: RequestLane, elapsed: Duration) {
+        *if lane.is_long { &mut self.long_time } else { &mut self.short_time } += elapsed;
+        self.short_time = self.short_time.min(self.long_time + MAX_SHORT_DEBT);
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<T> {
+        if self.short.is_empty() || self.long.is_empty() {
+            (self.short_time, self.long_time) = Default::default();
+        }
+        if self.short_time <= self.long_time && !self.short.is_empty() { self.short.pop() } else { self.long.pop() }
+    }
+}
+
+/// Limits how many threads read from one remote location at a time. Excess requests wait in a fair queue per location.
+pub(crate) struct LocationLimiter<T> {
+    max_threads: usize,
+    /// Number of active threads and the waiting requests, for each location with an active thread.
+    locations: HashMap<String, (usize, FairQueue<T>)>,
+}
+
+impl<T> LocationLimiter<T> {
+    pub(crate) fn new(max_threads: usize) -> Self {
+        Self { max_threads, locations: HashMap::new() }
+    }
+
+    /// Returns `request` if the caller may serve it, and queues it otherwise. After serving, the caller must call
+    /// [`LocationLimiter::next`] until it returns `None`.
+    pub(crate) fn enter(&mut self, location: &str, lane: RequestLane, request: T) -> Option<T> {
+        let (threads, waiting) = self.locations.entry(location.to_owned()).or_insert_with(|| (0, FairQueue::new()));
+        if *threads >= self.max_threads {
+            waiting.push(lane, request);
+            return None;
+        }
+        *threads += 1;
+        Some(request)
+    }
+
+    /// Charges the finished request and returns the next request for `location`. `None` releases the caller's slot.
+    pub(crate) fn next(&mut self, location: &str, (lane, elapsed): (RequestLane, Duration)) -> Option<T> {
+        let (threads, waiting) = self.locations.get_mut(location)?;
+        waiting.charge(lane, elapsed);
+        let next = waiting.pop();
+        *threads -= usize::from(next.is_none());
+        if *threads == 0 {
+            self.locations.remove(location);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the order in which `requests` are served. A letter is a 3 ms long request of that stream, filtered if
+    /// upper case; any other character is a 1 ms short request.
+    fn service_order(queue: &mut FairQueue<char>, requests: &str) -> String {
+        let lane = |it: char| RequestLane {
+            is_long: it.is_alphabetic(),
+            stream: it.to_ascii_lowercase() as u32,
+            is_filtered: it.is_uppercase(),
+        };
+        let elapsed = |it| Duration::from_millis(if lane(it).is_long { 3 } else { 1 });
+        requests.chars().for_each(|request| queue.push(lane(request), request));
+        let answer = || queue.pop().inspect(|it| queue.charge(lane(*it), elapsed(*it)));
+        std::iter::from_fn(answer).collect()
+    }
+
+    #[test]
+    fn streams_alternate_and_neither_class_starves() {
+        let mut queue = FairQueue::new();
+        assert_eq!(service_order(&mut queue, "aaaabbc"), "abcabaa");
+        assert_eq!(service_order(&mut queue, "aaaa........"), ".a...a...a.a");
+        assert_eq!(service_order(&mut queue, "....::"), ".:.:..");
+        assert_eq!(service_order(&mut queue, "AAAAaa"), "AaAaAA");
+        assert!(queue.long.queues.is_empty() && queue.short.queues.is_empty());
+    }
+
+    #[test]
+    fn debt_from_a_stall_is_capped() {
+        let mut queue = FairQueue::new();
+        queue.charge(RequestLane::default(), Duration::from_secs(2));
+        assert_eq!(service_order(&mut queue, &format!(".{}", "a".repeat(1_000))).find('.'), Some(34));
+    }
+
+    #[test]
+    fn location_limit_is_enforced_and_idle_locations_are_removed() {
+        let mut limiter = LocationLimiter::new(2);
+        let entered = [("a", 1), ("a", 2), ("a", 3), ("b", 4)]
+            .map(|(location, it)| limiter.enter(location, RequestLane::default(), it));
+        assert_eq!(entered, [Some(1), Some(2), None, Some(4)]);
+        let next = ["b", "a", "a"].map(|location| limiter.next(location, (RequestLane::default(), Duration::ZERO)));
+        assert_eq!(next, [None, Some(3), None]);
+        assert_eq!([5, 6].map(|it| limiter.enter("a", RequestLane::default(), it)), [Some(5), None]);
+        let next = ["a"; 3].map(|location| limiter.next(location, (RequestLane::default(), Duration::ZERO)));
+        assert_eq!((next, limiter.locations.len()), ([Some(6), None, None], 0));
+    }
+}

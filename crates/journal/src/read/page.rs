@@ -1,0 +1,367 @@
+//! Serves one replay request: resolves a start offset or reads one page, in one short read transaction.
+
+use rusqlite::{Connection, OptionalExtension as _};
+use streamcast_proto::{
+    DurableOffset, LogOffsets, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFramer, resolve_replay,
+};
+use streamcast_sys::throttle;
+
+use super::archive::RowArchive;
+use super::pool::{ReplayFilter, ReplayPage, ResponseBudget};
+use super::scan::{BatchScanError, scan};
+use crate::storage::holes::HoleCursor;
+use crate::storage::{database, holes};
+
+/// Maximum rows scanned per page, so that a filter that matches nothing cannot monopolise a reader.
+const MAX_SCANNED_ROWS: u64 = 50_000;
+
+/// Maximum bytes of rows scanned per page.
+pub(crate) const MAX_SCANNED_BYTES: usize = 4 << 20;
+
+/// Extra buffer capacity for the frame that overflows a page. Without it, every full page would be reallocated at twice
+/// the size.
+const SPARE_BYTES: usize = 4 << 10;
+
+/// Number of rows scanned between two calls to the background throttle.
+const THROTTLE_INTERVAL_ROWS: u64 = 64;
+
+/// Maximum attempts to resolve a start offset while the earliest rows keep being removed.
+const MAX_RESOLVE_ATTEMPTS: usize = 8;
+
+/// Error from reading a replay page or resolving a start offset.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PageReadError {
+    /// A SQLite query failed.
+    #[error(transparent)]
+    Sql(#[from] rusqlite::Error),
+    /// The rows are missing or corrupt.
+    #[error("{0}")]
+    Unreadable(String),
+}
+
+impl From<BatchScanError> for PageReadError {
+    fn from(error: BatchScanError) -> Self {
+        match error {
+            BatchScanError::Sql(error) => Self::Sql(error),
+            corrupt @ BatchScanError::Corrupt(_) => Self::Unreadable(corrupt.to_string()),
+        }
+    }
+}
+
+/// Replaces a SQLite error with a clearer message if the cause is that the stream's table was dropped concurrently.
+pub(crate) fn explain_deleted_stream(connection: &Connection, stream: u32, error: PageReadError) -> PageReadError {
+    match error {
+        PageReadError::Sql(_) if matches!(database::has_batches(connection, stream), Ok(false)) => {
+            PageReadError::Unreadable("the stream has been deleted".to_owned())
+        }
+        error => error,
+    }
+}
+
+/// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its reply callback.
+pub(crate) struct PageQuery<'a> {
+    pub stream: u32,
+    pub from: i64,
+    pub until: i64,
+    pub max_bytes: usize,
+    pub budget: Option<ResponseBudget>,
+    pub filter: Option<&'a ReplayFilter>,
+}
+
+/// Resolves the offset at which a replay starts.
+pub(crate) fn resolve(
+    connection: &Connection,
+    archive: &dyn RowArchive,
+    stream: u32,
+    request: &ReplayStartRequest,
+) -> Result<ReplayDecision, PageReadError> {
+    // One transaction gives all queries the same snapshot of the journal. The archive is not covered by it.
+    let attempt = || -> Result<ReplayDecision, PageReadError> {
+        let transaction = connection.unchecked_transaction()?;
+        let resolution = resolve_replay(request, &mut StoredLogFacts { connection, archive, stream })?;
+        transaction.finish()?;
+        Ok(resolution)
+    };
+    // A concurrent purge or retention run can remove archived rows after the snapshot was taken. So report rows as
+    // evicted only once a later transaction gives the same result.
+    let mut resolution = attempt()?;
+    for _ in 1..MAX_RESOLVE_ATTEMPTS {
+        if !matches!(resolution, ReplayDecision::Refuse(ReplayRefusal::Evicted { .. })) {
+            break;
+        }
+        let retried = attempt()?;
+        if retried == resolution {
+            break;
+        }
+        resolution = retried;
+    }
+    Ok(resolution)
+}
+
+struct StoredLogFacts<'a> {
+    connection: &'a Connection,
+    archive: &'a dyn RowArchive,
+    stream: u32,
+}
+
+impl LogOffsets for StoredLogFacts<'_> {
+    type Error = PageReadError;
+
+    fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
+        if offset >= frontier {
+            return Ok(None);
+        }
+        let sql = format!(
+            "SELECT max(first_offset, ?1) FROM batches_{0} WHERE first_offset + count > ?1 AND first_offset >=
+             coalesce((SELECT max(first_offset) FROM batches_{0} WHERE first_offset <= ?1), ?1)
+             ORDER BY first_offset LIMIT 1",
+            self.stream
+        );
+        let mut statement = self.connection.prepare_cached(&sql)?;
+        let first: Option<i64> = statement.query_row([offset], |row| row.get(0)).optional()?;
+        if first == Some(offset) {
+            return Ok(first);
+        }
+        let archived = self.archived_at_or_above(offset, first.unwrap_or(frontier))?;
+        Ok(archived.or(first).filter(|first| *first < frontier))
+    }
+
+    fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, PageReadError> {
+        Ok(holes::count_between(self.connection, self.stream, offset, frontier)?)
+    }
+
+    fn is_erased(&mut self, offset: i64) -> Result<bool, PageReadError> {
+        Ok(holes::is_erased(self.connection, self.stream, offset)?)
+    }
+}
+
+impl StoredLogFacts<'_> {
+    /// Offset of the first archived row in `[offset, below)`.
+    fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageReadError> {
+        while let Some((start, end)) = self
+            .archive
+            .range_at_or_above(self.stream, offset)
+            .map_err(PageReadError::Unreadable)?
+            .filter(|(start, _)| *start < below)
+        {
+            // An archived range can contain holes.
+            offset = holes::first_outside(self.connection, self.stream, offset.max(start), end)?;
+            if offset < end {
+                return Ok(Some(offset).filter(|offset| *offset < below));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Reads one page from the journal, or from the archive if the first row was evicted. Returns `None` if the rows are
+/// remote and `local_only` is set.
+pub(crate) fn read(
+    connection: &Connection,
+    archive: &dyn RowArchive,
+    query: &PageQuery<'_>,
+    local_only: bool,
+) -> Result<Option<ReplayPage>, PageReadError> {
+    let mut builder = PageBuilder::new(connection, query);
+    let take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
+    match scan(connection, query.stream, query.from, query.until, take) {
+        // Return the rows before the corrupt batch. The page that starts at that batch reports the error.
+        Err(BatchScanError::Corrupt(offset)) if offset > query.from => builder.full |= builder.skip_to(offset),
+        scanned => scanned?,
+    }
+    if builder.is_first_row_missing() {
+        // The archive is queried after the journal, because rows are archived before they are evicted.
+        if local_only && archive.is_remote(query.stream, query.from) {
+            return Ok(None);
+        }
+        builder.failure = None;
+        let mut take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
+        if let Err(reason) = archive.read_rows(query.stream, query.from, query.until, &mut take) {
+            builder.failure = Some(PageReadError::Unreadable(reason));
+        }
+        if builder.next == query.from && builder.has_capacity() {
+            builder.skip_to(query.until);
+        }
+    } else if builder.has_capacity() {
+        builder.skip_to(query.until);
+    }
+    builder.finish().map(Some)
+}
+
+/// Accumulates the frames of one replay page, applying holes, the filter and the size limits.
+struct PageBuilder<'a> {
+    connection: &'a Connection,
+    query: &'a PageQuery<'a>,
+    holes: HoleCursor<'a>,
+    framer: RowFramer,
+    frames: Vec<u8>,
+    rows: u32,
+    next: i64,
+    scanned_rows: u64,
+    scanned_bytes: usize,
+    full: bool,
+    failure: Option<PageReadError>,
+}
+
+impl<'a> PageBuilder<'a> {
+    fn new(connection: &'a Connection, query: &'a PageQuery<'a>) -> Self {
+        Self {
+            connection,
+            query,
+            holes: HoleCursor::new(connection, query.stream),
+            framer: RowFramer::default(),
+            frames: Vec::with_capacity(query.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
+            rows: 0,
+            next: query.from,
+            scanned_rows: 0,
+            scanned_bytes: 0,
+            full: false,
+            failure: None,
+        }
+    }
+
+    fn has_capacity(&self) -> bool {
+        !self.full
+            && self.failure.is_none()
+            && self.next < self.query.until
+            && self.scanned_rows < MAX_SCANNED_ROWS
+            && self.scanned_bytes < MAX_SCANNED_BYTES
+    }
+
+    /// Whether the row at the page's start offset was assigned but is not in the journal.
+    fn is_first_row_missing(&mut self) -> bool {
+        if self.failure.is_none() && self.next == self.query.from && !self.full {
+            // The scan found no row, so the whole requested range must consist of holes.
+            self.skip_to(self.query.until);
+        }
+        self.next == self.query.from && matches!(self.failure, Some(PageReadError::Unreadable(_)))
+    }
+
+    /// Advances to `offset` if all offsets before it are in holes; otherwise records a failure and returns false.
+    fn skip_to(&mut self, offset: i64) -> bool {
+        if offset <= self.next {
+            return true;
+        }
+        match holes::first_outside(self.connection, self.query.stream, self.next, offset) {
+            Ok(first) if first == offset => {
+                self.next = offset;
+                true
+            }
+            Ok(_) => {
+                let message = format!(
+                    "rows from offset {} on are neither in the journal nor in a file that replays read; retention or \
+                     eviction may have overtaken this one",
+                    self.next
+                );
+                self.failure = Some(PageReadError::Unreadable(message));
+                false
+            }
+            Err(error) => {
+                self.failure = Some(PageReadError::Sql(error));
+                false
+            }
+        }
+    }
+
+    /// Adds one row to the page. Returns false when the page accepts no more rows.
+    #[inline]
+    fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
+        if !self.has_capacity() || (offset != self.next && !self.skip_to(offset)) {
+            return false;
+        }
+        match self.holes.contains(offset) {
+            Ok(false) => {}
+            // The row is erased but not purged yet.
+            Ok(true) => {
+                self.next = offset + 1;
+                self.scanned_rows += 1;
+                return true;
+            }
+            Err(error) => {
+                self.failure = Some(PageReadError::Sql(error));
+                return false;
+            }
+        }
+        if self.query.filter.is_none_or(|filter| filter.accepts(line)) {
+            let before = self.frames.len();
+            self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
+            let is_over =
+                self.query.budget.is_some_and(|remaining| !remaining.covers(self.rows as usize + 1, self.frames.len()));
+            if is_over || (before > 0 && self.frames.len() > self.query.max_bytes) {
+                self.frames.truncate(before);
+                self.full = true;
+                return false;
+            }
+            self.rows += 1;
+            self.full = self.query.budget.is_some_and(|remaining| remaining.rows == self.rows as usize);
+        }
+        self.next = offset + 1;
+        self.scanned_rows += 1;
+        self.scanned_bytes += line.len() + 1;
+        if self.scanned_rows.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
+            throttle();
+        }
+        true
+    }
+
+    fn finish(self) -> Result<ReplayPage, PageReadError> {
+        match self.failure {
+            // Rows read before a failure are valid, so the error is returned only for a page without progress.
+            Some(failure) if self.next == self.query.from => Err(failure),
+            _ => Ok(ReplayPage::Rows {
+                frames: self.frames,
+                rows: self.rows,
+                next: self.next,
+                done: self.next >= self.query.until,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::archive::EmptyArchive;
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn log_facts_match_a_model_of_rows_and_holes(
+            parts in prop::collection::vec((any::<bool>(), 1_i64..6), 0..12),
+        ) {
+            let connection = Connection::open_in_memory().expect("opens");
+            connection
+                .execute_batch(
+                    "CREATE TABLE batches_1 (first_offset INTEGER PRIMARY KEY, count INTEGER);
+                     CREATE TABLE skipped (stream INTEGER, first_offset INTEGER, end_offset INTEGER)",
+                )
+                .expect("created");
+            let (mut rows, mut holes, mut next) = (Vec::new(), Vec::new(), 1);
+            for (is_batch, length) in parts {
+                let end = next + length;
+                if is_batch {
+                    connection.execute("INSERT INTO batches_1 VALUES (?1, ?2)", [next, length]).expect("inserted");
+                    rows.extend(next..end);
+                } else {
+                    connection.execute("INSERT INTO skipped VALUES (1, ?1, ?2)", [next, end]).expect("inserted");
+                    holes.extend(next..end);
+                }
+                next = end;
+            }
+            let mut facts = StoredLogFacts { connection: &connection, archive: &EmptyArchive, stream: 1 };
+            for frontier in 1..=next {
+                for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
+                    let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));
+                    prop_assert_eq!(facts.first_row_at_or_above(offset, frontier).expect("asked"), first);
+                    let skipped = holes.iter().filter(|hole| (offset..frontier).contains(hole)).count() as u64;
+                    if offset <= frontier {
+                        prop_assert_eq!(facts.skipped_between(offset, frontier).expect("asked"), skipped);
+                        let outside = (offset..frontier).find(|each| !holes.contains(each)).unwrap_or(frontier);
+                        prop_assert_eq!(holes::first_outside(&connection, 1, offset, frontier).expect("asked"), outside);
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,582 @@
+//! The reader pool, which serves replays from its own threads and connections, one short transaction per request.
+//!
+//! A replay requests one page at a time through a [fair queue](crate::fair_queue). Replays therefore share the threads,
+//! and none holds a transaction that would block a WAL reset. Rows that exist only in an object store are read by
+//! separate remote threads, so an unresponsive bucket does not delay local reads. The remote threads also take over
+//! when all local threads are stalled, for example on a hung mount.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use rusqlite::Connection;
+use streamcast_proto::{CompiledFilter, ConflationKey, ReplayDecision, ReplayStartRequest};
+use streamcast_sys::BrokerTelemetry;
+
+use super::archive::RowArchive;
+use super::fair_queue::{FairQueue, LocationLimiter, RequestLane};
+use super::page::{self, PageReadError};
+use super::page_cache::{CACHE_TTL, ReplayPageCache};
+use crate::error::JournalError;
+use crate::storage::database;
+
+/// Number of threads for object store reads. They spend most of their time blocked.
+const REMOTE_THREADS: usize = 4;
+
+/// Limit per remote location, so that one unresponsive bucket cannot occupy all remote threads.
+const REMOTE_THREADS_PER_LOCATION: usize = REMOTE_THREADS - 1;
+
+/// How long shutdown waits for remote threads that are blocked on an object store.
+const REMOTE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time after which local reader threads count as stalled, for shutdown and for takeover. Sealed files may be on a hung
+/// mount.
+const LOCAL_STALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How often remote threads poll the queue of stalled local threads.
+const TAKEOVER_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Maximum number of queued read requests. Each replay has at most one.
+pub(crate) const MAX_QUEUED_READS: usize = 65_536;
+
+/// Queue length from which the reader pool counts as the bottleneck for replays.
+const BUSY_REQUESTS: usize = 64;
+
+/// Requests that scan at most this many rows are scheduled as short requests.
+const SHORT_ROWS: usize = 1_000;
+
+/// Number of nearby queued requests from which a filtered replay reads an unfiltered page to share. With fewer,
+/// filtering directly is faster.
+const SHARED_READ_MIN_PEERS: usize = 4;
+
+/// Maximum offset distance at which a queued request counts as nearby. Only the next [`SHARED_READ_LOOKAHEAD`] requests
+/// are checked.
+const SHARED_READ_MAX_DISTANCE: u64 = 4_096;
+const SHARED_READ_LOOKAHEAD: usize = 1_024;
+
+/// Error text for requests that arrive after shutdown has begun.
+const CLOSED_MESSAGE: &str = "the journal is closed";
+
+/// Shared filter that selects the rows of a replay.
+pub type ReplayFilter = Arc<dyn RowMatcher>;
+
+/// Row selection for a replay, implemented by a compiled [`Predicate`] or any closure over the row's bytes.
+pub trait RowMatcher: Send + Sync {
+    /// Whether the canonically encoded `row` passes the filter.
+    fn accepts(&self, row: &[u8]) -> bool;
+
+    /// The compiled predicate, if there is one. Only replays with a predicate can share cached pages.
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        None
+    }
+
+    /// Key columns for conflation. If present, a page may omit rows that a later row with the same key supersedes.
+    fn latest_by(&self) -> Option<&ConflationKey> {
+        None
+    }
+}
+
+impl<F: Fn(&[u8]) -> bool + Send + Sync> RowMatcher for F {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self(row)
+    }
+}
+
+impl RowMatcher for CompiledFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self.matches(row)
+    }
+
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        Some(self)
+    }
+}
+
+/// Remaining row and byte budget of a response that is assembled from several pages.
+///
+/// Applying the limit while reading matters: truncating a page afterwards would leave the Parquet reader past the
+/// resume offset, and the next request would have to fetch and decode the file again.
+#[derive(Debug, Clone, Copy)]
+pub struct ResponseBudget {
+    /// Maximum number of rows.
+    pub rows: usize,
+    /// Maximum number of bytes, including the per-row overhead.
+    pub bytes: usize,
+    /// Bytes charged per row in addition to its frame.
+    pub row_overhead_bytes: usize,
+    /// Whether the first row is returned even if it exceeds `bytes`.
+    pub always_allow_first: bool,
+}
+
+impl ResponseBudget {
+    /// Whether `rows` rows whose frames total `frame_bytes` fit in the budget.
+    #[must_use]
+    pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
+        rows <= self.rows
+            && (frame_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
+    }
+}
+
+/// Request for one page of a replay.
+pub struct ReplayPageRequest {
+    /// Journal id of the stream.
+    pub stream: u32,
+    /// First offset to read.
+    pub from: i64,
+    /// Exclusive end offset of the replay.
+    pub until: i64,
+    /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
+    pub max_bytes: usize,
+    /// Additional limit, which can result in an empty page that makes no progress.
+    pub budget: Option<ResponseBudget>,
+    /// Filter for the rows; `None` returns all rows.
+    pub filter: Option<ReplayFilter>,
+    /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
+    /// are read.
+    pub requester: Option<Weak<()>>,
+    /// Receives the page. Called exactly once, normally on a reader thread.
+    pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
+}
+
+impl std::fmt::Debug for ReplayPageRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { stream, from, until, .. } = self;
+        f.debug_struct("PageRequest")
+            .field("stream", stream)
+            .field("from", from)
+            .field("until", until)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Result of a [`ReplayPageRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplayPage {
+    /// A page of rows, which is empty if the filter matched none of the scanned rows.
+    Rows {
+        /// Concatenated WebSocket frames, byte-identical to the live frames.
+        frames: Vec<u8>,
+        /// Number of frames.
+        rows: u32,
+        /// Offset at which the next page starts.
+        next: i64,
+        /// Whether the replay has reached `until`.
+        done: bool,
+    },
+    /// The rows could not be read, with a message for the operator.
+    Failed(String),
+}
+
+enum ReaderRequest {
+    Stop,
+    Resolve {
+        stream: u32,
+        request: ReplayStartRequest,
+        requester: Weak<()>,
+        reply: Box<dyn FnOnce(ReplayDecision) + Send>,
+    },
+    Page(ReplayPageRequest),
+}
+
+impl ReaderRequest {
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) if requester.strong_count() == 0)
+    }
+
+    fn has_peers(&self, fair_queue: &FairQueue<Self>) -> bool {
+        let Self::Page(ReplayPageRequest { from, filter: Some(_), budget: None, .. }) = self else { return false };
+        let is_near = |other: &&Self| matches!(other, Self::Page(other) if other.budget.is_none() && other.from.abs_diff(*from) <= SHARED_READ_MAX_DISTANCE);
+        fair_queue
+            .waiting_in(self.lane())
+            .take(SHARED_READ_LOOKAHEAD)
+            .filter(is_near)
+            .nth(SHARED_READ_MIN_PEERS - 1)
+            .is_some()
+    }
+
+    fn lane(&self) -> RequestLane {
+        let page = match self {
+            Self::Stop => return RequestLane::default(),
+            Self::Resolve { stream, .. } => return RequestLane { stream: *stream, ..RequestLane::default() },
+            Self::Page(page) => page,
+        };
+        let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
+            || (page.filter.is_none() && page.budget.is_some_and(|remaining| remaining.rows <= SHORT_ROWS));
+        RequestLane { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
+    }
+}
+
+/// Request queue of a group of reader threads. Only those threads lock it; requesters use the channel.
+struct RequestQueue {
+    incoming: Receiver<ReaderRequest>,
+    fair_queue: FairQueue<ReaderRequest>,
+    /// Time at which a thread last took a request.
+    last_dequeue: Instant,
+    /// The queue whose requests this queue takes over while its threads are stalled.
+    backup_for: Weak<Mutex<Self>>,
+}
+
+impl RequestQueue {
+    fn shared(backup_for: Weak<Mutex<Self>>) -> (Sender<ReaderRequest>, Arc<Mutex<Self>>) {
+        let (sender, incoming) = unbounded();
+        (
+            sender,
+            Arc::new(Mutex::new(Self {
+                incoming,
+                fair_queue: FairQueue::new(),
+                last_dequeue: Instant::now(),
+                backup_for,
+            })),
+        )
+    }
+
+    /// If all threads of `queue` are stalled, moves its requests to `others` and returns true.
+    fn take_over(queue: &Mutex<Self>, others: &mut FairQueue<ReaderRequest>) -> bool {
+        // An idle thread holds the lock while it waits, so a locked queue is not stalled.
+        let stuck = queue.try_lock().ok().filter(|queue| queue.last_dequeue.elapsed() >= LOCAL_STALL_TIMEOUT);
+        let Some(mut stuck) = stuck else { return false };
+        let Self { incoming, fair_queue, .. } = &mut *stuck;
+        let waiting: Vec<_> = std::iter::from_fn(|| fair_queue.pop()).chain(incoming.try_iter()).collect();
+        for request in waiting {
+            let next = if matches!(request, ReaderRequest::Stop) { &mut *fair_queue } else { &mut *others };
+            next.push(request.lane(), request);
+        }
+        true
+    }
+
+    /// Charges the previous request's `elapsed` time to its `lane` and waits for the next request, expiring cached
+    /// pages meanwhile. Also returns whether nearby requests could share the read. Returns `None` once all senders are
+    /// gone.
+    fn next(
+        queue: &Mutex<Self>,
+        (lane, elapsed): (RequestLane, Duration),
+        cache: &ReplayPageCache,
+    ) -> Option<(ReaderRequest, bool)> {
+        let Self { incoming, fair_queue, last_dequeue: taken, backup_for } =
+            &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        fair_queue.charge(lane, elapsed);
+        incoming.try_iter().for_each(|request| fair_queue.push(request.lane(), request));
+        loop {
+            cache.expire(Instant::now());
+            let is_taking_over = backup_for.upgrade().is_some_and(|other| Self::take_over(&other, fair_queue));
+            let timeout = if is_taking_over { TAKEOVER_INTERVAL } else { CACHE_TTL };
+            match fair_queue.pop().map_or_else(|| incoming.recv_timeout(timeout), Ok) {
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return None,
+                Ok(request) => {
+                    *taken = Instant::now();
+                    let has_peers = request.has_peers(fair_queue);
+                    return Some((request, has_peers));
+                }
+            }
+        }
+    }
+}
+
+impl Drop for RequestQueue {
+    fn drop(&mut self) {
+        std::iter::from_fn(|| self.fair_queue.pop()).for_each(|request| reject(request, CLOSED_MESSAGE));
+    }
+}
+
+/// Thread pool that serves replays. Dropping it stops the threads and rejects queued requests.
+pub struct ReaderPool {
+    handle: ReaderPoolHandle,
+    threads: Vec<JoinHandle<()>>,
+    remote_threads: Vec<JoinHandle<()>>,
+    /// Set on shutdown, after which all requests are rejected.
+    closing: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for ReaderPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Readers").field("threads", &self.threads.len()).finish_non_exhaustive()
+    }
+}
+
+/// Cloneable, non-blocking handle for submitting requests to a [`ReaderPool`].
+#[derive(Clone)]
+pub struct ReaderPoolHandle {
+    requests: Sender<ReaderRequest>,
+    waiting: Arc<AtomicUsize>,
+}
+
+impl std::fmt::Debug for ReaderPoolHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReaderHandle").field("waiting", &self.waiting).finish_non_exhaustive()
+    }
+}
+
+impl ReaderPool {
+    /// Starts `threads` local readers (at least one) and the remote readers for the journal at `path`. Evicted rows are
+    /// read from `archive`. Each thread first calls `on_thread_start`, for example to set its CPU affinity.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be opened or a thread cannot be spawned.
+    pub fn start(
+        path: &Path,
+        archive: &Arc<dyn RowArchive>,
+        threads: usize,
+        on_thread_start: impl Fn() + Clone + Send + 'static,
+        telemetry: Arc<BrokerTelemetry>,
+    ) -> Result<Self, JournalError> {
+        let (requests, queue) = RequestQueue::shared(Weak::new());
+        let (to_remote, remote_queue) = RequestQueue::shared(Arc::downgrade(&queue));
+        let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
+        let closing = Arc::new(AtomicBool::new(false));
+        let handle = ReaderPoolHandle { requests, waiting: Arc::clone(&waiting) };
+        let mut readers =
+            Self { handle, threads: Vec::new(), remote_threads: Vec::new(), closing: Arc::clone(&closing) };
+        let cache = Arc::new(ReplayPageCache::new(Arc::clone(&telemetry)));
+        let limiter = Arc::new(Mutex::new(LocationLimiter::new(REMOTE_THREADS_PER_LOCATION)));
+        let reader = |connection, queue: &Arc<Mutex<RequestQueue>>, remote| ReaderThread {
+            path: path.to_owned(),
+            archive: Arc::clone(archive),
+            connection,
+            queue: Arc::clone(queue),
+            remote_sender: remote,
+            limiter: Arc::clone(&limiter),
+            cache: Arc::clone(&cache),
+            closing: Arc::clone(&closing),
+            waiting: Arc::clone(&waiting),
+            telemetry: Arc::clone(&telemetry),
+        };
+        let start = |name: String, reader: ReaderThread| {
+            let on_thread_start = on_thread_start.clone();
+            let run = move || {
+                on_thread_start();
+                reader.run();
+            };
+            let started = std::thread::Builder::new().name(name.clone()).spawn(run);
+            started.map_err(|source| JournalError::ThreadSpawn { name, source })
+        };
+        for index in 0..threads.max(1) {
+            let connection = database::open_reader(path).map_err(|source| JournalError::Sql {
+                action: "open the file for reading",
+                path: path.to_owned(),
+                source,
+            })?;
+            let reader = reader(Some(connection), &queue, Some(to_remote.clone()));
+            readers.threads.push(start(format!("sc-reader-{index}"), reader)?);
+        }
+        for index in 0..REMOTE_THREADS {
+            // Remote threads open their connections lazily.
+            readers.remote_threads.push(start(format!("sc-far-{index}"), reader(None, &remote_queue, None))?);
+        }
+        Ok(readers)
+    }
+
+    /// Returns a handle for submitting requests.
+    #[must_use]
+    pub fn handle(&self) -> ReaderPoolHandle {
+        self.handle.clone()
+    }
+}
+
+impl Drop for ReaderPool {
+    fn drop(&mut self) {
+        self.closing.store(true, Relaxed);
+        for _ in &self.threads {
+            self.handle.send(ReaderRequest::Stop);
+        }
+        if wait_for_exit(&self.threads, LOCAL_STALL_TIMEOUT) {
+            // The remote queue closes when the local threads exit. A thread blocked on a bucket is left until the
+            // process exits.
+            wait_for_exit(&self.remote_threads, REMOTE_SHUTDOWN_TIMEOUT);
+        } else {
+            tracing::warn!("a directory or a disk does not answer; a replay that reads from it is not waited for");
+        }
+    }
+}
+
+/// Waits up to `timeout` for all `threads` to exit, and returns whether they did. Panics were already printed and are
+/// ignored.
+fn wait_for_exit(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
+    let until = Instant::now() + timeout;
+    while !threads.iter().all(JoinHandle::is_finished) {
+        if Instant::now() >= until {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    true
+}
+
+impl ReaderPoolHandle {
+    /// Resolves the start offset of a replay (docs/reference/protocol.md, "Replay") and calls `reply` once, normally on
+    /// a reader thread. Dropping the returned token cancels the lookup, which may have to sum over all holes.
+    #[must_use]
+    pub fn resolve(
+        &self,
+        stream: u32,
+        request: ReplayStartRequest,
+        reply: Box<dyn FnOnce(ReplayDecision) + Send>,
+    ) -> Arc<()> {
+        let requester = Arc::new(());
+        self.send(ReaderRequest::Resolve { stream, request, requester: Arc::downgrade(&requester), reply });
+        requester
+    }
+
+    /// Whether so many requests are queued that the readers are the bottleneck.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.waiting.load(Relaxed) >= BUSY_REQUESTS
+    }
+
+    /// Queues a request for one page.
+    pub fn page(&self, request: ReplayPageRequest) {
+        self.send(ReaderRequest::Page(request));
+    }
+
+    fn send(&self, request: ReaderRequest) {
+        let waiting = self.waiting.fetch_add(1, Relaxed);
+        if waiting >= MAX_QUEUED_READS && !matches!(request, ReaderRequest::Stop) {
+            self.waiting.fetch_sub(1, Relaxed);
+            reject(request, "too many replays wait for the journal");
+            return;
+        }
+        if let Err(rejected) = self.requests.send(request) {
+            reject(rejected.0, CLOSED_MESSAGE);
+        }
+    }
+}
+
+fn reject(request: ReaderRequest, reason: &str) {
+    match request {
+        ReaderRequest::Stop => {}
+        ReaderRequest::Resolve { reply, .. } => reply(ReplayDecision::Failed(reason.to_owned())),
+        ReaderRequest::Page(ReplayPageRequest { reply, .. }) => reply(ReplayPage::Failed(reason.to_owned())),
+    }
+}
+
+struct ReaderThread {
+    path: PathBuf,
+    archive: Arc<dyn RowArchive>,
+    /// `None` until first needed, and after an error until reopened.
+    connection: Option<Connection>,
+    queue: Arc<Mutex<RequestQueue>>,
+    /// Channel to the remote threads; `None` on a remote thread.
+    remote_sender: Option<Sender<ReaderRequest>>,
+    /// Limits the number of remote threads per location.
+    limiter: Arc<Mutex<LocationLimiter<ReaderRequest>>>,
+    cache: Arc<ReplayPageCache>,
+    closing: Arc<AtomicBool>,
+    waiting: Arc<AtomicUsize>,
+    telemetry: Arc<BrokerTelemetry>,
+}
+
+impl ReaderThread {
+    fn run(mut self) {
+        let _panic_guard = self.telemetry.panic_monitor.guard("a reader");
+        let mut last = (RequestLane::default(), Duration::ZERO);
+        while let Some((request, has_peers)) = RequestQueue::next(&self.queue, last, &self.cache) {
+            last = match &request {
+                ReaderRequest::Stop => break,
+                ReaderRequest::Page(page) if self.remote_sender.is_none() => {
+                    self.serve_remote(&self.archive.remote_location(page.stream, page.from), request)
+                }
+                _ => self.serve(request, has_peers),
+            };
+        }
+    }
+
+    /// Serves `request` and then the requests queued for the same location. If the location is at its thread limit,
+    /// queues `request` instead.
+    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (RequestLane, Duration) {
+        let limiter = Arc::clone(&self.limiter);
+        let limiter = || limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = (request.lane(), Duration::ZERO);
+        let mut next = limiter().enter(location, last.0, request);
+        while let Some(request) = next {
+            last = self.serve(request, false);
+            next = limiter().next(location, last);
+        }
+        last
+    }
+
+    /// Serves one request, and returns its lane and the time it took.
+    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (RequestLane, Duration) {
+        self.waiting.fetch_sub(1, Relaxed);
+        let (lane, started) = (request.lane(), Instant::now());
+        match request {
+            request if self.closing.load(Relaxed) => reject(request, CLOSED_MESSAGE),
+            request if request.is_abandoned() => reject(request, "nobody wants it any more"),
+            ReaderRequest::Stop => {}
+            ReaderRequest::Resolve { stream, request, reply, .. } => {
+                let archive = Arc::clone(&self.archive);
+                let resolution =
+                    self.with_connection(stream, |connection| page::resolve(connection, &*archive, stream, &request));
+                reply(resolution.unwrap_or_else(ReplayDecision::Failed));
+            }
+            ReaderRequest::Page(request) => self.read_page(request, has_peers),
+        }
+        (lane, started.elapsed())
+    }
+
+    /// Replies with a page, or forwards the request to the remote threads.
+    fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
+        let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
+        let query = page::PageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };
+        let (archive, cache, waiting) = (Arc::clone(&self.archive), Arc::clone(&self.cache), Arc::clone(&self.waiting));
+        let local_only = self.remote_sender.is_some();
+        let page = self.with_connection(stream, |connection| {
+            if let Some(page) = cache.page(connection, &query)? {
+                return Ok(Some(page));
+            }
+            let read = |query: &page::PageQuery<'_>| page::read(connection, &*archive, query, local_only);
+            if let Some(page) = cache.filtered_page(connection, &query, has_peers.then_some(read))? {
+                return Ok(Some(page));
+            }
+            let page = read(&query)?;
+            // Caching copies the page, so skip it when no other request is waiting.
+            if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
+                cache.insert(&query, page);
+            }
+            Ok(page)
+        });
+        let page = match (page, &self.remote_sender) {
+            (Ok(None), Some(remote)) => {
+                self.waiting.fetch_add(1, Relaxed);
+                if let Err(rejected) = remote.send(ReaderRequest::Page(request)) {
+                    reject(rejected.0, CLOSED_MESSAGE);
+                }
+                return;
+            }
+            (Ok(Some(page)), _) => page,
+            (Ok(None), None) => ReplayPage::Failed("nobody reads these rows".to_owned()),
+            (Err(reason), _) => ReplayPage::Failed(reason),
+        };
+        if let ReplayPage::Rows { rows, .. } = &page {
+            self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
+            self.telemetry.writer.replay_rows_total.fetch_add(u64::from(*rows), Relaxed);
+        }
+        (request.reply)(page);
+    }
+
+    /// Runs `operation` on this thread's connection, which is reopened after a SQLite error. A panic fails only the
+    /// current request, because other replays depend on this thread.
+    fn with_connection<T>(
+        &mut self,
+        stream: u32,
+        operation: impl FnOnce(&Connection) -> Result<T, PageReadError>,
+    ) -> Result<T, String> {
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => database::open_reader(&self.path).map_err(|error| error.to_string())?,
+        };
+        let explain = |error| page::explain_deleted_stream(&connection, stream, error);
+        let result = catch_unwind(AssertUnwindSafe(|| operation(&connection).map_err(explain)));
+        let answer = result.map_err(|_| "a defect; see the broker's standard error for where".to_owned())?;
+        if let Err(PageReadError::Sql(error)) = &answer {
+            tracing::error!(%error, journal = %self.path.display(), "the journal cannot be read");
+        } else {
+            self.connection = Some(connection);
+        }
+        answer.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,162 @@
+//! Bulk reads of journal rows for maintenance tasks such as sealing.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, OptionalExtension as _};
+use streamcast_proto::{ErasureRecord, OffsetHole};
+
+use super::scan::{BatchScanError, scan};
+use crate::admin::erase;
+use crate::error::JournalError;
+use crate::storage::holes::HoleCursor;
+use crate::storage::{database, eviction, holes};
+
+/// Read-only connection for bulk reads of the journal. Each call is one short transaction.
+pub struct JournalRowReader {
+    path: PathBuf,
+    connection: Connection,
+}
+
+impl std::fmt::Debug for JournalRowReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RowReader").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl JournalRowReader {
+    /// Opens the existing journal at `path` for reading.
+    ///
+    /// # Errors
+    /// Fails if SQLite cannot open the file.
+    pub fn open(path: &Path) -> Result<Self, JournalError> {
+        let connection = database::open_reader(path).map_err(|source| JournalError::Sql {
+            action: "open the file for reading",
+            path: path.to_owned(),
+            source,
+        })?;
+        Ok(Self { path: path.to_owned(), connection })
+    }
+
+    /// Calls `visit` with the offset, timestamp in microseconds and canonical encoding of each row in `[from, until)`,
+    /// in order, until `visit` returns false. Erased rows are skipped. The read transaction stays open for the whole
+    /// call and blocks WAL resets, so `visit` should stop early.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails or a batch is corrupt.
+    pub fn rows(
+        &self,
+        stream: u32,
+        from: i64,
+        until: i64,
+        mut visit: impl FnMut(i64, i64, &[u8]) -> bool,
+    ) -> Result<(), JournalError> {
+        let mut holes = HoleCursor::new(&self.connection, stream);
+        let mut failed = None;
+        let scanned = scan(&self.connection, stream, from, until, |offset, ts_us, line| match holes.contains(offset) {
+            // Skip rows that are erased but not purged yet.
+            Ok(erased) => erased || visit(offset, ts_us, line),
+            Err(error) => {
+                failed = Some(error);
+                false
+            }
+        });
+        if let Some(error) = failed {
+            return Err(self.sql_error(error));
+        }
+        scanned.map_err(|error| match error {
+            BatchScanError::Sql(source) => self.sql_error(source),
+            corrupt @ BatchScanError::Corrupt(_) => {
+                JournalError::Corrupt { path: self.path.clone(), detail: corrupt.to_string() }
+            }
+        })
+    }
+
+    /// First offset of the stream's oldest batch in the journal.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn first_offset(&self, stream: u32) -> Result<Option<i64>, JournalError> {
+        eviction::first_stored_offset(&self.connection, stream).map_err(|source| self.sql_error(source))
+    }
+
+    /// Total rows and bytes of the batches that start at or above `from`.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn size_from(&self, stream: u32, from: i64) -> Result<(i64, i64), JournalError> {
+        let sql = format!(
+            "SELECT coalesce(sum(count), 0), coalesce(sum(octet_length(body)), 0) FROM batches_{stream}
+             WHERE first_offset >= ?1"
+        );
+        self.connection.query_row(&sql, [from], |row| row.try_into()).map_err(|source| self.sql_error(source))
+    }
+
+    /// Timestamp in microseconds of the batch that contains `offset`, or else of the first batch above it.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn ts_us_at(&self, stream: u32, offset: i64) -> Result<Option<i64>, JournalError> {
+        let sql = format!(
+            "SELECT ts_us FROM batches_{stream} WHERE first_offset + count > ?1 AND first_offset >=
+             coalesce((SELECT max(first_offset) FROM batches_{stream} WHERE first_offset <= ?1), ?1)
+             ORDER BY first_offset LIMIT 1"
+        );
+        self.connection.query_row(&sql, [offset], |row| row.get(0)).optional().map_err(|source| self.sql_error(source))
+    }
+
+    /// Counts the offsets in `[start, end)` that are in holes.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn skipped_between(&self, stream: u32, start: i64, end: i64) -> Result<u64, JournalError> {
+        holes::count_between(&self.connection, stream, start, end).map_err(|source| self.sql_error(source))
+    }
+
+    /// Returns a function that tests whether an offset is in a hole. Offsets must be passed in ascending order.
+    pub fn in_hole(&self, stream: u32) -> impl FnMut(i64) -> Result<bool, JournalError> + use<'_> {
+        let mut holes = HoleCursor::new(&self.connection, stream);
+        move |offset| holes.contains(offset).map_err(|source| self.sql_error(source))
+    }
+
+    /// End offset of the stream's last hole. Every erasure increases it.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn last_hole(&self, stream: u32) -> Result<Option<i64>, JournalError> {
+        let sql = "SELECT max(end_offset) FROM skipped WHERE stream = ?1 AND first_offset =
+                   (SELECT max(first_offset) FROM skipped WHERE stream = ?1)";
+        let last = self.connection.query_row(sql, [stream], |row| row.get(0));
+        last.map_err(|source| self.sql_error(source))
+    }
+
+    /// Marker of the stream's most recent erasure, if that erasure is not purged yet.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn last_unpurged(&self, stream: u32) -> Result<Option<i64>, JournalError> {
+        // Erasures are purged oldest first, so checking the newest is enough.
+        let sql = "SELECT marker, purged_us IS NULL FROM erasures WHERE stream = ?1 ORDER BY marker DESC LIMIT 1";
+        let last = self.connection.query_row(sql, [stream], |row| Ok((row.get(0)?, row.get::<_, bool>(1)?)));
+        let last = last.optional().map_err(|source| self.sql_error(source))?;
+        Ok(last.filter(|(_, unpurged)| *unpurged).map(|(marker, _)| marker))
+    }
+
+    /// Reads all holes and erasures of a stream, in order, from one snapshot.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn holes(&self, stream: u32) -> Result<(Vec<OffsetHole>, Vec<ErasureRecord>), JournalError> {
+        let read = || -> rusqlite::Result<_> {
+            let transaction = self.connection.unchecked_transaction()?;
+            let holes = holes::all(&transaction, stream)?;
+            let erasures = erase::all(&transaction, stream)?;
+            transaction.finish()?;
+            Ok((holes, erasures))
+        };
+        read().map_err(|source| self.sql_error(source))
+    }
+
+    fn sql_error(&self, source: rusqlite::Error) -> JournalError {
+        JournalError::Sql { action: "read rows", path: self.path.clone(), source }
+    }
+}

@@ -1,0 +1,274 @@
+//! The journal's SQLite database: opening and configuring connections, the schema, and format migrations.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+
+use super::{checksum, receipts};
+use crate::admin::{deletion, erase};
+use crate::error::JournalError;
+use crate::settings::JournalSettings;
+use crate::vfs::shim::connect;
+use crate::vfs::{checkpoint_io, read_ahead, wal_coalescing};
+use crate::wal::file::{
+    WalSyncError, check_database_writable, checkpoint_with_timeout, keep_wal_on_close, rewrite_wal, wal_path,
+};
+use crate::wal::preallocation;
+use crate::writer::store::VOID_COMMIT_SQL;
+
+/// Name of the journal's database file in the data root.
+pub const JOURNAL_FILE: &str = "journal.db";
+
+/// SQLite application id of a journal: `scuj` in ASCII.
+const APPLICATION_ID: i32 = 0x7363_756a;
+
+/// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
+const MIGRATIONS: [&str; 7] = [
+    "
+    CREATE TABLE streams (
+        id INTEGER PRIMARY KEY AUTOINCREMENT,
+        name TEXT NOT NULL UNIQUE,
+        stream_id TEXT NOT NULL UNIQUE,
+        schema TEXT NOT NULL,
+        sort_by TEXT NOT NULL,
+        exactly_once INTEGER NOT NULL,
+        first_offset INTEGER NOT NULL,
+        floor INTEGER,
+        end_offset INTEGER NOT NULL,
+        last_ts_us INTEGER,
+        created_us INTEGER NOT NULL
+    ) STRICT;
+    CREATE TABLE marks (
+        stream INTEGER NOT NULL REFERENCES streams(id),
+        publisher TEXT NOT NULL,
+        last_seq INTEGER NOT NULL,
+        last_offset INTEGER NOT NULL,
+        PRIMARY KEY (stream, publisher)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE skipped (
+        stream INTEGER NOT NULL REFERENCES streams(id),
+        first_offset INTEGER NOT NULL,
+        end_offset INTEGER NOT NULL,
+        PRIMARY KEY (stream, first_offset)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE voided (
+        one INTEGER PRIMARY KEY CHECK (one = 1),
+        commits INTEGER NOT NULL
+    ) STRICT;
+    INSERT INTO voided VALUES (1, 0);
+",
+    "
+    ALTER TABLE streams ADD COLUMN log TEXT;
+",
+    receipts::TABLES,
+    erase::TABLES,
+    deletion::TABLES,
+    CHECKSUM_MIGRATION,
+    "
+    ALTER TABLE marks ADD COLUMN run INTEGER NOT NULL DEFAULT 0;
+",
+];
+
+/// Oldest format whose stream records can be read and validated without migrating first.
+const MIN_READABLE_FORMAT: i32 = 2;
+
+/// Placeholder for the migration that adds checksums, whose SQL depends on the existing streams.
+const CHECKSUM_MIGRATION: &str = "a column in each table of batches";
+
+/// Returns the SQL that creates a stream's batch table.
+pub(crate) fn create_batches(stream: u32) -> String {
+    format!(
+        "CREATE TABLE batches_{stream} (
+            first_offset INTEGER PRIMARY KEY,
+            count INTEGER NOT NULL,
+            ts_us INTEGER NOT NULL,
+            stamps TEXT,
+            body TEXT NOT NULL,
+            checksum BLOB
+        ) STRICT"
+    )
+}
+
+/// Opens the journal for writing. Checkpoints and most migrations are deferred to [`prepare_for_commits`]: if the file
+/// is then rejected as an outdated copy, a commit left in its WAL would corrupt the file that replaces it.
+pub(crate) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
+    let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
+    check_database_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
+    let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
+    keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
+    let version = check_format(&connection, path)?;
+    configure_writer(&connection, settings).map_err(fail("choose settings"))?;
+    let unsynced =
+        |WalSyncError { wal: log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
+    rewrite_wal(&connection, path).map_err(unsynced)?;
+    if version < MIN_READABLE_FORMAT {
+        upgrade(&connection, path)?;
+    }
+    Ok(connection)
+}
+
+/// Prepares a validated journal for commits: migrates it to the current format and, if possible, empties the WAL.
+pub(crate) fn prepare_for_commits(
+    connection: &Connection,
+    path: &Path,
+    settings: &JournalSettings,
+) -> Result<(), JournalError> {
+    upgrade(connection, path)?;
+    let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
+    keep_wal_on_close(connection, false).map_err(fail)?;
+    if let Err(error) = drop_statistics(connection) {
+        tracing::warn!(%error, journal = %path.display(), "what ANALYZE has left in the journal cannot be deleted yet");
+    }
+    if let Err(error) = empty_wal(connection, path, settings) {
+        tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
+    }
+    if let Err(error) = preallocation::extend_wal_index(connection, path, settings.wal_reserve_bytes) {
+        tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
+    }
+    Ok(())
+}
+
+/// Drops statistics left by a manual `ANALYZE`. If a batch table was small at the time, they make SQLite scan it on
+/// every lookup.
+fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
+    if !has_table(connection, "sqlite_stat1")? {
+        return Ok(());
+    }
+    // This connection has cached the statistics until it reloads the schema.
+    connection.execute_batch("DROP TABLE sqlite_stat1; PRAGMA writable_schema = RESET")
+}
+
+/// Checkpoints the WAL before the writer starts; a reader in another process can prevent this. If the disk has no space
+/// for a new WAL, the file keeps its size, because commits on a full disk, including the deletes that free space,
+/// depend on it.
+pub(crate) fn empty_wal(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
+    // This checkpoint is optional, so do not wait for readers.
+    let checkpoint = |mode| checkpoint_with_timeout(connection, mode, Duration::ZERO);
+    // A WAL far above its configured size may be what filled the disk.
+    let is_oversized = std::fs::metadata(wal_path(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
+    if !is_oversized && preallocation::require_free_space(path, settings.wal_reserve_bytes).is_err() {
+        // The old WAL frames stay valid until the next commit, so commit once. After a failed sync the disk may hold
+        // only older frames, which crash recovery would apply over newer pages.
+        if !checkpoint("RESTART")? || connection.execute(VOID_COMMIT_SQL, []).is_ok() {
+            return Ok(());
+        }
+    }
+    checkpoint("TRUNCATE").map(drop)
+}
+
+/// Opens a new writer connection after an error that may have left the previous connection unusable.
+pub(crate) fn reopen_writer(path: &Path, settings: &JournalSettings) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI;
+    let connection = connect_writer(path, flags)?;
+    configure_writer(&connection, settings)?;
+    Ok(connection)
+}
+
+/// Opens a connection through the VFS shim that coalesces WAL writes.
+fn connect_writer(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    connect(path, flags, wal_coalescing::vfs())
+}
+
+/// Whether the batch table of a stream exists, which it does until the deleted stream is purged.
+pub(crate) fn has_batches(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+    has_table(connection, &format!("batches_{stream}"))
+}
+
+fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+    let found = connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()));
+    Ok(found.optional()?.is_some())
+}
+
+/// Opens a read-only connection through the read-ahead VFS shim.
+pub(crate) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = connect(path, flags, read_ahead::vfs())?;
+    enable_stable_query_plans(&connection)?;
+    connection.busy_timeout(Duration::from_secs(2))?;
+    connection.pragma_update(None, "query_only", true)?;
+    Ok(connection)
+}
+
+/// Opens the checkpointer's connection through the checkpoint VFS shim.
+pub(crate) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = connect(path, flags, checkpoint_io::vfs())?;
+    connection.busy_timeout(Duration::ZERO)?;
+    connection.pragma_update(None, "synchronous", "FULL")?;
+    connection.pragma_update(None, "wal_autocheckpoint", 0)?;
+    // Only the writer's connection may checkpoint on close.
+    keep_wal_on_close(&connection, true)?;
+    Ok(connection)
+}
+
+/// Checks that the database is empty or a journal in a supported format, and returns the format version.
+fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
+    let fail = |source| JournalError::Sql { action: "read the format", path: path.to_owned(), source };
+    let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
+    let (found, version) = (number("application_id")?, number("user_version")?);
+    if version > MIGRATIONS.len() as i32 && found == APPLICATION_ID {
+        return Err(JournalError::UnsupportedFormat {
+            path: path.to_owned(),
+            found: version,
+            known: MIGRATIONS.len() as i32,
+        });
+    }
+    let empty =
+        connection.query_row("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(())).optional().map_err(fail)?.is_none();
+    if found == APPLICATION_ID || (empty && version == 0) {
+        Ok(version)
+    } else {
+        Err(JournalError::NotAJournal { path: path.to_owned(), found })
+    }
+}
+
+/// Enables SQLite's query planner stability guarantee. Otherwise a statement whose plan may depend on bound values is
+/// recompiled on every call, at ten times the cost of running it.
+fn enable_stable_query_plans(connection: &Connection) -> rusqlite::Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
+}
+
+fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusqlite::Result<()> {
+    enable_stable_query_plans(connection)?;
+    connection.busy_timeout(Duration::from_millis(settings.busy_timeout_ms))?;
+    // The page size applies only to a new database.
+    connection.pragma_update(None, "page_size", settings.page_size_bytes)?;
+    connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(()))?;
+    // Every commit must be synced before it is acknowledged. The WAL coalescing shim also relies on this sync.
+    connection.pragma_update(None, "synchronous", "FULL")?;
+    // The checkpointer schedules all checkpoints, so that no commit triggers one implicitly.
+    connection.pragma_update(None, "wal_autocheckpoint", 0)?;
+    // Keep the WAL file's size after a reset, so that commits overwrite it instead of extending it.
+    connection.pragma_update_and_check(None, "journal_size_limit", -1, |_| Ok(()))?;
+    connection.pragma_update(None, "cache_size", -((settings.cache_bytes / 1024).max(64) as i64))?;
+    // Zero deleted content within pages that are being written anyway.
+    connection.pragma_update_and_check(None, "secure_delete", "FAST", |_| Ok(()))?;
+    // Keep statement journals in memory: `/tmp` may not exist, and erased rows must not leave the data root.
+    connection.pragma_update(None, "temp_store", "MEMORY")?;
+    // The foreign keys in the schema are documentation only; the writer maintains them.
+    connection.pragma_update(None, "foreign_keys", false)?;
+    Ok(())
+}
+
+fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
+    let fail =
+        |source| JournalError::Sql { action: "bring the tables to the current format", path: path.to_owned(), source };
+    let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
+    if (1..MIGRATIONS.len() as i32).contains(&version) {
+        let (from, to) = (version, MIGRATIONS.len());
+        tracing::warn!(journal = %path.display(), from, to, "the format is raised; earlier versions cannot open the journal then");
+    }
+    for (step, tables) in MIGRATIONS.iter().enumerate().skip(version.max(0) as usize) {
+        let next = step + 1;
+        let tables =
+            if *tables == CHECKSUM_MIGRATION { &checksum::upgrade(connection).map_err(fail)? } else { *tables };
+        connection
+            .execute_batch(&format!(
+                "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"
+            ))
+            .map_err(fail)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! Queries on holes: offset ranges without rows, left by a restore or an erasure (docs/internals/storage-format.md,
+//! "Holes").
+
+use std::ops::Range;
+
+use rusqlite::{Connection, OptionalExtension as _, params};
+use streamcast_proto::OffsetHole;
+
+/// Tests ascending offsets of a stream for membership in a hole, with one query per hole.
+pub(crate) struct HoleCursor<'c> {
+    connection: &'c Connection,
+    stream: u32,
+    /// The current or next hole; `None` if no further hole exists.
+    next: Option<(i64, i64)>,
+    is_loaded: bool,
+}
+
+impl<'c> HoleCursor<'c> {
+    pub(crate) fn new(connection: &'c Connection, stream: u32) -> Self {
+        Self { connection, stream, next: None, is_loaded: false }
+    }
+
+    /// Whether `offset` is in a hole. Offsets must not decrease between calls.
+    #[inline]
+    pub(crate) fn contains(&mut self, offset: i64) -> rusqlite::Result<bool> {
+        if !self.is_loaded || self.next.is_some_and(|(_, end)| end <= offset) {
+            self.is_loaded = true;
+            self.next = at_or_above(self.connection, self.stream, offset)?;
+        }
+        Ok(self.next.is_some_and(|(first, _)| first <= offset))
+    }
+}
+
+/// Returns the hole that contains `offset`, or else the first hole above it.
+pub(crate) fn at_or_above(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT first_offset, end_offset FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND first_offset >=
+         coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
+         ORDER BY first_offset LIMIT 1",
+    )?;
+    statement.query_row(params![stream, offset], |row| Ok((row.get(0)?, row.get(1)?))).optional()
+}
+
+/// Selects the holes of stream `?1` that overlap `[?2, ?3)`, in order.
+const WITHIN: &str = "SELECT first_offset, end_offset FROM skipped
+    WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
+    coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
+    ORDER BY first_offset";
+
+/// Returns the first offset in `[start, end)` that is not in a hole, or `end`. Reads no holes beyond the result.
+pub(crate) fn first_outside(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<i64> {
+    let mut statement = connection.prepare_cached(WITHIN)?;
+    let mut holes = statement.query(params![stream, start, end])?;
+    let mut offset = start;
+    while let Some(hole) = holes.next()?
+        && hole.get::<_, i64>(0)? <= offset
+    {
+        offset = hole.get(1)?;
+    }
+    Ok(offset.min(end))
+}
+
+/// Returns the holes that overlap `[start, end)`, in order.
+pub(crate) fn within(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<Vec<(i64, i64)>> {
+    let mut statement = connection.prepare_cached(WITHIN)?;
+    let holes = statement.query_map(params![stream, start, end], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    holes.collect()
+}
+
+/// Counts the offsets in `[start, end)` that are in holes.
+pub(crate) fn count_between(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<u64> {
+    let mut statement = connection.prepare_cached(
+        "SELECT coalesce(sum(min(end_offset, ?3) - max(first_offset, ?2)), 0) FROM skipped
+         WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
+         coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)",
+    )?;
+    statement.query_row(params![stream, start, end], |row| row.get::<_, i64>(0).map(|sum| sum.max(0) as u64))
+}
+
+/// Whether `offset` is in a hole created by an erasure.
+pub(crate) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<bool> {
+    let mut statement = connection.prepare_cached(
+        "SELECT end_offset > ?2 AND marker IS NOT NULL FROM skipped WHERE stream = ?1 AND first_offset <= ?2
+         ORDER BY first_offset DESC LIMIT 1",
+    )?;
+    Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
+}
+
+/// End offset of the stream's last hole, or 0 if there is none or an erasure created it.
+pub(crate) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
+    let sql =
+        "SELECT iif(marker IS NULL, end_offset, 0) FROM skipped WHERE stream = ?1 ORDER BY first_offset DESC LIMIT 1";
+    Ok(connection.query_row(sql, [stream], |row| row.get(0)).optional()?.unwrap_or(0))
+}
+
+/// Minimum number of adjacent trailing holes for the range to be cached.
+const LONG_TAIL_HOLES: usize = 64;
+
+/// Cache of long runs of adjacent holes at the end of a stream, in ascending order. Without it, a stream used as a
+/// queue would scan all its holes each time it is emptied.
+#[derive(Default)]
+pub(crate) struct TrailingHoleCache(Vec<Range<i64>>);
+
+impl TrailingHoleCache {
+    /// Returns the offset after the last row of a stream whose end offset is `end`. `end` must not decrease between
+    /// calls.
+    pub(crate) fn rows_end(&mut self, connection: &Connection, stream: u32, end: i64) -> rusqlite::Result<i64> {
+        let mut statement = connection.prepare_cached(
+            "SELECT first_offset, end_offset FROM skipped
+             WHERE stream = ?1 AND first_offset >= ?2 AND first_offset < ?3 ORDER BY first_offset DESC",
+        )?;
+        let (mut start, mut traversed) = (end, 0);
+        loop {
+            let known_end = self.0.last().map_or(i64::MIN, |known| known.end);
+            let mut holes = statement.query(params![stream, known_end, start])?;
+            while let Some(hole) = holes.next()?
+                && hole.get::<_, i64>(1)? == start
+            {
+                (start, traversed) = (hole.get(0)?, traversed + 1);
+            }
+            let Some(known) = self.0.pop_if(|known| known.end == start) else { break };
+            (start, traversed) = (known.start, LONG_TAIL_HOLES);
+        }
+        if traversed >= LONG_TAIL_HOLES {
+            self.0.push(start..end);
+        }
+        Ok(start)
+    }
+}
+
+/// Reads all holes of a stream in offset order.
+pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<OffsetHole>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT first_offset, end_offset, marker FROM skipped WHERE stream = ?1 ORDER BY first_offset",
+    )?;
+    let holes = statement
+        .query_map([stream], |row| Ok(OffsetHole { first: row.get(0)?, end: row.get(1)?, marker: row.get(2)? }))?;
+    holes.collect()
+}
+
+/// Counts the offsets in holes for each stream. Holes below the stream's first offset are excluded: a restore also
+/// imports those of logs dropped by retention.
+pub(crate) fn totals(connection: &Connection) -> rusqlite::Result<Vec<(u32, i64)>> {
+    let mut statement = connection.prepare(
+        "SELECT stream, sum(max(0, hole.end_offset - max(hole.first_offset, streams.first_offset)))
+         FROM skipped AS hole JOIN streams ON streams.id = stream GROUP BY stream",
+    )?;
+    let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    rows.collect()
+}

@@ -1,0 +1,9 @@
+pub(crate) mod checksum;
+pub(crate) mod database;
+pub(crate) mod eviction;
+pub(crate) mod high_watermark;
+pub(crate) mod holes;
+pub(crate) mod receipts;
+pub(crate) mod root_lock;
+pub(crate) mod stream_records;
+pub(crate) mod timestamps;

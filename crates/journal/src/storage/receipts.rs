@@ -1,0 +1,297 @@
+//! Receipts, which map a stream's idempotency keys to the offsets of the original request (docs/reference/http-api.md,
+//! "Idempotency").
+//!
+//! A receipt is written in the same transaction as the insert or erasure that it describes.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, OptionalExtension as _, params};
+use streamcast_proto::AssignedOffset;
+
+use crate::admin::context::WriterContext;
+use crate::error::JournalError;
+
+/// Normal retention of a receipt: seven days, in microseconds.
+pub(crate) const RECEIPT_RETENTION_US: i64 = 7 * 24 * 3600 * 1_000_000;
+
+/// Maximum number of receipts over all streams. At the limit, the oldest receipts expire early.
+pub(crate) const MAX_RECEIPTS: u64 = 4_000_000;
+
+/// Guaranteed retention of a receipt: one hour, in microseconds. While [`MAX_RECEIPTS`] receipts are younger than this,
+/// requests with a new key are rejected.
+pub(crate) const RECEIPT_MIN_RETENTION_US: i64 = 3600 * 1_000_000;
+
+/// A transaction deletes up to this many expired receipts per receipt written, plus [`EXPIRED_PER_TRANSACTION`].
+const EXPIRED_PER_WRITE: u64 = 4;
+const EXPIRED_PER_TRANSACTION: u64 = 64;
+
+/// Minimum interval between recounts while the table appears full. Counting a full table takes a fraction of a second.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(crate) const TABLES: &str = "
+    CREATE TABLE receipts (
+        stream INTEGER NOT NULL,
+        operation INTEGER NOT NULL,
+        key TEXT NOT NULL,
+        body_hash BLOB NOT NULL,
+        first_offset INTEGER NOT NULL,
+        count INTEGER NOT NULL,
+        ts_us INTEGER NOT NULL,
+        kept_until_us INTEGER NOT NULL,
+        PRIMARY KEY (stream, operation, key)
+    ) STRICT, WITHOUT ROWID;
+    CREATE INDEX receipts_by_age ON receipts (kept_until_us);
+    CREATE TABLE validators (
+        stream INTEGER PRIMARY KEY,
+        version INTEGER NOT NULL,
+        source TEXT
+    ) STRICT;
+";
+
+/// The kind of request that an idempotency key applies to. Each kind has its own key space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum IdempotentOperation {
+    /// A batch insert.
+    Insert = 1,
+    /// An erasure.
+    Erase = 2,
+}
+
+/// A request's idempotency key, with the body hash that detects reuse of the key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdempotencyKey {
+    /// Kind of the request.
+    pub operation: IdempotentOperation,
+    /// Key chosen by the client.
+    pub key: String,
+    /// SHA-256 of the request body.
+    pub body_hash: [u8; 32],
+}
+
+/// Stored result of a request with an idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IdempotencyReceipt {
+    /// SHA-256 of the original request body.
+    pub body_hash: [u8; 32],
+    /// Offset of the first inserted row, or the marker of the erasure.
+    pub first_offset: i64,
+    /// Number of rows inserted or erased.
+    pub count: u32,
+    /// Timestamp of the insert or erasure, in microseconds.
+    pub ts_us: i64,
+}
+
+impl WriterContext<'_> {
+    /// Looks up the unexpired receipt for an idempotency key, without comparing body hashes.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn receipt(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> Result<Option<IdempotencyReceipt>, JournalError> {
+        find(self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
+            .map_err(|source| JournalError::Sql { action: "read a receipt", path: self.path.to_owned(), source })
+    }
+}
+
+/// A receipt that the transaction being planned will write.
+pub(crate) struct PendingReceipt {
+    pub body_hash: [u8; 32],
+    pub first: AssignedOffset,
+    pub count: u32,
+    pub ts_us: i64,
+}
+
+/// Uncommitted receipts, keyed by stream id, operation and idempotency key.
+pub(crate) type PendingReceipts = HashMap<(u32, IdempotentOperation, String), PendingReceipt>;
+
+/// Looks up the receipt for a key, ignoring expired receipts.
+pub(crate) fn find(
+    connection: &Connection,
+    stream: u32,
+    operation: IdempotentOperation,
+    key: &str,
+    now_us: i64,
+) -> rusqlite::Result<Option<IdempotencyReceipt>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT body_hash, first_offset, count, ts_us FROM receipts
+         WHERE stream = ?1 AND operation = ?2 AND key = ?3 AND kept_until_us > ?4",
+    )?;
+    statement
+        .query_row(params![stream, operation as u8, key, now_us], |row| {
+            Ok(IdempotencyReceipt {
+                body_hash: row.get(0)?,
+                first_offset: row.get(1)?,
+                count: row.get(2)?,
+                ts_us: row.get(3)?,
+            })
+        })
+        .optional()
+}
+
+/// Writes a receipt, replacing an expired receipt with the same key.
+pub(crate) fn write(
+    connection: &Connection,
+    (stream, operation, key): (u32, IdempotentOperation, &str),
+    receipt: &IdempotencyReceipt,
+    now_us: i64,
+) -> rusqlite::Result<()> {
+    let mut statement = connection.prepare_cached(
+        "INSERT OR REPLACE INTO receipts
+             (stream, operation, key, body_hash, first_offset, count, ts_us, kept_until_us)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
+    )?;
+    let IdempotencyReceipt { body_hash, first_offset, count, ts_us } = receipt;
+    statement.execute(params![
+        stream,
+        operation as u8,
+        key,
+        body_hash,
+        first_offset,
+        count,
+        ts_us,
+        now_us.saturating_add(RECEIPT_RETENTION_US)
+    ])?;
+    Ok(())
+}
+
+/// Cached number of receipts, used to enforce [`MAX_RECEIPTS`]. An overestimate makes receipts expire early.
+pub(crate) struct ReceiptCounter {
+    /// A receipt that replaced an expired one is counted twice until the next recount.
+    receipts: Cell<u64>,
+    counted_at: Cell<Instant>,
+}
+
+impl ReceiptCounter {
+    pub(crate) fn new(connection: &Connection) -> rusqlite::Result<Self> {
+        Ok(Self { receipts: Cell::new(count(connection)?), counted_at: Cell::new(Instant::now()) })
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.receipts.get()
+    }
+
+    /// Whether a transaction that already has `pending` receipts may write one more.
+    pub(crate) fn has_capacity(&self, connection: &Connection, pending: usize, now_us: i64) -> bool {
+        let has_capacity = || self.get() + (pending as u64) < MAX_RECEIPTS;
+        let any = |kept_until_us| any_expiring_in(connection, kept_until_us).unwrap_or(false);
+        if has_capacity() || any(expired_range(true, now_us)) || any(future_dated_range(now_us)) {
+            return true;
+        }
+        if self.counted_at.get().elapsed() >= RECOUNT_INTERVAL {
+            self.counted_at.set(Instant::now());
+            self.receipts.set(count(connection).unwrap_or(self.get()));
+        }
+        has_capacity()
+    }
+
+    /// Counts `written` new receipts and deletes some expired receipts, inside the caller's transaction. If that
+    /// transaction fails, call [`ReceiptCounter::restore`].
+    pub(crate) fn add(&self, connection: &Connection, written: u64, now_us: i64) -> rusqlite::Result<()> {
+        let mut receipts = self.get() + written;
+        receipts =
+            receipts.saturating_sub(expire(connection, written, expired_range(receipts > MAX_RECEIPTS, now_us))?);
+        if receipts > MAX_RECEIPTS {
+            receipts = receipts.saturating_sub(expire(connection, written, future_dated_range(now_us))?);
+        }
+        self.receipts.set(receipts);
+        Ok(())
+    }
+
+    /// Subtracts receipts that were deleted with their stream.
+    pub(crate) fn remove(&self, deleted: u64) {
+        self.receipts.set(self.get().saturating_sub(deleted));
+    }
+
+    /// Restores the count from before a failed transaction. Recounting after each failure would stall all streams.
+    pub(crate) fn restore(&self, before: u64) {
+        self.receipts.set(before);
+    }
+}
+
+/// Range of `kept_until_us` values that count as expired. With `is_full`, it includes all receipts past their
+/// guaranteed retention.
+fn expired_range(is_full: bool, now_us: i64) -> RangeInclusive<i64> {
+    i64::MIN..=if is_full { now_us.saturating_add(RECEIPT_RETENTION_US - RECEIPT_MIN_RETENTION_US) } else { now_us }
+}
+
+/// Range of `kept_until_us` values of receipts written before the clock was set back by more than the guaranteed
+/// retention.
+fn future_dated_range(now_us: i64) -> RangeInclusive<i64> {
+    now_us.saturating_add(RECEIPT_RETENTION_US + RECEIPT_MIN_RETENTION_US)..=i64::MAX
+}
+
+/// Deletes the oldest receipts that expire within `until_us`, up to a limit proportional to `written`. Returns the
+/// number deleted.
+fn expire(connection: &Connection, written: u64, until_us: RangeInclusive<i64>) -> rusqlite::Result<u64> {
+    // The extra `SELECT` level avoids a full scan: SQLite uses no index for a row-value `IN` whose subquery has a
+    // `LIMIT`.
+    let mut statement = connection.prepare_cached(
+        "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
+         (SELECT stream, operation, key FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 ORDER BY kept_until_us LIMIT ?3))",
+    )?;
+    let limit = written.saturating_mul(EXPIRED_PER_WRITE).saturating_add(EXPIRED_PER_TRANSACTION);
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    statement.execute(params![until_us.start(), until_us.end(), limit]).map(|deleted| deleted as u64)
+}
+
+/// Whether any receipt's `kept_until_us` lies in the range.
+fn any_expiring_in(connection: &Connection, until_us: RangeInclusive<i64>) -> rusqlite::Result<bool> {
+    let mut statement =
+        connection.prepare_cached("SELECT 1 FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 LIMIT 1")?;
+    Ok(statement.query_row([until_us.start(), until_us.end()], |_| Ok(())).optional()?.is_some())
+}
+
+fn count(connection: &Connection) -> rusqlite::Result<u64> {
+    connection.query_row("SELECT count(*) FROM receipts", [], |row| row.get::<_, i64>(0)).map(|count| count as u64)
+}
+
+/// Version of a stream's validator; 0 if it never had one.
+pub(crate) fn validator_version(connection: &Connection, stream: u32) -> rusqlite::Result<u64> {
+    let mut statement = connection.prepare_cached("SELECT version FROM validators WHERE stream = ?1")?;
+    let version = statement.query_row([stream], |row| row.get::<_, i64>(0)).optional()?;
+    Ok(version.unwrap_or(0) as u64)
+}
+
+/// Reads the version and expression of every validator, keyed by stream id.
+pub(crate) fn validators(connection: &Connection) -> rusqlite::Result<HashMap<u32, (u64, Option<String>)>> {
+    let mut statement = connection.prepare("SELECT stream, version, source FROM validators")?;
+    let rows = statement.query_map([], |row| Ok((row.get(0)?, (row.get::<_, i64>(1)? as u64, row.get(2)?))))?;
+    rows.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn future_dated_receipts_are_dropped_when_the_table_is_full() {
+        const NOW_US: i64 = 1 << 50;
+        let connection = Connection::open_in_memory().expect("a database");
+        connection.execute_batch(TABLES).expect("tables");
+        let receipt = IdempotencyReceipt { body_hash: [0; 32], first_offset: 1, count: 1, ts_us: 0 };
+        let put =
+            |key, at_us| write(&connection, (1, IdempotentOperation::Insert, key), &receipt, at_us).expect("written");
+        let has = |key| find(&connection, 1, IdempotentOperation::Insert, key, NOW_US).expect("read").is_some();
+        let counter = ReceiptCounter::new(&connection).expect("counted");
+        counter.receipts.set(MAX_RECEIPTS);
+        put("a little ahead", NOW_US + RECEIPT_MIN_RETENTION_US / 2);
+        assert!(!counter.has_capacity(&connection, 0, NOW_US));
+        put("far ahead", NOW_US + 2 * RECEIPT_MIN_RETENTION_US);
+        assert!(counter.has_capacity(&connection, 0, NOW_US));
+        counter.add(&connection, 0, NOW_US).expect("noted");
+        assert!(has("far ahead"));
+        put("new", NOW_US);
+        counter.add(&connection, 1, NOW_US).expect("noted");
+        assert_eq!(
+            (["a little ahead", "far ahead", "new"].map(has), counter.get()),
+            ([true, false, true], MAX_RECEIPTS)
+        );
+    }
+}

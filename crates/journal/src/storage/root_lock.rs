@@ -1,0 +1,155 @@
+//! Exclusive lock on a data root. Both a lock file and the directory are locked, because operators delete lock files
+//! that look stale.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use streamcast_proto::DATA_ROOT_FILES;
+use streamcast_sys::{chown_to_parent_owner, create_dir_durable, nofollow_options};
+
+use crate::error::JournalError;
+
+/// Name of the lock file in the data root.
+pub const ROOT_LOCK_FILE: &str = "journal.lock";
+
+/// Exclusive advisory lock on a data root, released on drop or when the process exits.
+#[derive(Debug)]
+pub struct DataRootLock {
+    root: PathBuf,
+    file: File,
+    /// Lock on the directory itself; `None` if the file system cannot lock directories.
+    directory: Option<File>,
+}
+
+impl DataRootLock {
+    /// Creates `root` if needed and locks it for this process.
+    ///
+    /// # Errors
+    /// [`JournalError::InUse`] if another process holds the lock, [`JournalError::Symlink`] if one of the data root's
+    /// files is a symbolic link, and [`JournalError::Io`] if the file system fails.
+    pub(crate) fn acquire(root: &Path) -> Result<Self, JournalError> {
+        let fail = |action, path: &Path| {
+            let path = path.to_owned();
+            move |source| JournalError::Io { action, path, source }
+        };
+        create_dir_durable(root).map_err(fail("create the data root", root))?;
+        let root = fs::canonicalize(root).map_err(fail("resolve the data root", root))?;
+        // With symlinks, two data roots could share one database, and SQLite would put the WAL next to the link target,
+        // outside the data root.
+        if let Some(path) = DATA_ROOT_FILES.iter().map(|file| root.join(file)).find(|path| path.is_symlink()) {
+            return Err(JournalError::Symlink { path });
+        }
+        let path = root.join(ROOT_LOCK_FILE);
+        let mut file = nofollow_options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(fail("open the lock file", &path))?;
+        chown_to_parent_owner(&path);
+        match lock_with_retry(&file) {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
+            Err(TryLockError::Error(source)) => return Err(fail("lock", &path)(source)),
+        }
+        let directory = match File::open(&root).map(|directory| lock_with_retry(&directory).map(|()| directory)) {
+            Ok(Err(TryLockError::WouldBlock)) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
+            locked => locked.ok().and_then(Result::ok),
+        };
+        let pid = format!("{}\n", std::process::id());
+        // Overwrite in place, since a full disk may not return the block of a truncated file. The pid is only
+        // informational, so a failure is not fatal.
+        if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
+            tracing::warn!(%error, path = %path.display(), "the lock file does not name this process");
+        }
+        Ok(Self { root, file, directory })
+    }
+
+    /// Whether any process holds the lock on `root`. Creates no files.
+    #[must_use]
+    pub fn is_held(root: &Path) -> bool {
+        is_file_locked(&root.join(ROOT_LOCK_FILE)) || is_file_locked(root)
+    }
+
+    /// Canonical absolute path of the data root.
+    #[must_use]
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+}
+
+/// Locks a file, retrying for 100 ms because [`is_file_locked`] holds the lock briefly while probing.
+fn lock_with_retry(file: &File) -> Result<(), TryLockError> {
+    for _ in 0..5 {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(std::time::Duration::from_millis(20)),
+            done => return done,
+        }
+    }
+    file.try_lock()
+}
+
+/// Whether any process holds an advisory lock on the file at `path`. Does not create the file.
+#[must_use]
+pub fn is_file_locked(path: &Path) -> bool {
+    matches!(File::open(path).map(|file| file.try_lock()), Ok(Err(TryLockError::WouldBlock)))
+}
+
+impl Drop for DataRootLock {
+    fn drop(&mut self) {
+        // Unlock explicitly: a child process between fork and exec shares the open file, so closing would not release
+        // the lock.
+        if let Err(error) = self.directory.iter().chain([&self.file]).try_for_each(File::unlock) {
+            let root = self.root.display();
+            tracing::warn!(%error, %root, "the data root is not given up before the process ends");
+        }
+    }
+}
+
+/// Reads the process id from the lock file for the error message.
+fn holder(file: &mut File) -> String {
+    let mut text = String::new();
+    match file.take(32).read_to_string(&mut text) {
+        Ok(_) if !text.trim().is_empty() && text.trim().bytes().all(|byte| byte.is_ascii_digit()) => {
+            text.trim().to_owned()
+        }
+        _ => "unknown".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_acquire_reports_the_root_and_the_holder() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = dir.path().join("deep/root");
+        let held = DataRootLock::acquire(&root).expect("free");
+        let error = DataRootLock::acquire(&root).expect_err("held").to_string();
+        assert!(error.contains(&held.root().display().to_string()), "{error}");
+        assert!(error.contains(&format!("process {}:", std::process::id())), "{error}");
+        fs::remove_file(root.join(ROOT_LOCK_FILE)).expect("taken for a stale one");
+        assert!(DataRootLock::is_held(&root));
+        assert!(matches!(DataRootLock::acquire(&root), Err(JournalError::InUse { .. })));
+        drop(held);
+        DataRootLock::acquire(&root).expect("free again");
+    }
+
+    #[test]
+    fn symlinks_in_the_data_root_are_rejected() {
+        for file in ["journal.db", "journal.db-wal", "journal.ends", ROOT_LOCK_FILE, "lake.db", "registry.db"] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let other = dir.path().join("other");
+            fs::write(&other, "precious").expect("written");
+            std::os::unix::fs::symlink(&other, dir.path().join(file)).expect("made");
+            assert!(
+                matches!(DataRootLock::acquire(dir.path()), Err(JournalError::Symlink { path }) if path.ends_with(file))
+            );
+            assert_eq!(fs::read_to_string(&other).expect("read"), "precious");
+            assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 2);
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Reading, validating and creating rows of the `streams` table.
+
+use std::path::Path;
+
+use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
+use serde_json::{Map, Value};
+use streamcast_proto::{FIRST_OFFSET, StreamRecord, StreamSpec, json};
+use streamcast_sys::now_us;
+
+use super::{database, timestamps};
+use crate::error::JournalError;
+
+/// A stream's record and the timestamp of its last row in microseconds.
+pub(crate) type RecordWithTimestamp = (StreamRecord, Option<i64>);
+
+const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
+                       created_us, log, last_ts_us";
+
+/// Reads all streams in id order, validating each stream's end offset and marks.
+pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<RecordWithTimestamp>, JournalError> {
+    let fail = |source| JournalError::Sql { action: "read the streams", path: path.to_owned(), source };
+    let mut statement = connection.prepare(&format!("SELECT {COLUMNS} FROM streams ORDER BY id")).map_err(fail)?;
+    let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
+    let streams: Vec<RecordWithTimestamp> =
+        rows.map(|row| with_checked_end(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
+    streams.iter().try_for_each(|(record, _)| check_marks(connection, path, record))?;
+    Ok(streams)
+}
+
+/// Reads the stream `name` and validates its end offset.
+pub(crate) fn find(
+    connection: &Connection,
+    path: &Path,
+    name: &str,
+) -> Result<Option<RecordWithTimestamp>, JournalError> {
+    let fail = |source| JournalError::Sql { action: "read a stream", path: path.to_owned(), source };
+    let found = connection
+        .query_row(&format!("SELECT {COLUMNS} FROM streams WHERE name = ?1"), [name], |row| {
+            Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))
+        })
+        .optional()
+        .map_err(fail)?;
+    found.map(|found| with_checked_end(connection, path, found)).transpose()
+}
+
+/// Stores whether a stream accepts exactly-once publishers.
+pub(crate) fn set_exactly_once(connection: &Connection, stream: u32, exactly_once: bool) -> rusqlite::Result<()> {
+    connection.execute("UPDATE streams SET exactly_once = ?2 WHERE id = ?1", params![stream, exactly_once]).map(drop)
+}
+
+/// Validates a stream's last batch and advances the record's end offset to the end of that batch.
+fn with_checked_end(
+    connection: &Connection,
+    path: &Path,
+    recorded: RecordWithTimestamp,
+) -> Result<RecordWithTimestamp, JournalError> {
+    let (mut record, mut last_ts_us) = recorded;
+    let fail = |source| JournalError::Sql { action: "read the end of a stream", path: path.to_owned(), source };
+    let corrupt =
+        |what| JournalError::Corrupt { path: path.to_owned(), detail: format!("stream {:?}: {what}", record.name) };
+    let mut end_offset = record.end_offset;
+    if let Some(tail) = read_last_batch(connection, record.id).map_err(fail)? {
+        let (end, ts_us) = tail.check(record.end_offset).map_err(corrupt)?;
+        end_offset = end_offset.max(end);
+        last_ts_us = last_ts_us.max(Some(ts_us));
+    }
+    record.end_offset = end_offset;
+    Ok((record, last_ts_us))
+}
+
+/// Checks that no publisher mark points beyond the stream's end. Runs only at startup, because there is one mark for
+/// every publisher id ever used.
+fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> Result<(), JournalError> {
+    let highest = connection
+        .query_row("SELECT max(last_offset) FROM marks WHERE stream = ?1", [record.id], |row| {
+            row.get::<_, Option<i64>>(0)
+        })
+        .map_err(|source| JournalError::Sql { action: "read marks", path: path.to_owned(), source })?;
+    match highest.filter(|highest| *highest >= record.end_offset) {
+        Some(highest) => {
+            let (name, end) = (&record.name, record.end_offset);
+            let what = format!("stream {name:?}: a publisher's mark is at offset {highest}, the log ends before {end}");
+            Err(JournalError::Corrupt { path: path.to_owned(), detail: what })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Inserts the record of a new stream and creates its batch table. The caller has validated the name.
+pub(crate) fn create(transaction: &Transaction<'_>, spec: &StreamSpec) -> rusqlite::Result<StreamRecord> {
+    let mut record = StreamRecord {
+        id: 0,
+        name: spec.name.clone(),
+        log: spec.name.clone(),
+        stream_id: uuid::Uuid::new_v4().hyphenated().to_string(),
+        schema_canonical: spec.schema_canonical.clone(),
+        sort_by: spec.sort_by.clone(),
+        exactly_once: spec.exactly_once,
+        first_offset: FIRST_OFFSET,
+        floor: None,
+        end_offset: FIRST_OFFSET,
+        created_us: now_us(),
+    };
+    transaction.execute(
+        "INSERT INTO streams
+             (name, stream_id, schema, sort_by, exactly_once, first_offset, end_offset, created_us)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
+        params![
+            record.name,
+            record.stream_id,
+            record.schema_canonical,
+            sort_by_text(&record.sort_by),
+            record.exactly_once,
+            record.first_offset,
+            record.end_offset,
+            record.created_us
+        ],
+    )?;
+    let number = transaction.last_insert_rowid();
+    record.id = u32::try_from(number).map_err(|_| rusqlite::Error::IntegralValueOutOfRange(0, number))?;
+    transaction.execute_batch(&database::create_batches(record.id))?;
+    Ok(record)
+}
+
+/// The fields of a stream's last batch that the consistency check needs.
+struct LastBatch {
+    first_offset: i64,
+    rows: u32,
+    ts_us: i64,
+    stamps: Option<String>,
+    body_rows: u32,
+    /// End offset of the preceding batch, if there is one.
+    previous_end: Option<i64>,
+}
+
+impl LastBatch {
+    /// Validates the batch, and returns its end offset and last timestamp.
+    fn check(&self, recorded_end: i64) -> Result<(i64, i64), String> {
+        let at = self.first_offset;
+        if self.rows == 0 || self.body_rows != self.rows {
+            return Err(format!("the batch at offset {at} holds {} rows and says {}", self.body_rows, self.rows));
+        }
+        if let Some(stamps) = &self.stamps {
+            let last = timestamps::parse(stamps, self.rows).and_then(|runs| runs.last().map(|run| run.ts_us));
+            if last != Some(self.ts_us) {
+                return Err(format!("the stamps of the batch at offset {at} are not those of its rows"));
+            }
+        }
+        if self.previous_end.is_some_and(|end| end > at) {
+            return Err(format!("the batches around offset {at} overlap"));
+        }
+        let end = at
+            .checked_add(i64::from(self.rows))
+            .ok_or_else(|| format!("the batch at offset {at} leaves the offset space"))?;
+        // After an eviction the recorded end may equal the batch's end; it is higher only if offsets were skipped.
+        if at < FIRST_OFFSET || (recorded_end > at && recorded_end < end) {
+            return Err(format!("the batch at offset {at} does not fit the recorded end {recorded_end}"));
+        }
+        Ok((end, self.ts_us))
+    }
+}
+
+fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Option<LastBatch>> {
+    let sql = format!(
+        "SELECT first_offset, count, ts_us, stamps, body FROM batches_{stream} ORDER BY first_offset DESC LIMIT 1"
+    );
+    let tail = connection
+        .query_row(&sql, [], |row| {
+            let body = row.get_ref(4)?.as_bytes()?;
+            let complete = body.ends_with(b"\n");
+            let lines = memchr::memchr_iter(b'\n', body).count();
+            Ok(LastBatch {
+                first_offset: row.get(0)?,
+                rows: row.get(1)?,
+                ts_us: row.get(2)?,
+                stamps: row.get(3)?,
+                body_rows: if complete { u32::try_from(lines).unwrap_or(u32::MAX) } else { 0 },
+                previous_end: None,
+            })
+        })
+        .optional()?;
+    let Some(mut tail) = tail else { return Ok(None) };
+    let sql = format!(
+        "SELECT first_offset + count FROM batches_{stream} WHERE first_offset < ?1 ORDER BY first_offset DESC LIMIT 1"
+    );
+    tail.previous_end = connection.query_row(&sql, [tail.first_offset], |row| row.get(0)).optional()?;
+    Ok(Some(tail))
+}
+
+fn read_record(row: &Row<'_>) -> rusqlite::Result<StreamRecord> {
+    let sort_by: String = row.get(4)?;
+    let sort_by = json::deserialize(&sort_by)
+        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(4, rusqlite::types::Type::Text, Box::new(error)))?;
+    let name: String = row.get(1)?;
+    Ok(StreamRecord {
+        id: row.get(0)?,
+        log: row.get::<_, Option<String>>(10)?.unwrap_or_else(|| name.clone()),
+        name,
+        stream_id: row.get(2)?,
+        schema_canonical: row.get(3)?,
+        sort_by,
+        exactly_once: row.get(5)?,
+        first_offset: row.get(6)?,
+        floor: row.get(7)?,
+        end_offset: row.get(8)?,
+        created_us: row.get(9)?,
+    })
+}
+
+pub(crate) fn sort_by_text(sort_by: &[String]) -> String {
+    serde_json::Value::from(sort_by).to_string()
+}
+
+/// Describes the differing columns of two schemas, one string for each. Falls back to the column order, and then to the
+/// full schemas.
+fn schema_differences(one: &str, other: &str) -> (String, String) {
+    let columns = |text: &str| -> Option<Map<String, Value>> {
+        let mut schema: Value = json::deserialize(text).ok()?;
+        let required = schema["required"].take();
+        let Value::Object(mut columns) = schema["properties"].take() else { return None };
+        for (name, column) in &mut columns {
+            let is_required = required.as_array().is_some_and(|names| names.iter().any(|required| required == name));
+            column.as_object_mut()?.insert("required".to_owned(), is_required.into());
+        }
+        Some(columns)
+    };
+    let whole = || (one.to_owned(), other.to_owned());
+    let Some((ours, theirs)) = columns(one).zip(columns(other)) else { return whole() };
+    let names: Vec<&String> = ours.keys().chain(theirs.keys().filter(|name| !ours.contains_key(*name))).collect();
+    let names: Vec<&String> = names.into_iter().filter(|name| ours.get(*name) != theirs.get(*name)).collect();
+    if names.is_empty() {
+        let order = |columns: &Map<String, Value>| {
+            format!(
+                "with the columns in the order {}",
+                columns.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
+            )
+        };
+        return if ours.keys().eq(theirs.keys()) { whole() } else { (order(&ours), order(&theirs)) };
+    }
+    let describe = |columns: &Map<String, Value>| {
+        let of = |name: &&String| match columns.get(*name) {
+            Some(column) => format!("{name:?}: {column}"),
+            None => format!("{name:?}: absent"),
+        };
+        names.iter().map(of).collect::<Vec<_>>().join(", ")
+    };
+    (describe(&ours), describe(&theirs))
+}
+
+/// Rejects a declaration that differs from the record. An empty `sort_by` matches any recorded order, which a migration
+/// may have set since the declaration was written.
+pub(crate) fn check_declaration(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
+    let mismatch = |what, declared: String, recorded: String| JournalError::DeclarationMismatch {
+        name: spec.name.clone(),
+        field: what,
+        declared,
+        recorded,
+    };
+    if spec.schema_canonical != recorded.schema_canonical {
+        let (declared, recorded) = schema_differences(&spec.schema_canonical, &recorded.schema_canonical);
+        return Err(mismatch("schema", declared, recorded));
+    }
+    if !spec.sort_by.is_empty() && spec.sort_by != recorded.sort_by {
+        return Err(mismatch("sort_by", sort_by_text(&spec.sort_by), sort_by_text(&recorded.sort_by)));
+    }
+    if spec.exactly_once != recorded.exactly_once {
+        return Err(mismatch("exactly_once", spec.exactly_once.to_string(), recorded.exactly_once.to_string()));
+    }
+    Ok(())
+}

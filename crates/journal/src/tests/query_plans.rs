@@ -1,0 +1,53 @@
+//! Checks the query plan of every SQL statement in the crate. A new SQLite version could choose a full scan, which
+//! would stall all publishers.
+
+use crate::storage::database;
+use crate::{JOURNAL_FILE, JournalSettings};
+
+/// Substrings of the statements that are allowed to scan a table.
+const MAY_SCAN: &[&str] = &[
+    // These tables have at most one row per stream.
+    "FROM sqlite_schema",
+    "FROM streams ORDER BY id",
+    "source FROM validators",
+    "UPDATE voided",
+    "FROM deleted WHERE ?1 IS NULL",
+    // These scans stop at their `LIMIT`.
+    "FROM batches_1 ORDER BY first_offset LIMIT",
+    "FROM batches_1 ORDER BY first_offset DESC LIMIT",
+    // These run at startup; receipts are also recounted while the table is full.
+    "FROM skipped AS hole",
+    "DISTINCT stream FROM erasures",
+    "count(*) FROM receipts",
+];
+
+/// Format placeholders in the statements, and their replacements.
+const PLACEHOLDERS: [(&str, &str); 5] =
+    [("_{stream}", "_1"), ("_{0}", "_1"), ("_{}", "_1"), ("{COLUMNS}", "*"), ("{}", "*")];
+
+#[test]
+fn only_allowlisted_statements_scan_a_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let connection = database::open_writer(&dir.path().join(JOURNAL_FILE), &JournalSettings::default()).expect("opens");
+    connection.execute_batch(&database::create_batches(1)).expect("made");
+    connection.execute_batch("CREATE TABLE zeros (id INTEGER PRIMARY KEY, bytes BLOB)").expect("made");
+    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).expect("listed");
+    let mut checked = 0;
+    for path in files.map(|file| file.expect("listed").path()).filter(|path| path.is_file()) {
+        let source = std::fs::read_to_string(&path).expect("read");
+        let product = source.split_once("mod tests {").map_or(source.as_str(), |(product, _)| product);
+        let is_statement = |text: &&str| ["SELECT ", "UPDATE ", "DELETE "].iter().any(|verb| text.starts_with(verb));
+        for text in product.split('"').filter(is_statement) {
+            let text = PLACEHOLDERS
+                .iter()
+                .fold(text.to_owned(), |text, (placeholder, value)| text.replace(placeholder, value));
+            let mut plan = connection.prepare(&format!("EXPLAIN QUERY PLAN {text}")).expect(&text);
+            let steps: Vec<String> = plan.raw_query().mapped(|row| row.get(3)).collect::<Result<_, _>>().expect("read");
+            let is_slow = |step: &String| ["SCAN", "TEMP B-TREE", "AUTOMATIC"].iter().any(|word| step.contains(word));
+            let is_allowed = MAY_SCAN.iter().any(|part| text.contains(part));
+            assert!(is_allowed || !steps.iter().any(is_slow), "{text}: {steps:?}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 50, "only {checked} statements were found");
+}

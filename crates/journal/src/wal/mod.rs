@@ -1,0 +1,3 @@
+pub(crate) mod checkpointer;
+pub(crate) mod file;
+pub(crate) mod preallocation;

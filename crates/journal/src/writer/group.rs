@@ -1,0 +1,207 @@
+//! The jobs of one writer iteration, and the queues that defer jobs to later iterations for fairness between streams.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::job::{AppendRequest, WriterJob};
+use crate::admin::context::AdminCommand;
+use crate::read::fair_queue::RoundRobinQueues;
+use crate::settings::JournalSettings;
+
+/// Maximum frames without group commit per writer iteration. Each takes a sync, which delays other streams.
+const MAX_UNGROUPED_FRAMES: usize = 16;
+
+/// Maximum frames without group commit per iteration while a backfill, whose transactions are short, is queued.
+const MAX_UNGROUPED_FRAMES_DURING_BACKFILL: usize = 4;
+
+/// Bytes per transaction with which a stream may bypass the backfill queue. Each row also counts
+/// [`ROW_OVERHEAD_BYTES`].
+const BYPASS_BYTES: usize = 32 << 10;
+const ROW_OVERHEAD_BYTES: usize = 32;
+
+/// Round-robin quantum of a stream in the backfill queue. With several active streams, [`MAX_BACKFILL_BYTES`] caps all
+/// quanta of a transaction, which bounds the latency of new frames.
+const QUANTUM_BYTES: usize = 256 << 10;
+const MAX_BACKFILL_BYTES: usize = 2 << 20;
+
+/// Number of transactions for which the backfill cap stays in force after a job from another stream: a few seconds.
+const CONTENTION_TRANSACTIONS: u32 = 256;
+
+/// The jobs that the writer processes in one iteration.
+#[derive(Default)]
+pub(crate) struct CommitGroup {
+    pub jobs: Vec<WriterJob>,
+    /// Number of frames in the shared transaction; `rows` and `bytes` are their totals.
+    pub frames: usize,
+    pub rows: usize,
+    pub bytes: usize,
+    /// Admin command to run after the frames. Its arrival ends the collection of the group.
+    pub admin_command: Option<AdminCommand>,
+    pub stop: bool,
+    max_rows: usize,
+    max_bytes: usize,
+}
+
+impl CommitGroup {
+    pub(crate) fn new(settings: &JournalSettings) -> Self {
+        Self { max_rows: settings.max_group_rows as usize, max_bytes: settings.max_group_bytes, ..Self::default() }
+    }
+
+    /// Whether the group has reached `1 / divisor` of the row or byte limit of a transaction.
+    pub(crate) fn is_filled_to(&self, divisor: usize) -> bool {
+        self.rows * divisor >= self.max_rows || self.bytes * divisor >= self.max_bytes
+    }
+}
+
+/// Deferred jobs of streams that publish faster than the writer commits. Keeps live rows of other streams from queueing
+/// behind a backfill. FIFO within a stream, round-robin between streams.
+pub(crate) struct BackfillQueue {
+    waiting: RoundRobinQueues<u32, WriterJob>,
+    /// Whether the last transaction was full or left deferred jobs behind.
+    is_saturated: bool,
+    /// Bytes that each stream submitted for the current transaction while the writer is saturated.
+    submitted_bytes: HashMap<u32, usize>,
+    /// Stream of the most recent job; `contention_left` counts the transactions until that stream is treated as the
+    /// only active one.
+    last_stream: u32,
+    contention_left: u32,
+}
+
+impl BackfillQueue {
+    pub(crate) fn new() -> Self {
+        Self {
+            waiting: RoundRobinQueues::new(),
+            is_saturated: false,
+            submitted_bytes: HashMap::new(),
+            last_stream: 0,
+            contention_left: 0,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Records the stream of an arriving job, to detect whether several streams are active.
+    pub(crate) fn observe(&mut self, stream: u32) {
+        if std::mem::replace(&mut self.last_stream, stream) != stream {
+            self.contention_left = CONTENTION_TRANSACTIONS;
+        }
+    }
+
+    /// Defers `job`, or returns it if it can join the current transaction.
+    pub(crate) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
+        if !self.is_saturated {
+            return Some(job);
+        }
+        if !self.waiting.contains_key(stream) {
+            let submitted = self.submitted_bytes.entry(stream).or_default();
+            if let WriterJob::Append(append) = &job {
+                *submitted += append.rows.body.len() + ROW_OVERHEAD_BYTES * append.rows.ends.len();
+            }
+            if *submitted <= BYPASS_BYTES {
+                return Some(job);
+            }
+        }
+        self.waiting.push(stream, job);
+        None
+    }
+
+    /// Removes all deferred jobs, preserving the order within each stream.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = WriterJob> {
+        std::iter::from_fn(|| self.waiting.pop())
+    }
+
+    /// Moves deferred jobs, at least one, into `group` through `add`. A group ended by an admin command gets only one
+    /// quantum, because hundreds of commands may follow.
+    pub(crate) fn fill(&mut self, group: &mut CommitGroup, mut add: impl FnMut(&mut CommitGroup, WriterJob)) {
+        let byte_limit = match (&group.admin_command, self.contention_left) {
+            (Some(_), _) => group.bytes + QUANTUM_BYTES,
+            (None, 0) => usize::MAX,
+            (None, _) => group.bytes + MAX_BACKFILL_BYTES,
+        };
+        self.contention_left = self.contention_left.saturating_sub(1);
+        let has_capacity = |group: &CommitGroup| group.bytes < byte_limit && !group.is_filled_to(1);
+        while !self.is_empty() {
+            let quantum_end = group.bytes + QUANTUM_BYTES;
+            self.waiting.pop_while(|job| {
+                add(group, job);
+                group.bytes < quantum_end && has_capacity(group)
+            });
+            if !has_capacity(group) {
+                break;
+            }
+        }
+        self.submitted_bytes.clear();
+        self.is_saturated = !self.is_empty() || group.bytes >= MAX_BACKFILL_BYTES || group.is_filled_to(1);
+    }
+}
+
+/// Deferred jobs of streams without group commit. Each of their frames needs its own sync, so other streams must not
+/// queue behind them. FIFO within a stream, round-robin between streams.
+pub(crate) struct UngroupedQueue(RoundRobinQueues<u32, WriterJob>);
+
+impl UngroupedQueue {
+    pub(crate) fn new() -> Self {
+        Self(RoundRobinQueues::new())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Defers `job`, or returns it if it can run now. A claim or release waits only for jobs of the same publisher id,
+    /// since its mark depends on nothing else. Other frames can take minutes, and the claiming connection is not read
+    /// meanwhile.
+    pub(crate) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
+        match &job {
+            WriterJob::Claim { publisher, .. } | WriterJob::Release { publisher, .. } => {
+                let publisher = Arc::clone(publisher);
+                self.0.insert_after(stream, job, |other| other.publisher() == Some(&publisher))
+            }
+            _ => {
+                self.0.push(stream, job);
+                None
+            }
+        }
+    }
+
+    /// Removes all deferred jobs, preserving the order within each stream.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = WriterJob> {
+        std::iter::from_fn(|| self.0.pop())
+    }
+
+    /// Moves deferred jobs into `group`; all of them on shutdown. A group ended by an admin command gets one frame,
+    /// because hundreds of commands may follow and all other streams wait behind them.
+    pub(crate) fn fill(&mut self, group: &mut CommitGroup, backfill: &BackfillQueue) {
+        let limit = match (&group.admin_command, backfill.is_empty()) {
+            (Some(_), _) => 1,
+            (None, false) => MAX_UNGROUPED_FRAMES_DURING_BACKFILL,
+            (None, true) => MAX_UNGROUPED_FRAMES,
+        };
+        let mut frames = 0;
+        while (group.stop || frames < limit)
+            && let Some(job) = self.0.pop()
+        {
+            frames += usize::from(matches!(job, WriterJob::Append(_)));
+            group.jobs.push(job);
+        }
+    }
+}
+
+/// The amounts that an append added to the queue gauges, to be subtracted once its outcome is known.
+pub(crate) struct QueueCredit {
+    pub stream: usize,
+    pub frames: usize,
+    /// Rows counted in the stream's gauge. Zero for an append from an earlier generation, whose counters no longer
+    /// exist.
+    pub rows: usize,
+    pub bytes: usize,
+}
+
+impl QueueCredit {
+    pub(crate) fn new(stream: usize, append: &AppendRequest, is_current_generation: bool) -> Self {
+        let (rows, bytes) = (if is_current_generation { append.rows.ends.len() } else { 0 }, append.rows.body.len());
+        Self { stream, frames: append.frames as usize, rows, bytes }
+    }
+}

@@ -1,0 +1,426 @@
+//! Transaction planning: evaluates frames in queue order and merges their rows into one batch per stream.
+//!
+//! Planning does no I/O except for loading uncached marks. A plan advances offsets and marks tentatively; it is then
+//! settled with a [`CommitProof`] or abandoned.
+
+pub(crate) mod insert;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Instant;
+
+use streamcast_proto::{
+    AssignedOffset, CommitProof, DedupDecision, MarkCache, OffsetAllocator, RowBatch, SequenceMark, SequenceNumber,
+    StreamRecord,
+};
+use streamcast_sys::StreamCounters;
+
+use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
+use crate::storage::high_watermark::StreamTag;
+use crate::storage::holes::TrailingHoleCache;
+use crate::storage::receipts::PendingReceipts;
+use crate::storage::timestamps::{TimestampRun, push_run};
+
+/// A warning is logged if a stream's last timestamp is this far ahead of the wall clock.
+const CLOCK_SKEW_WARN_US: i64 = 300_000_000;
+
+/// The connection that currently holds a publisher id.
+pub(crate) struct ClaimHolder {
+    pub token: u64,
+    /// Time at which the claim was read; `None` if the peer had already disconnected.
+    pub claimed_at: Option<Instant>,
+    pub run: u64,
+}
+
+/// The writer's in-memory state of one attached stream.
+pub(crate) struct WriterStreamState {
+    pub id: u32,
+    pub tag: StreamTag,
+    pub name: String,
+    pub group_commit: bool,
+    /// Whether the stream is stopping. Its frames then use group commit and are never deferred.
+    pub is_draining: bool,
+    pub end: OffsetAllocator,
+    /// Timestamp of the last durable row, and the lower bound for later timestamps.
+    pub last_ts_us: i64,
+    /// Whether the warning about timestamps ahead of the clock was already logged.
+    pub warned_clock_skew: bool,
+    pub marks: MarkCache,
+    pub trailing_holes: TrailingHoleCache,
+    pub claims: HashMap<SharedPublisherId, ClaimHolder>,
+    pub counters: Option<Arc<StreamCounters>>,
+    pub insert_sql: String,
+    /// Version of the validator that inserts must have passed; 0 if the stream never had one.
+    pub validator_version: u64,
+    /// Whether the broker is shutting down and has started its final publish to the Iceberg table.
+    pub is_closed: bool,
+}
+
+impl WriterStreamState {
+    pub(crate) fn new(
+        record: &StreamRecord,
+        last_ts_us: Option<i64>,
+        group_commit: bool,
+        counters: Option<Arc<StreamCounters>>,
+    ) -> Self {
+        if let Some(counters) = &counters {
+            counters.end_offset.store(record.end_offset, Relaxed);
+        }
+        Self {
+            id: record.id,
+            tag: StreamTag::of(record),
+            name: record.name.clone(),
+            group_commit,
+            is_draining: false,
+            end: OffsetAllocator::new(record.end_offset),
+            last_ts_us: last_ts_us.unwrap_or(i64::MIN),
+            warned_clock_skew: false,
+            marks: MarkCache::default(),
+            trailing_holes: TrailingHoleCache::default(),
+            claims: HashMap::new(),
+            counters,
+            insert_sql: format!(
+                "INSERT INTO batches_{} ({}) VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+                record.id,
+                crate::storage::checksum::COLUMNS
+            ),
+            validator_version: 0,
+            is_closed: false,
+        }
+    }
+
+    /// Returns the run id for `append` (0 without a publisher id), or `None` if its connection no longer holds the
+    /// claim.
+    pub(crate) fn check_claim(&self, append: &AppendRequest) -> Option<u64> {
+        let Some(publisher) = &append.claim else { return Some(0) };
+        self.claims.get(publisher).filter(|holder| holder.token == append.token).map(|holder| holder.run)
+    }
+
+    /// Releases a publisher id if connection `token` holds it.
+    pub(crate) fn release(&mut self, publisher: &SharedPublisherId, token: u64) {
+        if self.claims.get(publisher).is_some_and(|holder| holder.token == token) {
+            self.claims.remove(publisher);
+        }
+    }
+
+    /// Whether the stream is still in `generation`. A stop does not wait indefinitely for in-flight frames, and
+    /// afterwards the stream may have another schema or be retired.
+    pub(crate) fn is_generation(&self, generation: u64) -> bool {
+        self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
+    }
+
+    /// Whether the stream is stopping, so that an insert or erasure would miss the final publish to its Iceberg table.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_closed || self.counters.as_ref().is_some_and(|counters| counters.is_stopping.load(SeqCst))
+    }
+}
+
+/// Error text for a request that reaches the writer after its stream was stopped.
+pub(crate) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service meanwhile";
+
+/// The rows that one transaction appends to one stream.
+pub(crate) struct PlannedBatch {
+    /// Index into the writer's list of streams.
+    pub stream: usize,
+    pub first: AssignedOffset,
+    pub rows: RowBatch,
+    pub runs: Vec<TimestampRun>,
+}
+
+impl PlannedBatch {
+    pub(crate) fn count(&self) -> u32 {
+        self.rows.ends.len() as u32
+    }
+
+    /// Timestamp of the batch's last row, in microseconds.
+    pub(crate) fn last_ts_us(&self) -> i64 {
+        self.runs.last().map_or(0, |run| run.ts_us)
+    }
+}
+
+/// The outcome that an append will have if its transaction commits.
+pub(crate) enum PendingOutcome {
+    Appended {
+        prior: Vec<Option<i64>>,
+        first: Option<AssignedOffset>,
+        count: u32,
+    },
+    Gap {
+        expected: u64,
+        got: SequenceNumber,
+    },
+    Fenced,
+    Failed(String),
+    Inserted {
+        first: InsertOffset,
+        count: u32,
+        ts_us: i64,
+        duplicate: bool,
+    },
+    /// The idempotency key belongs to a different insert, whose rows start at `by`.
+    KeyReused {
+        by: InsertOffset,
+    },
+    ReceiptsFull,
+    StaleValidator,
+}
+
+/// First offset of an insert, and whether that insert is already committed.
+#[derive(Clone, Copy)]
+pub(crate) enum InsertOffset {
+    /// The insert is part of the transaction being planned.
+    Uncommitted(AssignedOffset),
+    /// The insert was committed by an earlier transaction.
+    Committed(i64),
+}
+
+/// How a planned transaction ended.
+enum TransactionResult<'a> {
+    Committed(&'a CommitProof),
+    /// The plan had nothing to write.
+    Empty,
+    Failed(&'a str),
+}
+
+impl PendingOutcome {
+    fn resolve(self, end: &TransactionResult<'_>) -> AppendOutcome {
+        let failed = |detail: &str| AppendOutcome::CommitFailed(detail.to_owned());
+        match (self, end) {
+            (Self::Fenced, _) => AppendOutcome::Fenced,
+            (Self::Failed(detail), _) => AppendOutcome::CommitFailed(detail),
+            (Self::ReceiptsFull, _) => AppendOutcome::ReceiptsFull,
+            (Self::StaleValidator, _) => AppendOutcome::StaleValidator,
+            (Self::Inserted { first: InsertOffset::Committed(first), count, ts_us, duplicate }, _) => {
+                AppendOutcome::Inserted { first, count, ts_us, duplicate }
+            }
+            (Self::KeyReused { by: InsertOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
+            // A failed transaction also fails outcomes that depended on it, such as a key conflict with an uncommitted
+            // insert.
+            (_, TransactionResult::Failed(detail)) => failed(detail),
+            (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
+            (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
+            (Self::Appended { prior, first: Some(first), count }, TransactionResult::Committed(proof)) => {
+                AppendOutcome::Ok { prior, first: first.into_durable(proof).get(), count }
+            }
+            (Self::Appended { prior, count, .. }, TransactionResult::Committed(_)) => {
+                AppendOutcome::Ok { prior, first: 0, count }
+            }
+            (Self::Appended { prior, .. }, TransactionResult::Empty) => AppendOutcome::Ok { prior, first: 0, count: 0 },
+            (
+                Self::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate },
+                TransactionResult::Committed(proof),
+            ) => AppendOutcome::Inserted { first: first.into_durable(proof).get(), count, ts_us, duplicate },
+            (Self::Inserted { .. }, TransactionResult::Empty) => failed("rows were not written"),
+        }
+    }
+}
+
+/// The batches, marks and receipts that one transaction will write, and the pending outcome of each append.
+#[derive(Default)]
+pub(crate) struct TransactionPlan {
+    pub batches: Vec<PlannedBatch>,
+    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    /// Receipts to write in this transaction.
+    pub receipts: PendingReceipts,
+    /// Maps a stream's index to its position in `batches`.
+    batch_by_stream: HashMap<usize, usize>,
+    /// Indexes of the streams whose marks change.
+    streams_with_marks: Vec<usize>,
+    /// Stored frames that have no outcome of their own because they were merged into the preceding frame's request.
+    merged_frames: usize,
+}
+
+impl TransactionPlan {
+    /// Whether the transaction would write nothing.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Number of frames and inserts that contribute rows to the transaction.
+    pub(crate) fn stored_frames(&self) -> usize {
+        let is_stored = |pending: &PendingOutcome| {
+            matches!(
+                pending,
+                PendingOutcome::Appended { first: Some(_), .. }
+                    | PendingOutcome::Inserted { first: InsertOffset::Uncommitted(_), duplicate: false, .. }
+            )
+        };
+        self.pending_outcomes.iter().filter(|(_, _, pending)| is_stored(pending)).count() + self.merged_frames
+    }
+
+    /// Indexes of the streams whose marks the transaction must write.
+    pub(crate) fn streams_with_marks(&self) -> &[usize] {
+        &self.streams_with_marks
+    }
+
+    /// Evaluates `append`, whose claim was already checked, and adds its non-duplicate rows. `load` reads an uncached
+    /// mark.
+    pub(crate) fn add<E: std::fmt::Display>(
+        &mut self,
+        stream: usize,
+        state: &mut WriterStreamState,
+        append: AppendRequest,
+        run: u64,
+        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
+    ) {
+        let (token, frames) = (append.token, append.frames as usize);
+        let pending = self.evaluate(stream, state, append, run, load);
+        if matches!(pending, PendingOutcome::Appended { first: Some(_), .. }) {
+            self.merged_frames += frames.saturating_sub(1);
+        }
+        self.pending_outcomes.push((token, state.id, pending));
+    }
+
+    /// Records the outcome for a frame whose connection no longer holds its publisher id.
+    pub(crate) fn reject_fenced(&mut self, token: u64, stream: u32) {
+        self.pending_outcomes.push((token, stream, PendingOutcome::Fenced));
+    }
+
+    /// Records the pending outcome of an append.
+    pub(crate) fn push_outcome(&mut self, token: u64, stream: u32, pending: PendingOutcome) {
+        self.pending_outcomes.push((token, stream, pending));
+    }
+
+    /// Fails an append with the message `detail`, without adding its rows.
+    pub(crate) fn reject(&mut self, token: u64, stream: u32, detail: String) {
+        self.pending_outcomes.push((token, stream, PendingOutcome::Failed(detail)));
+    }
+
+    fn evaluate<E: std::fmt::Display>(
+        &mut self,
+        stream: usize,
+        state: &mut WriterStreamState,
+        append: AppendRequest,
+        run: u64,
+        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
+    ) -> PendingOutcome {
+        let rows = append.rows.ends.len() as u32;
+        let (Some(publisher), Some(first_seq)) = (append.claim, append.first_seq) else {
+            let first = match self.append_rows(stream, state, append.rows, 0, append.ts_us) {
+                Ok(taken) => taken.map(|(first, _)| first),
+                Err(detail) => return PendingOutcome::Failed(detail),
+            };
+            return PendingOutcome::Appended { prior: Vec::new(), first, count: rows };
+        };
+        if state.marks.committed(&publisher).is_none() {
+            match load(&publisher) {
+                Ok(mark) => state.marks.insert(Arc::clone(&publisher), mark),
+                Err(error) => return PendingOutcome::Failed(format!("cannot read the mark of {publisher:?}: {error}")),
+            }
+        }
+        let prior = match state.marks.deduplicate(&publisher, &first_seq, rows) {
+            Some(DedupDecision::Accept { prior }) => prior,
+            Some(DedupDecision::Gap { expected }) => return PendingOutcome::Gap { expected, got: first_seq },
+            None => return PendingOutcome::Failed(format!("the mark of {publisher:?} is not in memory")),
+        };
+        let count = rows - prior.len() as u32;
+        if count == 0 {
+            return PendingOutcome::Appended { prior, first: None, count };
+        }
+        match self.append_rows(stream, state, append.rows, prior.len(), append.ts_us) {
+            Ok(taken) => {
+                let first = taken.map(|(first, _)| first);
+                if let Some(first) = first {
+                    state.marks.advance(&publisher, run, count, first);
+                    if !self.streams_with_marks.contains(&stream) {
+                        self.streams_with_marks.push(stream);
+                    }
+                }
+                PendingOutcome::Appended { prior, first, count }
+            }
+            Err(detail) => PendingOutcome::Failed(detail),
+        }
+    }
+
+    /// Appends `rows`, except the first `skip`, to the stream's batch. Returns their first offset and timestamp, or
+    /// `None` if no rows remain.
+    pub(crate) fn append_rows(
+        &mut self,
+        stream: usize,
+        state: &mut WriterStreamState,
+        mut rows: RowBatch,
+        skip: usize,
+        ts_us: i64,
+    ) -> Result<Option<(AssignedOffset, i64)>, String> {
+        let count = (rows.ends.len() - skip) as u32;
+        if count == 0 {
+            return Ok(None);
+        }
+        let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
+        let slot = self.batch_by_stream.get(&stream).copied();
+        let floor = slot.map_or(state.last_ts_us, |slot| self.batches[slot].last_ts_us());
+        if floor.saturating_sub(ts_us) > CLOCK_SKEW_WARN_US && !std::mem::replace(&mut state.warned_clock_skew, true) {
+            let ahead_s = floor.saturating_sub(ts_us) / 1_000_000;
+            tracing::warn!(
+                stream = state.name,
+                ahead_s,
+                "the last stamp is ahead of the clock; rows get that one until then"
+            );
+        }
+        let ts_us = ts_us.max(floor);
+        match slot {
+            Some(slot) => {
+                let batch = &mut self.batches[slot];
+                batch.rows.append(&rows, skip);
+                push_run(&mut batch.runs, count, ts_us);
+            }
+            None => {
+                if skip > 0 {
+                    let mut rest = RowBatch::default();
+                    rest.append(&rows, skip);
+                    rows = rest;
+                }
+                self.batch_by_stream.insert(stream, self.batches.len());
+                self.batches.push(PlannedBatch {
+                    stream,
+                    first,
+                    rows,
+                    runs: vec![TimestampRun { rows: count, ts_us }],
+                });
+            }
+        }
+        Ok(Some((first, ts_us)))
+    }
+
+    /// Makes the tentative offsets and marks final after a commit. Returns the batches and the outcomes.
+    pub(crate) fn settle(
+        self,
+        streams: &mut [WriterStreamState],
+        proof: &CommitProof,
+    ) -> (Vec<PlannedBatch>, Vec<(u64, u32, AppendOutcome)>) {
+        for batch in &self.batches {
+            let state = &mut streams[batch.stream];
+            state.end.commit(proof);
+            state.last_ts_us = batch.last_ts_us();
+        }
+        for stream in &self.streams_with_marks {
+            streams[*stream].marks.commit(proof);
+        }
+        let outcomes = outcomes(self.pending_outcomes, &TransactionResult::Committed(proof));
+        (self.batches, outcomes)
+    }
+
+    /// Returns the outcomes of a plan that has nothing to write: duplicates, gaps and rejections.
+    pub(crate) fn into_outcomes(self) -> Vec<(u64, u32, AppendOutcome)> {
+        debug_assert!(self.is_empty(), "rows are answered by their commit");
+        outcomes(self.pending_outcomes, &TransactionResult::Empty)
+    }
+
+    /// Rolls back the tentative offsets and marks after a failed commit, and returns the failure outcomes.
+    pub(crate) fn abandon(self, streams: &mut [WriterStreamState], detail: &str) -> Vec<(u64, u32, AppendOutcome)> {
+        for batch in &self.batches {
+            streams[batch.stream].end.rollback();
+        }
+        for stream in &self.streams_with_marks {
+            streams[*stream].marks.rollback();
+        }
+        outcomes(self.pending_outcomes, &TransactionResult::Failed(detail))
+    }
+}
+
+fn outcomes(
+    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    end: &TransactionResult<'_>,
+) -> Vec<(u64, u32, AppendOutcome)> {
+    pending_outcomes.into_iter().map(|(token, stream, pending)| (token, stream, pending.resolve(end))).collect()
+}

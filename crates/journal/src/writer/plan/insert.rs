@@ -1,0 +1,102 @@
+//! Planning of HTTP batch inserts, which may carry an idempotency key (docs/reference/http-api.md, "Idempotency").
+
+use super::{InsertOffset, PendingOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingReceipt};
+use crate::writer::job::AppendRequest;
+
+/// The checks that the writer applies to an HTTP batch insert in addition to those for a publish frame.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InsertConditions {
+    /// Idempotency key of the request, if it has one.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// Version of the validator that accepted the rows.
+    pub validator_version: u64,
+}
+
+/// Inputs from outside the transaction plan that are needed to evaluate an insert.
+pub(crate) struct InsertContext<F> {
+    /// Wall-clock time in microseconds.
+    pub now_us: i64,
+    /// Whether the receipt table can take one more receipt.
+    pub has_receipt_capacity: bool,
+    /// Looks up a committed receipt.
+    pub find_receipt: F,
+}
+
+impl TransactionPlan {
+    /// Adds an insert to the transaction unless it is a duplicate or is rejected. Its rows get the current time, or the
+    /// stream's last timestamp if that is later.
+    pub(crate) fn insert<E: std::fmt::Display>(
+        &mut self,
+        stream: usize,
+        state: &mut WriterStreamState,
+        (append, insert): (AppendRequest, InsertConditions),
+        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+    ) {
+        let token = append.token;
+        let outcome = self.evaluate_insert(stream, state, (append, insert), context);
+        self.push_outcome(token, state.id, outcome);
+    }
+
+    fn evaluate_insert<E: std::fmt::Display>(
+        &mut self,
+        stream: usize,
+        state: &mut WriterStreamState,
+        (append, insert): (AppendRequest, InsertConditions),
+        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+    ) -> PendingOutcome {
+        if let Some(idempotency_key) = &insert.idempotency_key {
+            match self.check_duplicate(state.id, idempotency_key, context.find_receipt) {
+                Ok(Some(outcome)) => return outcome,
+                Ok(None) if !context.has_receipt_capacity => return PendingOutcome::ReceiptsFull,
+                Ok(None) => {}
+                Err(error) => return PendingOutcome::Failed(format!("cannot read the receipts: {error}")),
+            }
+        }
+        if !state.is_generation(append.generation) || state.is_stopping() {
+            return PendingOutcome::Failed(STREAM_STOPPED_MESSAGE.to_owned());
+        }
+        if insert.validator_version != state.validator_version {
+            return PendingOutcome::StaleValidator;
+        }
+        let count = append.rows.ends.len() as u32;
+        let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
+            Ok(Some(taken)) => taken,
+            Ok(None) => return PendingOutcome::Failed("a batch has at least one row".to_owned()),
+            Err(detail) => return PendingOutcome::Failed(detail),
+        };
+        if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
+            self.receipts.insert((state.id, operation, key), PendingReceipt { body_hash, first, count, ts_us });
+        }
+        PendingOutcome::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate: false }
+    }
+
+    /// Returns the outcome for an idempotency key already used in this or an earlier transaction; `None` if the key is
+    /// new.
+    fn check_duplicate<E>(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        find_receipt: impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>,
+    ) -> Result<Option<PendingOutcome>, E> {
+        // Most transactions have no receipts, so avoid cloning the key for the lookup.
+        let pending = match self.receipts.is_empty() {
+            true => None,
+            false => self.receipts.get(&(stream, idempotency_key.operation, idempotency_key.key.clone())),
+        };
+        let earlier = match pending {
+            Some(pending) => {
+                Some((pending.body_hash, InsertOffset::Uncommitted(pending.first), pending.count, pending.ts_us))
+            }
+            None => find_receipt(idempotency_key)?
+                .map(|found| (found.body_hash, InsertOffset::Committed(found.first_offset), found.count, found.ts_us)),
+        };
+        Ok(earlier.map(|(body_hash, first, count, ts_us)| {
+            if body_hash == idempotency_key.body_hash {
+                PendingOutcome::Inserted { first, count, ts_us, duplicate: true }
+            } else {
+                PendingOutcome::KeyReused { by: first }
+            }
+        }))
+    }
+}

@@ -1,0 +1,63 @@
+//! The channel through which other threads submit jobs to the writer.
+
+use std::sync::Arc;
+
+use crossbeam_channel::Sender;
+use streamcast_sys::SharedCoreSignals;
+
+use super::job::WriterJob;
+
+/// A message on the writer's channel.
+pub(crate) enum WriterMessage {
+    Job(WriterJob),
+    /// Jobs submitted together, which can share a transaction.
+    Jobs(Vec<WriterJob>),
+    Stop,
+}
+
+/// Cloneable, non-blocking handle for submitting jobs to the writer. The queue is unbounded, so callers apply
+/// backpressure: at most `max_inbound` rows per stream and `max_in_flight` frames per connection.
+#[derive(Clone)]
+pub struct JobSender {
+    pub(crate) queue: Sender<WriterMessage>,
+    /// Signals a shard on the writer's core that the writer has work.
+    pub(crate) core: Arc<SharedCoreSignals>,
+}
+
+impl std::fmt::Debug for JobSender {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobSender").field("queued", &self.queue.len()).finish()
+    }
+}
+
+impl JobSender {
+    /// Queues `job`. The caller must already have added its rows and bytes to the queue gauges; the writer subtracts
+    /// them when the outcome is known.
+    ///
+    /// # Errors
+    /// Returns the job if the writer has stopped.
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is given back as it came; a box would be an allocation for each frame"
+    )]
+    pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
+        self.core.set_writer_busy();
+        self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
+            WriterMessage::Job(job) => job,
+            WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest(0, 0, 0),
+        })
+    }
+
+    /// Queues several jobs as one message, so that the writer sees them all when it wakes. Queue accounting is as for
+    /// [`JobSender::send`].
+    ///
+    /// # Errors
+    /// Returns the jobs if the writer has stopped.
+    pub fn send_all(&self, jobs: Vec<WriterJob>) -> Result<(), Vec<WriterJob>> {
+        self.core.set_writer_busy();
+        self.queue.send(WriterMessage::Jobs(jobs)).map_err(|rejected| match rejected.0 {
+            WriterMessage::Jobs(jobs) => jobs,
+            WriterMessage::Job(_) | WriterMessage::Stop => Vec::new(),
+        })
+    }
+}

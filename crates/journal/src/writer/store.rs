@@ -1,0 +1,456 @@
+//! Executes planned transactions in SQLite, and recovers from failed commits.
+//!
+//! A `COMMIT` that returns an error may have left a complete transaction in the WAL, because the frames are written
+//! before the sync that failed. No reader sees those frames, but crash recovery would. So the store first *voids* the
+//! failed commit: it commits a small transaction that overwrites the first frame and breaks the WAL's checksum chain.
+//! Until that transaction is durable the failed commit is in doubt, and no other transaction is attempted.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use rusqlite::types::{Assign, ValueRef};
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
+use streamcast_proto::{CommitProof, SequenceMark};
+
+use super::plan::{PlannedBatch, TransactionPlan, WriterStreamState};
+use crate::error::JournalError;
+use crate::settings::JournalSettings;
+use crate::storage::eviction::{EvictionProgress, StreamEnd};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
+use crate::storage::{database, eviction, receipts, timestamps};
+use crate::wal::checkpointer;
+use crate::wal::file::keep_wal_on_close;
+
+/// A minimal write whose commit overwrites the frames that a failed `COMMIT` left in the WAL.
+pub(crate) const VOID_COMMIT_SQL: &str = "UPDATE voided SET commits = commits + 1";
+
+/// Interval at which an idle writer retries voiding a failed commit.
+const VOID_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The writer's SQLite connection, with its failed-commit recovery state.
+pub(crate) struct JournalStore {
+    connection: Connection,
+    pub path: PathBuf,
+    pub settings: JournalSettings,
+    /// Pages in the WAL after the last commit, set by SQLite's WAL hook.
+    wal_pages: Arc<AtomicU64>,
+    /// Size of one WAL frame, header included.
+    wal_page_bytes: u64,
+    /// Whether a failed `COMMIT` has not been voided yet.
+    in_doubt: bool,
+    /// Set when a failed commit was voided; the writer clears it after notifying the checkpointer.
+    pub recovered: bool,
+    receipt_count: ReceiptCounter,
+}
+
+/// Capacity of the prepared statement cache, at a few KiB each. An active stream uses three statements; if they do not
+/// all fit, every batch causes a recompilation.
+const MAX_STATEMENTS: usize = 8_192;
+
+/// Bytes bound as SQL text without UTF-8 validation. Canonical rows are valid UTF-8 by construction.
+pub(crate) struct UncheckedText<'a>(pub &'a [u8]);
+
+impl ToSql for UncheckedText<'_> {
+    fn to_sql(&self, to: Assign<'_>) -> rusqlite::Result<()> {
+        ValueRef::Text(self.0).to_sql(to)
+    }
+}
+
+impl JournalStore {
+    pub(crate) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
+        let fail = |source| JournalError::Sql { action: "read the page size", path: path.clone(), source };
+        let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
+        let receipts = ReceiptCounter::new(&connection).map_err(|source| JournalError::Sql {
+            action: "count the receipts",
+            path: path.clone(),
+            source,
+        })?;
+        let mut store = Self {
+            connection,
+            path: path.clone(),
+            settings,
+            wal_pages: Arc::default(),
+            wal_page_bytes: u64::from(page_bytes) + 24,
+            in_doubt: false,
+            recovered: false,
+            receipt_count: receipts,
+        };
+        store.configure_connection().map_err(fail)?;
+        Ok(store)
+    }
+
+    /// Returns the number of pages in the WAL and the size of one frame.
+    pub(crate) fn wal_pages(&self) -> (u64, u64) {
+        (self.wal_pages.load(Relaxed), self.wal_page_bytes)
+    }
+
+    /// Reads the mark of `publisher`, or the default mark if it has none.
+    pub(crate) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<SequenceMark> {
+        let mut statement = self
+            .connection
+            .prepare_cached("SELECT last_seq, last_offset, run FROM marks WHERE stream = ?1 AND publisher = ?2")?;
+        let mark = statement
+            .query_row(params![stream, publisher], |row| {
+                let (last_seq, run) = (row.get::<_, i64>(0)? as u64, row.get::<_, i64>(2)? as u64);
+                Ok(SequenceMark { last_seq, last_offset: Some(row.get(1)?), run })
+            })
+            .optional()?;
+        Ok(mark.unwrap_or_default())
+    }
+
+    /// Looks up the unexpired receipt for an idempotency key.
+    pub(crate) fn find_receipt(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> rusqlite::Result<Option<IdempotencyReceipt>> {
+        receipts::find(&self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
+    }
+
+    /// Cached number of receipts over all streams.
+    pub(crate) fn receipt_count(&self) -> u64 {
+        self.receipt_count.get()
+    }
+
+    /// Whether a transaction that already has `pending` receipts may write one more.
+    pub(crate) fn has_receipt_capacity(&self, pending: usize, now_us: i64) -> bool {
+        self.receipt_count.has_capacity(&self.connection, pending, now_us)
+    }
+
+    /// Commits `plan` in one transaction. The error text is sent to the publishers.
+    pub(crate) fn commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+    ) -> Result<CommitProof, String> {
+        let receipts = self.receipt_count.get();
+        self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipt_count.restore(receipts))
+    }
+
+    fn try_commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+    ) -> Result<CommitProof, String> {
+        if self.in_doubt {
+            self.void_failed_commit()
+                .map_err(|error| format!("an earlier commit failed and is not yet undone: {error}"))?;
+        }
+        let committed = match self.single_statement_batch(plan) {
+            // A single statement autocommits, and can fail like a `COMMIT`, with its frames in the WAL. A busy or
+            // constraint error occurs before anything is written, so it needs no recovery.
+            Some(batch) => match self.insert(&streams[batch.stream], batch) {
+                Err(error)
+                    if matches!(
+                        error.sqlite_error_code(),
+                        Some(ErrorCode::DatabaseBusy | ErrorCode::ConstraintViolation)
+                    ) =>
+                {
+                    return Err(error.to_string());
+                }
+                committed => committed,
+            },
+            None => {
+                if let Err(error) = self.write(plan, streams, now_us) {
+                    self.roll_back();
+                    return Err(error.to_string());
+                }
+                self.run("COMMIT")
+            }
+        };
+        let Err(error) = committed else {
+            return Ok(CommitProof::after_commit());
+        };
+        self.roll_back();
+        self.in_doubt = true;
+        tracing::error!(%error, journal = %self.path.display(), "a commit failed");
+        match self.after_failed_commit(plan, streams) {
+            Ok(Some(proof)) => Ok(proof),
+            Ok(None) => Err(error.to_string()),
+            Err(void_error) => {
+                tracing::error!(error = %void_error, "the failed commit cannot be undone yet; nothing is committed until it is");
+                Err(error.to_string())
+            }
+        }
+    }
+
+    /// Returns the plan's only batch if the whole transaction is a single `INSERT`.
+    fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a PlannedBatch> {
+        let [batch] = plan.batches.as_slice() else { return None };
+        let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
+        (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty()).then_some(batch)
+    }
+
+    /// Runs `operation` on the connection between two transactions. If it flags a commit as in doubt, that commit is
+    /// voided before the next one.
+    pub(crate) fn with_connection(
+        &mut self,
+        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &ReceiptCounter),
+    ) {
+        if self.in_doubt
+            && let Err(error) = self.void_failed_commit()
+        {
+            tracing::error!(%error, "the failed commit cannot be undone yet");
+        }
+        operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
+        self.roll_back();
+    }
+
+    /// Runs one eviction step for a stream in its own transaction.
+    pub(crate) fn evict(
+        &mut self,
+        state: &WriterStreamState,
+        below: i64,
+        budget: eviction::EvictionBudget,
+    ) -> rusqlite::Result<EvictionProgress> {
+        if self.in_doubt {
+            self.void_failed_commit()?;
+        }
+        let end = StreamEnd {
+            offset: state.end.durable(),
+            last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN),
+        };
+        self.run("BEGIN IMMEDIATE")?;
+        let step = match eviction::step(&self.connection, state.id, below, end, budget) {
+            Ok(step) if step.batches > 0 => step,
+            other => {
+                self.roll_back();
+                return other;
+            }
+        };
+        if let Err(error) = self.run("COMMIT") {
+            // It does not matter whether the batches were deleted, but the failed commit's frames must not precede the
+            // next commit in the WAL.
+            self.roll_back();
+            self.in_doubt = true;
+            self.void_failed_commit()?;
+            return Err(error);
+        }
+        Ok(step)
+    }
+
+    fn write(&mut self, plan: &TransactionPlan, streams: &[WriterStreamState], now_us: i64) -> rusqlite::Result<()> {
+        self.run("BEGIN IMMEDIATE")?;
+        for batch in &plan.batches {
+            self.insert(&streams[batch.stream], batch)?;
+        }
+        for stream in plan.streams_with_marks() {
+            let state = &streams[*stream];
+            let mut statement = self.connection.prepare_cached(
+                "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
+                 ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",
+            )?;
+            for (publisher, mark) in state.marks.dirty() {
+                statement.execute(params![
+                    state.id,
+                    publisher,
+                    mark.last_seq as i64,
+                    mark.last_offset,
+                    mark.run as i64
+                ])?;
+            }
+        }
+        if !plan.receipts.is_empty() {
+            for ((stream, operation, key), pending) in &plan.receipts {
+                let first_offset = pending.first.get();
+                let receipt = IdempotencyReceipt {
+                    body_hash: pending.body_hash,
+                    first_offset,
+                    count: pending.count,
+                    ts_us: pending.ts_us,
+                };
+                receipts::write(&self.connection, (*stream, *operation, key), &receipt, now_us)?;
+            }
+            self.receipt_count.add(&self.connection, plan.receipts.len() as u64, now_us)?;
+        }
+        Ok(())
+    }
+
+    /// Inserts one stream's batch, split into several SQL rows if it exceeds `max_batch_bytes`.
+    fn insert(&self, state: &WriterStreamState, batch: &PlannedBatch) -> rusqlite::Result<()> {
+        let mut statement = self.connection.prepare_cached(&state.insert_sql)?;
+        for chunk in BatchChunks::new(batch, self.settings.max_batch_bytes) {
+            let stamps = (chunk.runs.len() > 1).then(|| timestamps::format(&chunk.runs));
+            let last_ts_us = chunk.runs.last().map_or(0, |run| run.ts_us);
+            let sum = crate::storage::checksum::compute(
+                [chunk.first_offset, chunk.rows as i64, last_ts_us],
+                stamps.as_deref(),
+                chunk.body,
+            );
+            statement.execute(params![
+                chunk.first_offset,
+                chunk.rows,
+                last_ts_us,
+                stamps,
+                UncheckedText(chunk.body),
+                sum
+            ])?;
+        }
+        Ok(())
+    }
+
+    fn run(&self, sql: &str) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(sql)?.execute([]).map(|_| ())
+    }
+
+    fn roll_back(&self) {
+        if !self.connection.is_autocommit()
+            && let Err(error) = self.run("ROLLBACK")
+        {
+            tracing::error!(%error, "a transaction cannot be rolled back");
+        }
+    }
+
+    /// Voids a failed `COMMIT` and determines its result: `None` if it had no effect, or a proof if its rows are
+    /// durable after all.
+    fn after_failed_commit(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+    ) -> rusqlite::Result<Option<CommitProof>> {
+        self.void_failed_commit()?;
+        let Some(batch) = plan.batches.first() else { return Ok(None) };
+        let sql = format!("SELECT 1 FROM batches_{} WHERE first_offset = ?1", streams[batch.stream].id);
+        let is_visible = self.connection.query_row(&sql, [batch.first.get()], |_| Ok(())).optional()?.is_some();
+        if !is_visible {
+            return Ok(None);
+        }
+        // The rows were visible to the voiding transaction, which is now synced. Checkpoint as well, because a later
+        // successful sync says nothing about the pages of the sync that failed.
+        let (busy, pages, checkpointed) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
+            Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
+        })?;
+        tracing::warn!(busy, pages, checkpointed, "a commit that reported an error is in the log");
+        Ok(Some(CommitProof::after_commit()))
+    }
+
+    /// Blocks for the next message on `queue`. Meanwhile retries voiding an in-doubt commit, which a crash could
+    /// otherwise resurrect.
+    pub(crate) fn wait_idle<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
+        while self.in_doubt && self.void_failed_commit().is_err() {
+            match queue.recv_timeout(VOID_RETRY_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => {}
+                next => return next.ok(),
+            }
+        }
+        queue.recv().ok()
+    }
+
+    /// Overwrites the WAL frames of a failed `COMMIT` with a new commit, reopening the connection if necessary.
+    fn void_failed_commit(&mut self) -> rusqlite::Result<()> {
+        if self.connection.execute(VOID_COMMIT_SQL, []).is_err() {
+            self.roll_back();
+            self.connection = database::reopen_writer(&self.path, &self.settings)?;
+            self.configure_connection()?;
+            self.connection.execute(VOID_COMMIT_SQL, [])?;
+        }
+        self.in_doubt = false;
+        self.recovered = true;
+        Ok(())
+    }
+
+    /// Runs a passive checkpoint. Returns the number of pages in the WAL and how many of them are checkpointed.
+    pub(crate) fn checkpoint(&self) -> rusqlite::Result<(u64, u64)> {
+        checkpointer::checkpoint_passive(&self.connection)
+    }
+
+    /// Checkpoints and truncates the whole WAL, retrying for as long as a reader blocks it.
+    pub(crate) fn checkpoint_fully(&self) {
+        loop {
+            match self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)) {
+                Ok(false) => return,
+                Ok(true) => tracing::warn!(
+                    "another process reads the journal; its write-ahead log cannot be saved until that is through"
+                ),
+                Err(error) => return tracing::error!(%error, "the newest part of the journal is not saved"),
+            }
+            std::thread::sleep(std::time::Duration::from_secs(1));
+        }
+    }
+
+    /// Disables the checkpoint on close, so that the next start recovers from the WAL.
+    pub(crate) fn keep_wal(&self) {
+        if let Err(error) = keep_wal_on_close(&self.connection, true) {
+            tracing::error!(%error, "the write-ahead log cannot be kept");
+        }
+    }
+
+    fn configure_connection(&mut self) -> rusqlite::Result<()> {
+        self.connection.set_prepared_statement_cache_capacity(MAX_STATEMENTS);
+        let wal_pages = Arc::clone(&self.wal_pages);
+        self.connection.wal_hook(Some(move |_: &mut rusqlite::hooks::Wal, pages: std::ffi::c_int| {
+            wal_pages.store(pages.max(0) as u64, Relaxed);
+            Ok(())
+        }))
+    }
+}
+
+/// The part of a batch that is stored in one SQL row.
+struct BatchChunk<'a> {
+    first_offset: i64,
+    rows: u32,
+    body: &'a [u8],
+    runs: Vec<timestamps::TimestampRun>,
+}
+
+/// Iterator that splits a batch at row boundaries into chunks of at most `max_bytes`. A larger row forms its own chunk.
+struct BatchChunks<'a> {
+    batch: &'a PlannedBatch,
+    max_bytes: usize,
+    next_row: usize,
+    run: usize,
+    /// Rows of the current timestamp run that earlier chunks have consumed.
+    run_rows_used: u32,
+}
+
+impl<'a> BatchChunks<'a> {
+    fn new(batch: &'a PlannedBatch, max_bytes: usize) -> Self {
+        Self { batch, max_bytes, next_row: 0, run: 0, run_rows_used: 0 }
+    }
+
+    fn runs(&mut self, mut rows: u32) -> Vec<timestamps::TimestampRun> {
+        let mut runs = Vec::new();
+        while rows > 0 {
+            let Some(run) = self.batch.runs.get(self.run) else { break };
+            let take = rows.min(run.rows - self.run_rows_used);
+            runs.push(timestamps::TimestampRun { rows: take, ts_us: run.ts_us });
+            rows -= take;
+            self.run_rows_used += take;
+            if self.run_rows_used == run.rows {
+                self.run += 1;
+                self.run_rows_used = 0;
+            }
+        }
+        runs
+    }
+}
+
+impl<'a> Iterator for BatchChunks<'a> {
+    type Item = BatchChunk<'a>;
+
+    fn next(&mut self) -> Option<BatchChunk<'a>> {
+        let ends = &self.batch.rows.ends;
+        let first = self.next_row;
+        if first >= ends.len() {
+            return None;
+        }
+        let start = if first == 0 { 0 } else { ends[first - 1] as usize };
+        let fitting = ends[first..].partition_point(|end| *end as usize - start <= self.max_bytes);
+        let rows = fitting.max(1);
+        self.next_row = first + rows;
+        let end = ends[self.next_row - 1] as usize;
+        Some(BatchChunk {
+            first_offset: self.batch.first.get() + first as i64,
+            rows: rows as u32,
+            body: &self.batch.rows.body[start..end],
+            runs: self.runs(rows as u32),
+        })
+    }
+}

@@ -1,0 +1,240 @@
+//! Bulk load: input rows get the next offsets and are written directly to Parquet files, bypassing the journal.
+//!
+//! A file becomes part of the stream when the catalog records it; the journal's end offset is advanced afterwards, so
+//! every assigned offset has a row. A failure keeps the files committed before it.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_sys::{failpoint, now_us};
+use streamcast_table::{
+    FileNameFormat, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, ObjectStoreClient, ParquetCodecError,
+    ParquetWriteOptions, TableLayout,
+};
+
+use super::error::LifecycleError;
+use crate::catalog::{FileCatalog, FileOrigin, LogView, NewCatalogFile};
+use crate::metadata::{LiveLog, data_directory};
+
+/// Input files and options of a bulk load.
+#[derive(Debug, Clone)]
+pub struct BulkLoadRequest<'a> {
+    /// Name of the target stream.
+    pub stream: &'a str,
+    /// Input files, loaded in this order.
+    pub sources: &'a [PathBuf],
+    /// Format of the input files, or `None` to detect it.
+    pub format: Option<IngestFormat>,
+    /// Number of leading rows to skip, counted from the first file, to resume an earlier load.
+    pub skip_rows: u64,
+}
+
+/// Progress report of a bulk load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BulkLoadProgress {
+    /// Rows loaded so far, excluding skipped rows.
+    pub rows: u64,
+    /// Input bytes read so far.
+    pub bytes: u64,
+    /// Total size of the input files, in bytes.
+    pub bytes_total: u64,
+    /// The part that is already durable and would survive a failure.
+    pub loaded: Option<CommittedLoadRange>,
+}
+
+/// The durably committed part of a bulk load, and the input position at which to resume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CommittedLoadRange {
+    /// Offset of the first loaded row.
+    pub start: i64,
+    /// Offset after the last loaded row. Equals `start` if no row was loaded.
+    pub end: i64,
+    /// Index of the first input file that is not fully loaded, or the number of files if all are.
+    pub source: usize,
+    /// Rows of that input file that are loaded or skipped.
+    pub source_rows: u64,
+}
+
+/// Failure of a bulk load. Rows committed before the failure remain in the stream.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub struct BulkLoadError {
+    /// The committed part, or `None` if the load failed before it started.
+    pub loaded: Option<CommittedLoadRange>,
+    /// Error that stopped the load.
+    pub cause: Box<LifecycleError>,
+}
+
+impl<E: Into<LifecycleError>> From<E> for BulkLoadError {
+    fn from(cause: E) -> Self {
+        Self { loaded: None, cause: Box::new(cause.into()) }
+    }
+}
+
+/// The log that a bulk load writes to, with its file size limits.
+pub(crate) struct BulkLoadTarget<'a> {
+    pub root: &'a Path,
+    pub catalog: &'a FileCatalog,
+    pub store: &'a ObjectStoreClient,
+    pub log: &'a LogView,
+    pub live: &'a LiveLog,
+    pub layout: &'a TableLayout,
+    pub max_row_group_bytes: u64,
+    /// Size on disk at which an output file is closed.
+    pub file_bytes: u64,
+    /// Offset to assign to the first loaded row.
+    pub end: i64,
+    /// Timestamp of the stream's last row, in Unix microseconds. Loaded rows never get an earlier one.
+    pub last_ts_us: i64,
+}
+
+/// Validates the columns of every input file before loading starts, and returns their total size in bytes. Each file is
+/// closed again, since there may be more files than descriptors.
+pub(crate) fn validate_sources(load: &BulkLoadRequest<'_>, layout: &TableLayout) -> Result<u64, LifecycleError> {
+    load.sources.iter().map(|path| Ok(IngestSource::open(path, load.format, layout)?.bytes_total())).sum()
+}
+
+/// Loads the input files. Calls `committed` with the end offset and timestamp of each Parquet file recorded in the
+/// catalog.
+pub(crate) fn run_load(
+    target: &BulkLoadTarget<'_>,
+    load: &BulkLoadRequest<'_>,
+    bytes_total: u64,
+    committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+    progress: &mut dyn FnMut(BulkLoadProgress),
+) -> Result<CommittedLoadRange, BulkLoadError> {
+    let data = data_directory(target.root, &target.log.stream, &target.live.name, &target.log.location);
+    let directory = data.join(FileOrigin::Ingested.as_str());
+    let mut loader = BulkLoader {
+        target,
+        options: options(target, &directory),
+        directory,
+        writer: None,
+        next: target.end,
+        file_ts_us: 0,
+        loaded: CommittedLoadRange { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
+    };
+    let result = loader.load_all(load, bytes_total, committed, progress);
+    let loaded = loader.loaded;
+    result.map(|()| loaded).map_err(|cause| BulkLoadError { loaded: Some(loaded), cause: Box::new(cause) })
+}
+
+fn options(target: &BulkLoadTarget<'_>, directory: &Path) -> ParquetWriteOptions {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let required = target.store.required_ancestor(directory);
+    let defaults = ParquetWriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
+    ParquetWriteOptions {
+        threads,
+        required_directory: required,
+        ..defaults.with_max_row_group_bytes(target.max_row_group_bytes)
+    }
+}
+
+struct BulkLoader<'a> {
+    target: &'a BulkLoadTarget<'a>,
+    options: ParquetWriteOptions,
+    directory: PathBuf,
+    /// Writer of the current output file.
+    writer: Option<IngestWriter>,
+    /// Offset to assign to the next row.
+    next: i64,
+    /// Timestamp shared by all rows of the current output file.
+    file_ts_us: i64,
+    loaded: CommittedLoadRange,
+}
+
+impl BulkLoader<'_> {
+    fn load_all(
+        &mut self,
+        load: &BulkLoadRequest<'_>,
+        bytes_total: u64,
+        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+        progress: &mut dyn FnMut(BulkLoadProgress),
+    ) -> Result<(), LifecycleError> {
+        let mut loading = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
+        let mut skip = load.skip_rows;
+        for (index, path) in load.sources.iter().enumerate() {
+            let source = IngestSource::open(path, load.format, self.target.layout)?;
+            let (before, size, read) = (loading.bytes, source.bytes_total(), source.bytes_read());
+            let mut rows = 0;
+            let reader = IngestReadAhead::start(source).map_err(|error| LifecycleError::TaskFailed {
+                stream: load.stream.to_owned(),
+                reason: error.to_string(),
+            })?;
+            for chunk in reader {
+                let mut chunk = chunk?;
+                let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(chunk.rows);
+                rows += chunk.rows as u64;
+                skip -= skipped as u64;
+                if skipped < chunk.rows {
+                    for column in &mut chunk.columns {
+                        *column = column.slice(skipped, chunk.rows - skipped);
+                    }
+                    chunk.rows -= skipped;
+                    self.append_chunk(&chunk)?;
+                    loading.rows += chunk.rows as u64;
+                }
+                loading.bytes = before + read.load(Relaxed).min(size);
+                progress(loading);
+                if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= self.target.file_bytes) {
+                    self.commit((index, rows), committed)?;
+                    loading.loaded = Some(self.loaded);
+                }
+            }
+            loading.bytes = before + size;
+            progress(loading);
+        }
+        if skip > 0 {
+            return Err(LifecycleError::SkipExceedsInput { skipped: load.skip_rows, rows: load.skip_rows - skip });
+        }
+        self.commit((load.sources.len(), 0), committed)
+    }
+
+    fn append_chunk(&mut self, chunk: &streamcast_table::IngestChunk) -> Result<(), LifecycleError> {
+        let writer = match &mut self.writer {
+            Some(writer) => writer,
+            None => {
+                self.file_ts_us = now_us().max(self.target.last_ts_us).max(self.file_ts_us);
+                self.writer.insert(IngestWriter::create(self.target.layout, &self.directory, &self.options)?)
+            }
+        };
+        let end = self.next.checked_add(chunk.rows as i64);
+        let end = end.ok_or_else(|| LifecycleError::OffsetsExhausted { stream: self.target.log.stream.clone() })?;
+        writer.push(chunk, self.next, self.file_ts_us)?;
+        self.next = end;
+        Ok(())
+    }
+
+    /// Finishes the current output file and records it in the catalog. `at` is the input position: file index and rows
+    /// consumed.
+    fn commit(
+        &mut self,
+        at: (usize, u64),
+        committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
+    ) -> Result<(), LifecycleError> {
+        let Some(writer) = self.writer.take() else {
+            (self.loaded.source, self.loaded.source_rows) = at;
+            return Ok(());
+        };
+        let BulkLoadTarget { catalog, log, .. } = *self.target;
+        let staged = match writer.finish() {
+            Err(ParquetCodecError::NoRows) => return Ok(()),
+            finished => finished?,
+        };
+        let (start, end) = (staged.file().start, staged.file().end);
+        let name = FileNameFormat::StartOnly.new_name(start, end);
+        let path = self.directory.join(&name);
+        catalog.record_intent(log.id, FileOrigin::Ingested, &path, (start, end))?;
+        let mut file = staged.persist(&name)?;
+        failpoint("loaded file written");
+        file.uri = format!("{}/data/{}/{name}", log.location, FileOrigin::Ingested.as_str());
+        let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Ingested, local: true, published: false };
+        catalog.append(log.id, &[new])?;
+        failpoint("loaded file in the catalog");
+        self.loaded.end = end;
+        (self.loaded.source, self.loaded.source_rows) = at;
+        committed(end, self.file_ts_us)?;
+        failpoint("journal goes on behind it");
+        Ok(())
+    }
+}

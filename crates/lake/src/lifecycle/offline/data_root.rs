@@ -1,0 +1,486 @@
+//! [`OfflineDataRoot`]: blocking lifecycle operations on a data root that no broker is serving.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use streamcast_journal::{
+    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE,
+};
+use streamcast_proto::{Schema, StreamRecord, check_durable_name};
+use streamcast_sys::now_us;
+use streamcast_table::TableLayout;
+
+use crate::catalog::CATALOG_FILE;
+use crate::lifecycle::bulk_load::{
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedLoadRange,
+};
+use crate::lifecycle::context::LifecycleContext;
+use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::flusher::{LakeFlusher, register_unserved_stream};
+use crate::lifecycle::migration::{MigrationOutcome, migrate_stream};
+use crate::lifecycle::recovery::data_loss::{DataLossReport, plan_repair};
+use crate::lifecycle::recovery::restore::{RestoreOptions, RestoreOutcome, restore_stream};
+use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention};
+use crate::lifecycle::retirement::{retire_stream, revive_stream};
+use crate::lifecycle::{bulk_load, finish_log, migration_plan, reconciliation};
+use crate::maintenance::{LakeService, LakeSettings, MaintenanceSettings};
+use crate::metadata::{
+    LiveLog, MetadataInitOptions, MetadataStore, MetadataVersion, StreamMetadata, StreamRetirement,
+    check_matches_journal, default_table_prefix, ensure_metadata, initial_metadata,
+};
+
+/// Row count and end offset of a published Iceberg table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PublishedTableSummary {
+    /// Number of rows in the table.
+    pub rows: u64,
+    /// Offset after the table's last row.
+    pub end: i64,
+}
+
+/// Configured settings of a stream that the data root does not store.
+#[derive(Debug, Clone, Default)]
+pub struct OfflineStreamSettings {
+    /// Table prefix, as in [`MetadataInitOptions::published`]. Used for a stream that was created but never served.
+    pub published: Option<String>,
+    /// Seal, compaction and publishing settings.
+    pub maintenance: MaintenanceSettings,
+}
+
+/// Work needed to give a stream its declared schema and sort order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PendingMigration {
+    /// The stream matches. Any interrupted update of the metadata copy is completed once the stream is served.
+    UpToDate,
+    /// The stream matches, but the migration may have been interrupted and should be repeated.
+    MaybeInterrupted,
+    /// The stream differs, so a new log must be started.
+    NewLog,
+}
+
+/// A data root opened exclusively for offline commands. All methods block.
+pub struct OfflineDataRoot {
+    pub(crate) root: PathBuf,
+    pub(crate) lake: Arc<LakeService>,
+    flusher: LakeFlusher,
+    /// Declared after the fields that hold the lake, so it is dropped last: an open reader would prevent the final WAL
+    /// checkpoint.
+    pub(crate) journal: Journal,
+    streams: BTreeMap<String, OfflineStreamSettings>,
+    default_settings: MaintenanceSettings,
+}
+
+impl std::fmt::Debug for OfflineDataRoot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Root").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+impl OfflineDataRoot {
+    /// Locks and opens the data root, and completes interrupted operations.
+    ///
+    /// # Errors
+    /// Fails if another process holds the data root, or on an I/O error.
+    pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+        let mut opened =
+            Self::with_journal(streamcast_journal::open_journal(root, JournalSettings::default())?, settings)?;
+        reconciliation::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
+        Ok(opened)
+    }
+
+    /// Opens a data root whose journal may have lost commits. Use the result only for [`OfflineDataRoot::accept_loss`].
+    ///
+    /// # Errors
+    /// As [`OfflineDataRoot::open`], or if the journal is corrupt.
+    pub fn open_for_repair(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+        let journal = streamcast_journal::open_journal_for_repair(root, JournalSettings::default())?;
+        journal.check_integrity()?;
+        Self::with_journal(journal, settings)
+    }
+
+    fn with_journal(mut journal: Journal, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+        let root = journal.root().to_owned();
+        reconciliation::reconcile_journal(&root, &mut journal)?;
+        let lake = Arc::new(LakeService::open(&root, journal.path(), settings)?);
+        let flusher = LakeFlusher(Arc::clone(&lake));
+        Ok(Self {
+            root,
+            lake,
+            flusher,
+            journal,
+            streams: BTreeMap::new(),
+            default_settings: MaintenanceSettings::default(),
+        })
+    }
+
+    /// Accepts the loss of journal commits, stream by stream, and calls `report` for each. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if the catalog has lost commits too, or on an I/O error.
+    pub fn accept_loss(mut self, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
+        for lost in self.streams_with_lost_commits()? {
+            let (record, current) = self.load_stream(&lost.name)?;
+            let (holes, _) = JournalRowReader::open(self.journal.path())?.holes(record.id)?;
+            let (repair, loss) =
+                self.run(async |context| plan_repair(context.storage, (&record, &current), (&lost, holes)).await)?;
+            self.journal.repair_loss(record.id, &repair)?;
+            report(&loss);
+            if current.metadata.retirement.is_none()
+                && let Err(error) = self.publish_through(&lost.name, loss.next_offset)
+            {
+                tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the streams with lost commits, whether the journal detected the loss or only the catalog shows it.
+    fn streams_with_lost_commits(&self) -> Result<Vec<LostOffsets>, LifecycleError> {
+        let mut lost = self.journal.lost_offsets()?;
+        for record in self.journal.streams() {
+            let log = self.lake.catalog().find(&record.name, &record.log);
+            if log.is_ok_and(|log| reconciliation::is_catalog_ahead(&log, &record))
+                && lost.iter().all(|lost| lost.name != record.name)
+            {
+                lost.push(LostOffsets {
+                    stream: record.id,
+                    name: record.name,
+                    first: record.end_offset,
+                    end: record.end_offset,
+                });
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Publishes all rows and advances the published offset to `end`, so the skipped offsets do not count as backlog.
+    fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifecycleError> {
+        self.publish_all(stream)?;
+        self.lake.catalog().skip_to_offset(self.lake.view(stream)?.id, end)?;
+        Ok(())
+    }
+
+    /// Returns the journal, for read access.
+    #[must_use]
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns the service that manages the data root's Parquet files and tables.
+    #[must_use]
+    pub fn lake(&self) -> &LakeService {
+        &self.lake
+    }
+
+    /// Sets per-stream settings, and the maintenance settings for all other streams.
+    #[must_use]
+    pub fn with_settings(
+        mut self,
+        streams: BTreeMap<String, OfflineStreamSettings>,
+        others: MaintenanceSettings,
+    ) -> Self {
+        (self.streams, self.default_settings) = (streams, others);
+        self
+    }
+
+    /// Migrates a stream; see [`migrate_stream`].
+    ///
+    /// # Errors
+    /// See [`migrate_stream`].
+    pub fn migrate(
+        &mut self,
+        stream: &str,
+        schema: &Schema,
+        sort_by: Option<&[String]>,
+    ) -> Result<MigrationOutcome, LifecycleError> {
+        self.pending_migration(stream, schema, sort_by)?;
+        self.change_metadata(stream, |root| {
+            root.run(async |context| migrate_stream(context, stream, schema, sort_by).await)
+        })
+    }
+
+    /// Determines whether [`OfflineDataRoot::migrate`] must run before the stream is served with this schema and sort
+    /// order.
+    ///
+    /// # Errors
+    /// Fails if the migration is not allowed or the metadata is unreadable.
+    pub fn pending_migration(
+        &self,
+        stream: &str,
+        schema: &Schema,
+        sort_by: Option<&[String]>,
+    ) -> Result<PendingMigration, LifecycleError> {
+        let (record, metadata) = self.peek_stream(stream)?;
+        if migration_plan::plan_migration(&metadata, schema, sort_by, record.end_offset)?.is_some() {
+            TableLayout::for_new_log(schema)?;
+            return Ok(PendingMigration::NewLog);
+        }
+        let is_complete = metadata.has_copy(&self.root) || self.read_metadata(stream)?.is_none();
+        Ok(if is_complete { PendingMigration::UpToDate } else { PendingMigration::MaybeInterrupted })
+    }
+
+    /// Retires a stream and evicts its local files; see [`retire_stream`].
+    ///
+    /// # Errors
+    /// See [`retire_stream`].
+    pub fn retire(&mut self, stream: &str) -> Result<StreamRetirement, LifecycleError> {
+        self.change_metadata(stream, |root| {
+            let retirement = root.run(async |context| retire_stream(context, stream).await)?;
+            // Replays of a retired stream read the table, so the local tier is no longer needed.
+            root.lake.evict(stream)?;
+            Ok(retirement)
+        })
+    }
+
+    /// Revives a retired stream; see [`revive_stream`].
+    ///
+    /// # Errors
+    /// See [`revive_stream`].
+    pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifecycleError> {
+        if self.preview_unserved(stream)?.is_some() {
+            return Err(LifecycleError::NotRetired { stream: stream.to_owned() });
+        }
+        self.change_metadata(stream, |root| root.run(async |context| revive_stream(context, stream).await))
+    }
+
+    /// Restores a stream into this data root; see [`restore_stream`].
+    ///
+    /// # Errors
+    /// As [`restore_stream`], or if the stream name or data root path is invalid, or a deletion of that name is
+    /// pending.
+    pub fn restore(&mut self, options: &RestoreOptions<'_>) -> Result<RestoreOutcome, LifecycleError> {
+        // Validate up front: the journal would reject the name only after the previous owner was fenced.
+        check_durable_name(options.stream).map_err(JournalError::from)?;
+        default_table_prefix(&self.root, options.stream, options.stream)?;
+        let deleted = self.journal.recorded()?.deleted;
+        if deleted.iter().any(|deleted| deleted.name == options.stream && deleted.purged_us.is_none()) {
+            return Err(LifecycleError::DeletionPending { stream: options.stream.to_owned() });
+        }
+        self.run(async |context| restore_stream(context, options).await)
+    }
+
+    /// Deletes the data root if it has no streams and no other files, to clean up after a failed restore. Errors are
+    /// only logged.
+    pub fn remove_if_empty(self) {
+        let Self { root, lake, journal, flusher, .. } = self;
+        // Close the catalog first. The journal keeps the data root lock until all files are deleted.
+        drop((lake, flusher));
+        let ours = |name: &OsStr| {
+            let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
+            let database = is_of(JOURNAL_FILE).or_else(|| is_of(CATALOG_FILE));
+            name == ROOT_LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
+        };
+        let Ok(entries) = fs::read_dir(&root).and_then(Iterator::collect::<io::Result<Vec<_>>>) else { return };
+        if journal.streams().is_empty() && entries.iter().all(|entry| ours(&entry.file_name())) {
+            let deleted = entries.iter().try_for_each(|entry| fs::remove_file(entry.path()));
+            if let Err(error) = deleted.and_then(|()| fs::remove_dir(&root)) {
+                tracing::debug!(%error, root = %root.display(), "an empty data root stays");
+            }
+        }
+    }
+
+    /// Sets a stream's retention period; see [`set_retention`].
+    ///
+    /// # Errors
+    /// See [`set_retention`].
+    pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifecycleError> {
+        self.change_metadata(stream, |root| {
+            root.run(async |context| set_retention(&context.storage.metadata_store(stream), stream, window_us).await)
+        })
+    }
+
+    /// Returns what a retention pass would do now, using `window_us` instead of the stored retention period if given.
+    ///
+    /// # Errors
+    /// As [`run_retention`], or if the stream does not exist.
+    pub fn preview_retention(
+        &mut self,
+        stream: &str,
+        window_us: Option<Option<i64>>,
+    ) -> Result<RetentionOutcome, LifecycleError> {
+        if self.preview_unserved(stream)?.is_some() {
+            return Ok(RetentionOutcome::Unchanged);
+        }
+        self.run(async |context| preview_retention(context.storage, stream, window_us, now_us()).await)
+    }
+
+    /// Runs one retention pass on a stream; see [`run_retention`].
+    ///
+    /// # Errors
+    /// See [`run_retention`].
+    pub(crate) fn retention_pass(&mut self, stream: &str) -> Result<RetentionOutcome, LifecycleError> {
+        self.run(async |context| run_retention(context.storage, stream, now_us()).await)
+    }
+
+    /// Seals and publishes all rows of a stream. With `evict`, also empties the local tier.
+    ///
+    /// # Errors
+    /// Fails if the stream is missing or retired, or if sealing or publishing fails.
+    pub fn flush(&mut self, stream: &str, evict: bool) -> Result<PublishedTableSummary, LifecycleError> {
+        self.publish_all(stream)?;
+        // Create the table even for an empty log, because the caller is about to read it.
+        self.lake.ensure_table(stream)?;
+        if evict {
+            self.lake.evict(stream)?;
+        }
+        let log = self.lake.view(stream)?;
+        Ok(PublishedTableSummary { rows: log.rows(), end: log.published_end })
+    }
+
+    /// Publishes all rows, including previously published files that the table has lost.
+    fn publish_all(&mut self, stream: &str) -> Result<(), LifecycleError> {
+        let (record, current) = self.register(stream)?;
+        if current.metadata.retirement.is_some() {
+            return Err(LifecycleError::NothingToFlush { stream: stream.to_owned() });
+        }
+        self.lake.detect_lost_files(stream)?;
+        self.drain_journal(&record)
+    }
+
+    /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
+    fn drain_journal(&mut self, record: &StreamRecord) -> Result<(), LifecycleError> {
+        let flushed = self.lake.flush(&record.name)?;
+        self.journal.evict(record.id, flushed.sealed_end)?;
+        Ok(self.lake.sync_metadata(&record.name)?)
+    }
+
+    /// Bulk-loads files at the end of a stream, calling `progress` periodically.
+    ///
+    /// # Errors
+    /// Fails if the stream is missing or retired, an input is invalid, or on an I/O error. The error reports the rows
+    /// already committed.
+    pub fn ingest(
+        &mut self,
+        load: &BulkLoadRequest<'_>,
+        progress: &mut dyn FnMut(BulkLoadProgress),
+    ) -> Result<CommittedLoadRange, BulkLoadError> {
+        let (_, metadata) = self.peek_stream(load.stream)?;
+        if metadata.retirement.is_some() {
+            return Err(LifecycleError::Retired { stream: load.stream.to_owned() }.into());
+        }
+        let layout = finish_log::layout(load.stream, &metadata.live_log)?;
+        let bytes_total = bulk_load::validate_sources(load, &layout)?;
+        let (record, current) = self.register(load.stream)?;
+        let live = &current.metadata.live_log;
+        // Parquet files must be in offset order, so seal the journal's rows first.
+        self.drain_journal(&record)?;
+        let log = self.lake.view(load.stream)?;
+        let target = BulkLoadTarget {
+            root: &self.root,
+            catalog: self.lake.catalog(),
+            store: self.lake.store(),
+            log: &log,
+            live,
+            layout: &layout,
+            max_row_group_bytes: self.lake.max_row_group_bytes(),
+            file_bytes: self.maintenance_settings(load.stream).target_compact_bytes,
+            end: record.end_offset,
+            last_ts_us: self.journal.last_ts_us(record.id).unwrap_or(0),
+        };
+        let journal = &mut self.journal;
+        let mut committed = |end, ts_us| Ok(journal.advance_end(record.id, end, ts_us).map(|_| ())?);
+        let loaded = bulk_load::run_load(&target, load, bytes_total, &mut committed, progress)?;
+        // Register the stream again with its new end offset, which the table commit records.
+        let published = self.register(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
+        published.map_err(|error| BulkLoadError { loaded: Some(loaded), cause: Box::new(error) })?;
+        Ok(loaded)
+    }
+
+    /// Returns a stream's journal record and metadata, creating the metadata if the stream was never served.
+    pub(crate) fn load_stream(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+        let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+        let record = self.journal.record(stream).cloned().ok_or_else(missing)?;
+        let mut current = self.read_metadata(stream)?;
+        if current.is_none() {
+            ensure_metadata(&self.root, &record, &self.init_options(&record))?;
+            current = self.read_metadata(stream)?;
+        }
+        let current = current.ok_or_else(missing)?;
+        check_matches_journal(&current, &record)?;
+        Ok((record, current))
+    }
+
+    /// For a stream with no rows and no metadata, returns its record and the metadata it would get. Nothing is written,
+    /// because that would fix the table location.
+    pub(crate) fn preview_unserved(
+        &self,
+        stream: &str,
+    ) -> Result<Option<(StreamRecord, StreamMetadata)>, LifecycleError> {
+        match self.journal.record(stream).filter(|record| record.end_offset == record.first_offset) {
+            Some(record) if self.read_metadata(stream)?.is_none() => {
+                Ok(Some((record.clone(), initial_metadata(&self.root, record, &self.init_options(record))?)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns a stream's record and metadata for validation, without creating metadata for an unserved stream.
+    fn peek_stream(&self, stream: &str) -> Result<(StreamRecord, StreamMetadata), LifecycleError> {
+        self.preview_unserved(stream)?
+            .map_or_else(|| self.load_stream(stream).map(|(record, current)| (record, current.metadata)), Ok)
+    }
+
+    fn init_options(&self, record: &StreamRecord) -> MetadataInitOptions<'_> {
+        MetadataInitOptions {
+            published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
+            table: self.lake.table_location(record),
+            first_ts_us: self.lake.first_ts_us(record),
+            has_missing_files: self.lake.has_missing_files(record),
+            bucket: Some(Arc::new(self.lake.store().clone())),
+        }
+    }
+
+    /// Reads the stream's current metadata from the data root.
+    pub(crate) fn read_metadata(&self, stream: &str) -> Result<Option<MetadataVersion>, LifecycleError> {
+        Ok(MetadataStore::read_local(&self.root, stream)?)
+    }
+
+    /// Registers a stream with the lake service so that it can be flushed.
+    pub(crate) fn register(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+        let (record, current) = self.load_stream(stream)?;
+        register_unserved_stream(
+            &self.lake,
+            &record,
+            &current.metadata.live_log,
+            self.maintenance_settings(stream),
+            false,
+        )?;
+        Ok((record, current))
+    }
+
+    fn maintenance_settings(&self, stream: &str) -> &MaintenanceSettings {
+        self.streams.get(stream).map_or(&self.default_settings, |chosen| &chosen.maintenance)
+    }
+
+    /// Runs `work`, which commits metadata, after checking that the data root is not stale. A failure after the commit
+    /// is wrapped in [`LifecycleError::PartiallyApplied`].
+    fn change_metadata<T>(
+        &mut self,
+        stream: &str,
+        work: impl FnOnce(&mut Self) -> Result<T, LifecycleError>,
+    ) -> Result<T, LifecycleError> {
+        let (_, before) = self.register(stream)?;
+        self.lake.check_before_metadata_write(stream)?;
+        let state = |MetadataVersion { metadata: document, .. }| {
+            (document.live_log.name, document.retirement, document.retention)
+        };
+        work(self).map_err(|cause| match self.read_metadata(stream) {
+            Ok(Some(now)) if state(now.clone()) != state(before) => {
+                LifecycleError::PartiallyApplied { stream: stream.to_owned(), cause: Box::new(cause) }
+            }
+            _ => cause,
+        })
+    }
+
+    fn run<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<T, LifecycleError>,
+    ) -> Result<T, LifecycleError> {
+        let mut context =
+            LifecycleContext { storage: self.lake.storage(), journal: &mut self.journal, flusher: &self.flusher };
+        self.lake.block_on(work(&mut context))
+    }
+}

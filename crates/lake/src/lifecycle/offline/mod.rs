@@ -1,0 +1,2 @@
+pub(crate) mod data_root;
+pub(crate) mod report;

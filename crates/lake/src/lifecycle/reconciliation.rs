@@ -1,0 +1,204 @@
+//! Crash recovery for lifecycle operations: updates the journal to match the committed metadata and the catalog.
+
+use std::path::Path;
+
+use streamcast_journal::{Journal, JournalRowReader};
+use streamcast_proto::{Schema, StreamRecord, check_durable_name};
+use streamcast_sys::now_us;
+use streamcast_table::UNKNOWN_TIMESTAMPS;
+
+use super::error::LifecycleError;
+use super::journal_admin::JournalAdmin;
+use super::recovery::restore::RESTORE_OFFSET_GAP;
+use crate::catalog::{FileCatalog, FileOrigin, LogView};
+use crate::metadata::error::MetadataError;
+use crate::metadata::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
+
+/// Updates the journal to match each stream's metadata. Call this after opening the data root and before declaring
+/// streams.
+///
+/// # Errors
+/// Fails if metadata is unreadable, the data root is a copy of an existing one, or the journal cannot be written.
+pub(crate) fn reconcile_journal(root: &Path, journal: &mut Journal) -> Result<(), LifecycleError> {
+    for record in journal.streams() {
+        if let Some(current) = metadata_of(root, &record)? {
+            reconcile_stream(root, journal, &record, current)?;
+        }
+    }
+    Ok(())
+}
+
+/// Like [`reconcile_journal`], but tolerates a full disk.
+///
+/// Returns the names of streams whose journal record is still in an old log. They must not be served until
+/// [`reconcile_stream`] succeeds. Retired streams may be served, since their leftover journal rows matter only on
+/// revival.
+///
+/// # Errors
+/// As [`reconcile_journal`], except for a full disk.
+pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifecycleError> {
+    let mut behind = Vec::new();
+    for record in journal.streams() {
+        let Some(current) = metadata_of(root, &record)? else { continue };
+        let needs_new_log = is_journal_behind(&record, &current.metadata);
+        let error = match reconcile_stream(root, journal, &record, current) {
+            Ok(_) => continue,
+            Err(LifecycleError::Journal(error)) if error.is_disk_full() => error,
+            Err(error) => return Err(error),
+        };
+        let stream = record.name;
+        if needs_new_log {
+            tracing::warn!(%error, stream, "a stream is not served until the journal has room to begin its log");
+            behind.push(stream);
+        } else {
+            tracing::warn!(%error, stream, "a retired stream leaves the journal at a later start");
+        }
+    }
+    Ok(behind)
+}
+
+/// Reads the stream's metadata from the data root, if its UUID matches `record`.
+fn metadata_of(root: &Path, record: &StreamRecord) -> Result<Option<MetadataVersion>, LifecycleError> {
+    // A stream named like one of the broker's own files is not served and has no metadata.
+    if check_durable_name(&record.name).is_err() {
+        return Ok(None);
+    }
+    Ok(MetadataStore::read_local(root, &record.name)?.filter(|current| current.metadata.stream_id == record.stream_id))
+}
+
+/// Updates the journal record of one stream to match its metadata `current`. Returns the metadata, which changes if the
+/// data root was moved.
+///
+/// # Errors
+/// As [`reconcile_journal`], or if the metadata belongs to another stream or predates the journal.
+pub fn reconcile_stream(
+    root: &Path,
+    journal: &mut dyn JournalAdmin,
+    record: &StreamRecord,
+    current: MetadataVersion,
+) -> Result<MetadataVersion, LifecycleError> {
+    check_matches_journal(&current, record)?;
+    let metadata_store = MetadataStore::new(root, &record.name, None);
+    // Check ownership first: a copied data root must not modify the original's data.
+    let current = block_on_local(metadata_store.relocate(root, record, current)).map_err(|source| {
+        MetadataError::Io { action: "wait for the documents below", path: root.to_owned(), source }
+    })??;
+    if is_journal_behind(record, &current.metadata) || current.metadata.retirement.is_some() {
+        metadata_store.fsync_local()?;
+    }
+    apply_metadata(journal, record, &current.metadata)?;
+    Ok(current)
+}
+
+/// Whether the journal record names a different live log than the stream's metadata.
+#[must_use]
+pub fn is_journal_behind(record: &StreamRecord, metadata: &StreamMetadata) -> bool {
+    metadata.stream_id == record.stream_id && metadata.live_log.name != record.log
+}
+
+/// Advances each stream's end offset past its bulk-loaded files, whose rows never pass through the journal.
+///
+/// # Errors
+/// Fails if metadata is unreadable or the journal cannot be written.
+pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut Journal) -> Result<(), LifecycleError> {
+    for record in journal.streams() {
+        evict_finished_logs(root, catalog, &record)?;
+        let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
+        if !log.belongs_to(&record.stream_id) {
+            // The log belongs to an earlier stream with the same name.
+            continue;
+        }
+        record_restore_gap(catalog, journal, &log, &record)?;
+        // Sealed files beyond the journal's end mean lost commits; that is reported when the stream is registered.
+        let last = log.files.last().filter(|last| last.end > record.end_offset && !is_catalog_ahead(&log, &record));
+        let Some(last) = last else { continue };
+        if MetadataStore::read_local(root, &record.name)?
+            .is_some_and(|current| current.metadata.stream_id == record.stream_id)
+        {
+            tracing::info!(stream = record.name, end = last.end, "the journal goes on behind files that were loaded");
+            let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
+            journal.advance_end(record.id, last.end, last_ts_us)?;
+        }
+    }
+    Ok(())
+}
+
+/// Evicts the files of a stream's finished logs from the local tier. For streams that are not being served.
+///
+/// # Errors
+/// Fails if metadata is unreadable, or on a catalog error other than a full disk.
+pub fn evict_finished_logs(root: &Path, catalog: &FileCatalog, record: &StreamRecord) -> Result<(), LifecycleError> {
+    for log in catalog.logs_of(&record.name, &record.stream_id) {
+        let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
+        // Finished logs, and the last log of a retired stream, are read from their tables.
+        if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
+            match catalog.evict_local(log.id, &starts, now_us()) {
+                Err(error) if error.is_disk_full() => {
+                    tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
+                }
+                result => drop(result?),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Records a restore's offset gap in the catalog, if the restore was interrupted before doing so.
+fn record_restore_gap(
+    catalog: &FileCatalog,
+    journal: &Journal,
+    log: &LogView,
+    record: &StreamRecord,
+) -> Result<(), LifecycleError> {
+    let (from, end) = (log.sealed_end, record.end_offset);
+    // The range must contain no rows, because rows below the sealed offset are deleted from the journal.
+    if end - from >= RESTORE_OFFSET_GAP
+        && log.files.iter().all(|file| file.published)
+        && JournalRowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
+        && let Err(error) = catalog.skip_to_offset(log.id, end)
+    {
+        tracing::warn!(%error, stream = record.name, "the catalog does not know yet of the offsets that are left out");
+    }
+    Ok(())
+}
+
+/// Whether the log has sealed (not bulk-loaded) files beyond the journal's end offset, which means the journal has lost
+/// commits.
+pub(crate) fn is_catalog_ahead(log: &LogView, record: &StreamRecord) -> bool {
+    let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
+    log.belongs_to(&record.stream_id) && beyond.any(|file| file.tier != FileOrigin::Ingested)
+}
+
+/// Whether the stream's metadata marks it as retired. A stream with a reserved name has no metadata.
+fn is_retired(root: &Path, record: &StreamRecord) -> Result<bool, LifecycleError> {
+    let has_ended = |metadata: &StreamMetadata| metadata.stream_id == record.stream_id && metadata.retirement.is_some();
+    Ok(check_durable_name(&record.name).is_ok()
+        && MetadataStore::read_local(root, &record.name)?.is_some_and(|current| has_ended(&current.metadata)))
+}
+
+/// Applies a migration, revival or retirement from the metadata to the journal. The metadata must have passed
+/// `check_matches_journal`. Evicting rows is safe, because finished logs are fully published.
+///
+/// # Errors
+/// Fails if the journal cannot be written.
+pub(crate) fn apply_metadata(
+    journal: &mut dyn JournalAdmin,
+    record: &StreamRecord,
+    metadata: &StreamMetadata,
+) -> Result<(), LifecycleError> {
+    let live = &metadata.live_log;
+    if let Some(retirement) = &metadata.retirement {
+        journal.evict(record.id, retirement.end_offset)?;
+        journal.forget_marks(record.id)?;
+    }
+    if record.log == live.name {
+        return Ok(());
+    }
+    let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
+    let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
+    tracing::info!(stream = record.name, log = live.name, "the journal goes on in another log");
+    journal.evict(record.id, live.start_offset)?;
+    let sort_by = live.sort_by.clone().unwrap_or_default();
+    journal.begin_log(record.id, &live.name, schema.canonical(), &sort_by, metadata.floor())?;
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! `accept-loss`: resumes a stream whose journal has lost its last commits, using what the Parquet files and the
+//! metadata still record.
+
+use streamcast_journal::{LossRepair, LostOffsets};
+use streamcast_proto::{OffsetHole, StreamRecord};
+use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
+
+use super::hole_scan::{scan_holes, unknown_holes};
+use super::restore::{RESTORE_OFFSET_GAP, last_timestamp};
+use crate::MetadataError;
+use crate::catalog::CatalogFile;
+use crate::lifecycle::context::LakeStorage;
+use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::finish_log::{layout, table_spec};
+use crate::maintenance::find_newer_file;
+use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, data_directory, file_uri_to_path};
+
+/// Result of accepting the loss of a stream's last journal commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DataLossReport {
+    /// Name of the stream.
+    pub stream: String,
+    /// First and last lost offset (inclusive), or `None` if files and metadata account for all offsets.
+    pub lost_offsets: Option<(i64, i64)>,
+    /// Offset that the stream's next row will get.
+    pub next_offset: i64,
+}
+
+/// Computes the journal repair that reconciles a stream with its files and metadata. `recorded` are the holes the
+/// journal already has.
+///
+/// Only the table and the metadata copy are modified: they record skipped offsets first, in case this data root is lost
+/// too.
+pub(crate) async fn plan_repair(
+    storage: LakeStorage<'_>,
+    (record, current): (&StreamRecord, &MetadataVersion),
+    (lost, recorded): (&LostOffsets, Vec<OffsetHole>),
+) -> Result<(LossRepair, DataLossReport), LifecycleError> {
+    let live = &current.metadata.live_log;
+    let log = storage.catalog.find(&record.name, &live.name).ok().filter(|log| log.belongs_to(&record.stream_id));
+    let sealed_end = log.as_ref().map_or(live.start_offset, |log| log.sealed_end.max(live.start_offset));
+    current.metadata.require_directory(storage.store);
+    let mut table = IcebergTable::open_strict(storage.store, &live.table()).await?;
+    if let Some(table) = &mut table
+        && let Some((_, end)) = table.extent().await?.filter(|(_, end)| *end > sealed_end)
+    {
+        return Err(LifecycleError::CatalogBehind { stream: record.name.clone(), sealed_end, end });
+    }
+    let from = record.end_offset.max(live.start_offset);
+    let files = log.iter().flat_map(|log| &log.files).filter(|file| file.end > from);
+    let files: Vec<DataFile> = files.map(|file| to_data_file(file)).collect();
+    let metadata_store = storage.metadata_store(&record.name);
+    let mut known = metadata_store.read_holes(current).await?.unwrap_or_default();
+    // Check for a stale data root now; after offsets are skipped, no later startup could detect it.
+    let staleness = metadata_store.staleness(current, known.end().unwrap_or(0).max(record.end_offset)).await;
+    if matches!(
+        staleness,
+        Err(MetadataError::StreamReplaced { .. })
+            | Ok(MetadataStaleness::LogEnded | MetadataStaleness::UnknownErasure(_))
+    ) {
+        return Err(LifecycleError::StaleDataRoot { stream: record.name.clone() });
+    }
+    // Repair the journal even if a new owner deleted the stream, or the data root could not be opened.
+    let is_deleted = matches!(staleness, Err(MetadataError::DeletedByNewOwner { .. }));
+    // A newer metadata copy already lists the log, and must not be overwritten with this data root's retention.
+    let is_copy_newer = matches!(staleness, Ok(MetadataStaleness::RetentionChanged(_)));
+    if !is_deleted {
+        staleness?;
+    }
+    known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
+    known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
+    let known_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));
+    let end = known_end.max(lost.end);
+    let layout = layout(&record.name, live)?;
+    let data = data_directory(storage.root, &record.name, &live.name, &live.table());
+    // Unrecorded files in another owner's local table may be that owner's. Any others would be deleted as orphans once
+    // their offsets are skipped.
+    let has_other_owner = file_uri_to_path(&live.table()).is_some()
+        && table.as_ref().is_some_and(|table| table.check_owner(current.metadata.owner.as_ref()).is_err());
+    if !has_other_owner
+        && let Some((file, last)) =
+            find_newer_file(storage.catalog, log.as_ref().map(|log| log.id), &data, &layout, from.max(sealed_end))?
+    {
+        return Err(LifecycleError::UncatalogedFile { stream: record.name.clone(), file, last });
+    }
+    let mut holes = scan_holes(storage.store, &layout, known.holes.clone(), &files, (from, end)).await?;
+    // Gaps below the sealed offset are erased rows, not lost ones.
+    let mut lost_ranges = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));
+    let offsets =
+        lost_ranges.next().map(|first| (first.first.max(sealed_end), lost_ranges.next_back().unwrap_or(first).end - 1));
+    // After a power loss, more offsets may have been assigned than any record shows, so skip a safety gap.
+    let needs_gap = current.metadata.retirement.is_none() && (offsets.is_some() || known_end > lost.end);
+    let exhausted = || LifecycleError::OffsetsExhausted { stream: record.name.clone() };
+    let next_offset = if needs_gap { end.checked_add(RESTORE_OFFSET_GAP).ok_or_else(exhausted)? } else { end };
+    if needs_gap {
+        holes.push(OffsetHole { first: end, end: next_offset, marker: None });
+    }
+    if needs_gap && !is_deleted && (table.is_some() || is_copy_newer || sync_copy_before_table(&metadata_store).await?)
+    {
+        let mut table = match table {
+            Some(table) => table,
+            None => IcebergTable::create_or_open(storage.store, &table_spec(&layout, live)?).await?,
+        };
+        match table.issue_through(next_offset - 1, current.metadata.owner.as_ref()).await {
+            // A table with another owner accepts no rows from this data root, so it needs no record of the gap.
+            Ok(()) | Err(TableError::OwnerMismatch { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // A seal omits erased rows immediately, possibly before `holes.json` is updated, so scan older files too.
+    let sealed = log.iter().flat_map(|log| &log.files).filter(|file| file.start < from);
+    let sealed: Vec<DataFile> = sealed.map(|file| to_data_file(file)).collect();
+    if let Some(first) = sealed.first() {
+        let mut all_holes = [recorded, holes.clone()].concat();
+        all_holes.sort_unstable_by_key(|hole| hole.first);
+        match unknown_holes(storage.store, &layout, &all_holes, &sealed, (first.start, from.min(sealed_end))).await {
+            Ok(earlier) => holes.extend(earlier),
+            Err(error) => tracing::warn!(stream = record.name, %error, "the holes of its older files are not known"),
+        }
+    }
+    let last_ts_us = last_timestamp(&current.metadata, &files, &known.erasures);
+    let repair = LossRepair { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
+    Ok((repair, DataLossReport { stream: record.name.clone(), lost_offsets: offsets, next_offset }))
+}
+
+/// Updates the metadata copy before the live log's table is created; otherwise a restore would mistake that table for
+/// its own next log. Returns false if another data root has already restored the stream.
+async fn sync_copy_before_table(metadata_store: &MetadataStore) -> Result<bool, LifecycleError> {
+    match metadata_store.sync_copies().await {
+        Ok(()) => Ok(true),
+        Err(MetadataError::Fenced { .. }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Converts a catalog entry to a `DataFile` that suffices for reading offsets, preferring the local path.
+fn to_data_file(file: &CatalogFile) -> DataFile {
+    let uri = file.path.as_deref().map_or_else(|| file.uri.clone(), local_uri);
+    let CatalogFile { start, end, rows, size_bytes, ts_us, .. } = *file;
+    DataFile { uri, start, end, rows, size_bytes, ts_us, split_offsets: Vec::new(), columns: Vec::new() }
+}

@@ -1,0 +1,8 @@
+pub(crate) mod data_loss;
+pub(crate) mod hole_scan;
+pub(crate) mod python_buffer;
+pub(crate) mod restore;
+pub(crate) mod roll_forward;
+pub(crate) mod source;
+pub(crate) mod takeover;
+pub(crate) mod warm_up;

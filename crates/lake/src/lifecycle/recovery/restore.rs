@@ -1,0 +1,453 @@
+//! Restores a stream from its published tables into a data root that does not have it.
+//!
+//! Unpublished rows are lost. The lost broker may have assigned further offsets, so the stream resumes 2^40 above the
+//! last known offset and no offset is ever reused. Before any new row is written, the table records that gap and a new
+//! fencing token, in case this data root is lost too or the old broker returns. Erasures are restored from
+//! `holes.json`.
+
+use std::path::{Path, PathBuf};
+
+use streamcast_journal::{AdoptedStream, DataRootLock};
+use streamcast_proto::{ErasureRecord, Schema};
+use streamcast_sys::{failpoint, now_us, remove_durable};
+use streamcast_table::{
+    CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, StreamOwner, TableLayout,
+    UNKNOWN_TIMESTAMPS, is_same_directory,
+};
+
+use super::hole_scan::scan_holes;
+use super::python_buffer::check_python_buffer;
+use super::roll_forward::{adopt_existing_table, discover_later_logs, discover_purged_holes};
+use super::source::{RestoreSource, candidate_prefixes, check_table_not_moved, find_source, may_be_outdated_backup};
+use super::takeover::{
+    create_live_table, lock_out_deletion, take_over_finished_table, take_over_live_table, take_over_metadata_copy,
+};
+use super::warm_up::warm_local_tier;
+use crate::MetadataError;
+use crate::catalog::{FileCatalog, LogRegistration};
+use crate::lifecycle::context::{LakeStorage, LifecycleContext};
+use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::finish_log::{layout, table_spec};
+use crate::lifecycle::retirement::revived_metadata;
+use crate::lifecycle::{finish_log, timestamp};
+use crate::metadata::{
+    LiveLog, ManifestUpdate, MetadataStore, MetadataVersion, StreamMetadata, check_published_prefix,
+    data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri, stale_marker_path,
+};
+
+/// Number of offsets skipped after the last known offset when rows may have been lost.
+pub(crate) const RESTORE_OFFSET_GAP: i64 = 1 << 40;
+
+/// Source and options of a restore.
+#[derive(Debug, Clone)]
+pub struct RestoreOptions<'a> {
+    /// Name of the stream to restore.
+    pub stream: &'a str,
+    /// URI the stream was published to, with or without the stream name as the last segment.
+    pub published: &'a str,
+    /// Whether to revive a retired stream. If false, a retired stream is rejected.
+    pub revive: bool,
+    /// Whether to enable exactly-once publishing. The stream metadata does not record this setting.
+    pub exactly_once: bool,
+    /// Whether to ignore the Python server's buffer or its replica. Rows that exist only there are lost.
+    pub ignore_replica: bool,
+    /// Whether to restore from a local table that has no stream metadata. A broker still writing that table cannot be
+    /// detected.
+    pub table_only: bool,
+    /// Declared schema, sort order and prefix that the restored stream must match.
+    pub declared: &'a DeclaredLayout,
+}
+
+/// Schema, sort order and table prefix declared for a stream. The default matches any stream.
+#[derive(Debug, Clone, Default)]
+pub struct DeclaredLayout {
+    /// Declared columns as a canonical JSON schema (docs/reference/column-types.md#canonical-schema).
+    pub schema_canonical: Option<String>,
+    /// Declared sort columns. An empty list matches any sort order.
+    pub sort_by: Vec<String>,
+    /// Declared table prefix.
+    pub published: Option<String>,
+}
+
+impl DeclaredLayout {
+    /// Builds the layout from a stream declaration. A schema that does not compile is ignored.
+    #[must_use]
+    pub fn new(schema: Option<&serde_json::Value>, sort_by: Vec<String>, published: Option<String>) -> Self {
+        let canonical = |schema| Some(Schema::compile(schema, true).ok()?.canonical().to_owned());
+        Self { schema_canonical: schema.and_then(canonical), sort_by, published }
+    }
+
+    /// Describes how the declaration differs from the given schema and sort order, or returns `None` if it matches.
+    #[must_use]
+    pub fn describe_mismatch(&self, schema_canonical: &str, sort_by: &[String]) -> Option<String> {
+        if self.schema_canonical.as_ref().is_some_and(|declared| declared != schema_canonical) {
+            return Some("with other columns".to_owned());
+        }
+        (!self.sort_by.is_empty() && self.sort_by != sort_by)
+            .then(|| format!("with --sort-by {}", self.sort_by.join(",")))
+    }
+}
+
+#[cfg(test)]
+impl<'a> RestoreOptions<'a> {
+    /// Returns restore options with every flag off.
+    pub(crate) fn with_defaults(stream: &'a str, published: &'a str) -> Self {
+        Self {
+            stream,
+            published,
+            revive: false,
+            exactly_once: false,
+            ignore_replica: false,
+            table_only: false,
+            declared: const { &DeclaredLayout { schema_canonical: None, sort_by: Vec::new(), published: None } },
+        }
+    }
+}
+
+/// Result of a restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreOutcome {
+    /// Name of the live log.
+    pub log: String,
+    /// Number of rows in the live log's table.
+    pub rows: u64,
+    /// Offset after the last row of that table.
+    pub published_end: i64,
+    /// Offset that the next row will get.
+    pub next_offset: i64,
+    /// Data root the stream was restored from, if it still exists on this machine.
+    pub former_root: Option<PathBuf>,
+    /// Whether tables remain inside `former_root`, which must therefore be kept.
+    pub tables_in_former_root: bool,
+    /// Whether the metadata was derived from the Iceberg table, because none was found.
+    pub from_table_only: bool,
+}
+
+/// Restores a stream from its published tables.
+///
+/// Steps: take over the tables, download the newest files, fill the catalog, commit the metadata (data root first), and
+/// record the stream in the journal, which is the commit point. An interrupted restore can be repeated; each attempt
+/// skips another offset gap.
+///
+/// # Errors
+/// Fails if the source is missing, inconsistent or not writable, or the data root already has the stream.
+pub(crate) async fn restore_stream(
+    context: &mut LifecycleContext<'_>,
+    options: &RestoreOptions<'_>,
+) -> Result<RestoreOutcome, LifecycleError> {
+    let stream = options.stream;
+    let metadata_store = context.storage.metadata_store(stream);
+    let RestoreSource { current: found, holes: mut recorded, from_table_only } =
+        find_source(context.storage, options).await?;
+    let former_root = former_root(context.storage.root, options, &found.metadata)?;
+    check_table_not_moved(context.storage.store, options, &found.metadata).await?;
+    found.metadata.require_directory(context.storage.store);
+    let existing = metadata_store.current().await?;
+    check_no_conflicting_stream(context, stream, existing.as_ref(), &found.metadata)?;
+    let is_resumed = existing
+        .as_ref()
+        .is_some_and(|existing| existing.metadata.owner.is_some() && existing.metadata.owner == found.metadata.owner);
+    let (mut metadata, revives) = match (&found.metadata.retirement, options.revive) {
+        (Some(_), true) => (revived_metadata(context.storage, &found.metadata)?, true),
+        (Some(_), false) => return Err(LifecycleError::SourceRetired { stream: stream.to_owned() }),
+        (None, true) if !is_resumed => return Err(LifecycleError::NotRetired { stream: stream.to_owned() }),
+        (None, _) => (found.metadata.clone(), false),
+    };
+    adopt_existing_table(&mut metadata, revives);
+    let finished = discover_later_logs(context.storage.store, &mut metadata, &mut recorded.holes).await?;
+    metadata.data_root = context.storage.root.to_str().map(str::to_owned);
+    let owner = StreamOwner::new(context.storage.root, timestamp::format_iso8601(now_us()));
+    metadata.owner = Some(owner.clone());
+    let live = &metadata.live_log;
+    let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: stream.to_owned(), reason };
+    let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
+    if options.declared.describe_mismatch(schema.canonical(), live.sort_by.as_deref().unwrap_or_default()).is_some() {
+        return Err(LifecycleError::DeclarationMismatch { stream: stream.to_owned() });
+    }
+    check_published_prefix(&metadata, options.declared.published.as_deref())?;
+    let mut table = IcebergTable::open_strict(context.storage.store, &live.table()).await?;
+    check_replica(context.storage.store, options, live).await?;
+    let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
+    let mut last = 0;
+    if let Some(table) = &mut table {
+        check_table_matches(table, stream, live)?;
+        warn_if_rolled_back(table);
+        last = table.extent().await?.map_or(0, |(_, end)| end - 1);
+        issued = issued.max(table.issued_through().unwrap_or(0)).max(last);
+    }
+    for stream_dir in candidate_prefixes(options).iter().filter_map(|candidate| file_uri_to_path(candidate)) {
+        check_python_buffer(&stream_dir, &live.name, live.start_offset.max(last + 1), options)?;
+    }
+    // Open all older tables first, so that a failure is reported before the previous owner is fenced.
+    let mut older = Vec::new();
+    for (prefix, log) in metadata.tables().filter(|(_, log)| *log != live.name) {
+        let location = join_uri(prefix, log);
+        if let Some(table) = IcebergTable::open(context.storage.store, &location).await? {
+            warn_if_rolled_back(&table);
+        }
+        older.push(location);
+    }
+    let exhausted = || LifecycleError::OffsetsExhausted { stream: stream.to_owned() };
+    // A log created by this revival was never written by another broker, so it needs no offset gap.
+    let is_new_log = revives
+        && finished.is_empty()
+        && table.is_none()
+        && !may_be_outdated_backup(context.storage.root, options, &found.metadata);
+    let next_offset = issued.checked_add(if is_new_log { 1 } else { 1 + RESTORE_OFFSET_GAP }).ok_or_else(exhausted)?;
+    let layout = layout(stream, live)?;
+    let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(context.storage.catalog.writer_epoch()));
+    let commit = CommitOptions { issued_through, writer_epoch, owner: Some(owner), ..CommitOptions::default() };
+    let _claim = lock_out_deletion(context.storage, options, &found.metadata).await?;
+    let mut table = match table {
+        Some(table) => table,
+        None => create_live_table(context.storage.store, &found.metadata, &table_spec(&layout, live)?).await?,
+    };
+    take_over_live_table(context.storage, options, &found.metadata, &mut table, &commit).await?;
+    failpoint("table taken over");
+    let commit = CommitOptions { issued_through: None, ..commit };
+    for location in older {
+        take_over_finished_table(context.storage.store, &metadata, &location, &commit).await?;
+    }
+    failpoint("older tables taken over");
+    // Overwrite the claim: a table-only restore gives the stream a new UUID.
+    metadata.overwrite_claim(context.storage.root)?;
+    // The directory exists now. Record that, or a first startup with the volume unmounted would recreate it in the
+    // mount point.
+    metadata.has_directory |= metadata.external_directory().is_some();
+    // Read the files only after fencing: the previous owner could publish until then.
+    let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
+    let mut files = table.files().await?;
+    let published_end = files.last().map_or(live.start_offset, |file| file.end);
+    let last_ts_us = last_timestamp(&metadata, &files, &recorded.erasures);
+    // The first file can start below the retention floor, because retention deletes only whole files.
+    let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
+    let range = (start_offset, next_offset);
+    let holes = scan_holes(context.storage.store, &layout, recorded.holes, &files, range).await?;
+    discard_partial_restore(context.storage.catalog, &metadata)?;
+    let log = context.storage.catalog.ensure_log(&LogRegistration {
+        stream,
+        stream_id: &metadata.stream_id,
+        name: &live.name,
+        location: &live.table(),
+        start_offset,
+    })?;
+    let rows = files.iter().map(|file| file.rows).sum();
+    files.retain(|file| file.start >= log.sealed_end);
+    let new = warm_local_tier(context.storage, stream, live, &live.table(), files).await;
+    failpoint("files copied back");
+    context.storage.catalog.append(log.id, &new)?;
+    failpoint("files in the catalog");
+    let manifest = manifest(&metadata_store, (&found, &metadata), &counted, finished).await?;
+    let written = metadata_store.commit_local(metadata.clone(), manifest, Some(&found)).await?;
+    failpoint("document written");
+    take_over_metadata_copy(context.storage, &written).await?;
+    failpoint("document taken over");
+    if !metadata.has_copy(context.storage.root) {
+        metadata.release_claim(|_| true)?;
+    }
+    // Remove any stale marker: the stream now resumes after every offset the table knows.
+    let path = stale_marker_path(context.storage.root, stream, &live.name);
+    remove_durable(&path, std::fs::remove_file).map_err(|source| MetadataError::Io {
+        action: "delete",
+        path: path.clone(),
+        source,
+    })?;
+    let first = metadata.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
+    context.journal.adopt(&AdoptedStream {
+        name: stream.to_owned(),
+        stream_id: metadata.stream_id.clone(),
+        log: live.name.clone(),
+        schema_canonical: schema.canonical().to_owned(),
+        sort_by: live.sort_by.clone().unwrap_or_default(),
+        exactly_once: options.exactly_once,
+        first_offset: first,
+        floor: metadata.floor().map(|floor| floor.min(start_offset)),
+        holes,
+        erasures: recorded.erasures,
+        end_offset: next_offset,
+        last_ts_us,
+    })?;
+    failpoint("journal has the stream");
+    // Advance the sealed offset last. Rows below it are deleted from the journal, and until now a broker started
+    // instead of a repeated restore could have assigned lower offsets.
+    if let Err(error) = context.storage.catalog.skip_to_offset(log.id, next_offset) {
+        // The restore is committed and cannot be repeated, so do not fail. The next startup or seal records the gap.
+        tracing::warn!(%error, stream, "the catalog does not know yet of the offsets that are left out");
+    }
+    let tables_in_former_root =
+        former_root.as_ref().is_some_and(|root| metadata.tables().any(|(prefix, _)| is_inside(prefix, root, "")));
+    Ok(RestoreOutcome {
+        log: live.name.clone(),
+        rows,
+        published_end,
+        next_offset,
+        former_root,
+        tables_in_former_root,
+        from_table_only,
+    })
+}
+
+/// Removes the catalog entries of an interrupted restore. Another owner may since have compacted the files or ended the
+/// log.
+fn discard_partial_restore(catalog: &FileCatalog, metadata: &StreamMetadata) -> Result<(), LifecycleError> {
+    for log in catalog.logs_of(&metadata.stream, &metadata.stream_id) {
+        if metadata.is_older_than(&log.name) || log.files.iter().any(|file| !file.published) {
+            continue;
+        }
+        if log.name != metadata.live_log.name {
+            // Trash the local copies explicitly, because orphan removal may never visit this log.
+            let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
+            catalog.evict_local(log.id, &starts, now_us())?;
+        }
+        catalog.remove_log(log.id)?;
+    }
+    Ok(())
+}
+
+/// Returns the source's statistics manifest, extended by the logs `finished` since and updated from `counted` for logs
+/// that lost rows to a purge.
+async fn manifest(
+    metadata_store: &MetadataStore,
+    (found, metadata): (&MetadataVersion, &StreamMetadata),
+    counted: &[LogStatistics],
+    finished: Vec<LogStatistics>,
+) -> Result<ManifestUpdate, LifecycleError> {
+    let before = finish_log::manifest_rows(metadata_store, found).await?;
+    if before.is_empty() && found.metadata.manifest.is_some() {
+        // The manifest is missing or corrupt; rebuild it from the tables.
+        tracing::warn!(stream = metadata.stream, "the statistics of finished logs are made anew");
+        let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
+        return finish_log::manifest_update(metadata, earlier.chain(&finished).cloned().collect());
+    }
+    let now = |row: &LogStatistics| {
+        let has_fewer = |now: &&LogStatistics| now.log == row.log && now.record_count < row.record_count;
+        counted.iter().find(has_fewer).unwrap_or(row).clone()
+    };
+    let rows: Vec<_> = before.iter().map(now).chain(finished).collect();
+    if rows != before {
+        return finish_log::manifest_update(metadata, rows);
+    }
+    Ok(metadata_store.carry_over_manifest(found).await?)
+}
+
+/// Checks that anything the data root has under the stream's name belongs to the stream being restored or to a stream
+/// without rows, since the restore replaces it.
+fn check_no_conflicting_stream(
+    context: &mut LifecycleContext<'_>,
+    stream: &str,
+    existing: Option<&MetadataVersion>,
+    found: &StreamMetadata,
+) -> Result<(), LifecycleError> {
+    // A stream without rows may be replaced: it was typically created by a startup before the restore.
+    let record = context.journal.record(stream)?;
+    if record.as_ref().is_some_and(|record| record.end_offset > record.first_offset) {
+        return Err(LifecycleError::StreamExists { stream: stream.to_owned() });
+    }
+    let LakeStorage { root, catalog, .. } = context.storage;
+    if let Some(existing) = existing {
+        let id = &existing.metadata.stream_id;
+        if *id == found.stream_id || record.is_some_and(|record| record.stream_id == *id) {
+            return Ok(());
+        }
+        return Err(
+            MetadataError::NotInJournal { stream: stream.to_owned(), path: existing.source.clone().into() }.into()
+        );
+    }
+    let is_resumed = catalog.logs_of(stream, &found.stream_id).next().is_some();
+    let has_tables = found.tables().any(|(prefix, _)| is_inside(prefix, root, stream));
+    match find_conflicting_file(root, stream)?.filter(|_| !is_resumed && !has_tables) {
+        Some(path) => Err(MetadataError::PathOccupied { stream: stream.to_owned(), path }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns the latest known timestamp of the stream. New rows never get an earlier one, even if this machine's clock is
+/// behind.
+pub(crate) fn last_timestamp(metadata: &StreamMetadata, files: &[DataFile], erasures: &[ErasureRecord]) -> Option<i64> {
+    let finished = metadata.sealed_logs.iter().filter_map(|log| log.end_ts);
+    let all = finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us));
+    all.filter(|ts_us| *ts_us != UNKNOWN_TIMESTAMPS.1).max()
+}
+
+/// Returns the data root that wrote the stream, if it is on this machine. Fails if that data root is in use.
+fn former_root(
+    own: &Path,
+    options: &RestoreOptions<'_>,
+    metadata: &StreamMetadata,
+) -> Result<Option<PathBuf>, LifecycleError> {
+    let published = options.published.strip_prefix("file://").map(Path::new);
+    // Try the data root named in the metadata first; the other candidates may be copies of it.
+    let candidates = [metadata.data_root.as_deref().map(Path::new), published, published.and_then(Path::parent)];
+    let roots = candidates
+        .into_iter()
+        .flatten()
+        .filter(|root| !is_same_directory(root, own) && data_root_has_stream(root, metadata));
+    let roots: Vec<&Path> = roots.collect();
+    if let Some(root) = roots.iter().find(|root| DataRootLock::is_held(root)) {
+        return Err(LifecycleError::SourceInUse { stream: options.stream.to_owned(), root: root.to_path_buf() });
+    }
+    let has_tables = |root: &&&Path| metadata.tables().any(|(prefix, _)| is_inside(prefix, root, ""));
+    Ok(roots.iter().find(has_tables).or(roots.first()).map(|root| root.to_path_buf()))
+}
+
+/// Warns about a rolled-back table. This is not an error, because a restore is the remedy for a rollback that brought
+/// back erased rows.
+fn warn_if_rolled_back(table: &IcebergTable) {
+    if let Some(snapshot) = table.rolled_back_from() {
+        tracing::warn!(
+            table = table.location(),
+            snapshot,
+            "the table was rolled back, and the rows of its later snapshots are not restored. To keep them, start no broker: make \
+             this snapshot the current one (docs/storage.md, \"Other programs\"), and `restore` into another data root"
+        );
+    }
+}
+
+/// Checks that the table is not retired and has exactly the columns and sort order in the metadata.
+fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLog) -> Result<(), LifecycleError> {
+    let mismatch = |reason: String| LifecycleError::TableMismatch { location: table.location().to_owned(), reason };
+    if table.retired().is_some() {
+        return Err(mismatch(
+            "it is marked as finished and the document says that it is written: the server that wrote it was stopped \
+             in the middle of a migration or a retirement, which has to be completed there first"
+                .to_owned(),
+        ));
+    }
+    let expected = layout(stream, live)?;
+    let same = match table.arrow_schema() {
+        Some(hex) => TableLayout::from_arrow_schema_hex(hex)? == expected,
+        // Without the Arrow schema the table does not record binary encodings, so compare the Iceberg schemas.
+        None => {
+            TableLayout::from_iceberg_schema(table.schema())?
+                == TableLayout::from_iceberg_schema(&expected.iceberg_schema()?)?
+        }
+    };
+    if !same {
+        return Err(mismatch("its columns are not those of the document".to_owned()));
+    }
+    let sorted = table.sort_by().unwrap_or_else(|| table.sort_order());
+    if let Some(declared) = &live.sort_by
+        && sorted != *declared
+    {
+        return Err(mismatch(format!("it is sorted by {sorted:?}, and the document says {declared:?}")));
+    }
+    Ok(())
+}
+
+/// Rejects the restore if the table has a replica of the Python server's buffer. The replica may hold unpublished rows,
+/// and reading it is not supported.
+async fn check_replica(
+    store: &ObjectStoreClient,
+    options: &RestoreOptions<'_>,
+    live: &LiveLog,
+) -> Result<(), LifecycleError> {
+    if options.ignore_replica {
+        return Ok(());
+    }
+    let uri = format!("{}/_wal", live.table());
+    let mut listing = store.list(&uri)?;
+    if listing.next_page().await?.is_empty() {
+        return Ok(());
+    }
+    Err(LifecycleError::BufferReplicaFound { stream: options.stream.to_owned(), uri })
+}

@@ -1,0 +1,140 @@
+//! Rolls restored metadata forward from the tables. Tables inside a data root have no metadata copy, so a backup's
+//! metadata may predate migrations and purges that only the tables show.
+
+use std::path::PathBuf;
+
+use streamcast_proto::{OffsetHole, json};
+use streamcast_table::{IcebergTable, LogStatistics, ObjectStoreClient, TableLayout, log_statistics};
+
+use super::hole_scan::unknown_holes;
+use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::finish_log::{layout, timestamp_range};
+use crate::metadata::{LiveLog, SealedLog, StreamMetadata, file_uri_to_path, has_table, system_schema};
+
+/// Finishes the live log and advances to the next one for as long as its table is retired or has a successor. Adds the
+/// holes of those logs to `known` and returns their statistics.
+///
+/// A successor without a table inherits the previous schema; it may have had rows, so the stream is not treated as
+/// retired. Applies only to metadata written by this broker, because other programs may mark the table before
+/// committing the metadata.
+pub(crate) async fn discover_later_logs(
+    store: &ObjectStoreClient,
+    metadata: &mut StreamMetadata,
+    known: &mut Vec<OffsetHole>,
+) -> Result<Vec<LogStatistics>, LifecycleError> {
+    let mut finished = Vec::new();
+    let is_on_disk = file_uri_to_path(&metadata.live_log.table()).is_some();
+    let Some(root) = metadata.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
+    while let Some(mut table) = IcebergTable::open_strict(store, &metadata.live_log.table()).await? {
+        let (name, mark) = (metadata.next_log_name()?, table.retired());
+        let existing_prefix = metadata.find_successor_prefix(metadata.live_log.published.as_deref(), &name);
+        // An unmarked table can have a successor, after a crash between the metadata commit and the mark.
+        if mark.is_none() && (existing_prefix.is_none() || metadata.has_copy(&root)) {
+            break;
+        }
+        let old = metadata.live_log.clone();
+        let end = mark
+            .and_then(|mark| mark.through)
+            .max(table.issued_through())
+            .map_or(1, |last| last.saturating_add(1))
+            .max(old.start_offset);
+        let (layout, files) = (layout(&metadata.stream, &old)?, table.files_with_columns().await?);
+        // Keep known holes of later logs: copying a backup over a data root leaves the newer `holes.json` in place.
+        let found = unknown_holes(store, &layout, known, &files, (old.start_offset, end)).await?;
+        known.extend(found);
+        known.sort_unstable_by_key(|hole| hole.first);
+        finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
+        let published = Some(existing_prefix.map_or_else(|| metadata.next_prefix(&root, &name), Ok)?);
+        let next = LiveLog {
+            name,
+            published,
+            start_offset: end,
+            start_ts: None,
+            system_schema: system_schema(),
+            ..old.clone()
+        };
+        metadata.live_log = match IcebergTable::open_strict(store, &next.table()).await? {
+            Some(table) => live_log_from_table(&metadata.stream, next.name, next.published, end, &table)?,
+            None => next,
+        };
+        let ts_us = timestamp_range(&files);
+        metadata.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
+    }
+    Ok(finished)
+}
+
+/// Points the live log at a table that another data root created for it, if the log `is_new` or has no table at its
+/// recorded prefix.
+pub(crate) fn adopt_existing_table(metadata: &mut StreamMetadata, is_new: bool) {
+    let live = &metadata.live_log;
+    if (is_new || live.published.as_deref().is_some_and(|prefix| !has_table(prefix, &live.name)))
+        && let Some(before) = metadata.sealed_logs.last()
+        && let Some(existing_prefix) = metadata.find_successor_prefix(before.published.as_deref(), &live.name)
+    {
+        metadata.live_log.published = Some(existing_prefix);
+    }
+}
+
+/// Adds the holes of all finished logs to `known` and returns the logs' statistics. Purging compares row counts with
+/// holes, so it needs those created after the metadata was written. A log with a corrupt file is skipped.
+pub(crate) async fn discover_purged_holes(
+    store: &ObjectStoreClient,
+    metadata: &StreamMetadata,
+    known: &mut Vec<OffsetHole>,
+) -> Vec<LogStatistics> {
+    let mut counted = Vec::new();
+    for log in &metadata.sealed_logs {
+        match discover_log_holes(store, log, known).await {
+            Ok(statistics) => counted.extend(statistics),
+            Err(error) => tracing::warn!(log = log.name, %error, "the holes of a finished log are not known"),
+        }
+    }
+    counted
+}
+
+async fn discover_log_holes(
+    store: &ObjectStoreClient,
+    log: &SealedLog,
+    known: &mut Vec<OffsetHole>,
+) -> Result<Option<LogStatistics>, LifecycleError> {
+    let Some(mut table) = IcebergTable::open_for_read(store, &log.table()).await? else { return Ok(None) };
+    let (layout, files) =
+        (TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?, table.files_with_columns().await?);
+    let Some((first, last)) = files.first().zip(files.last()) else { return Ok(None) };
+    let found =
+        unknown_holes(store, &layout, known, &files, (first.start.min(log.start_offset), log.end_offset)).await?;
+    // Gaps at either end may be expired or lost rows, not erasures. Keep the recorded row count then, so readers can
+    // detect a loss.
+    let (inside, at_ends): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|hole| (first.start..last.end).contains(&hole.first));
+    known.extend(inside);
+    known.sort_unstable_by_key(|hole| hole.first);
+    Ok(at_ends.is_empty().then(|| log_statistics(&layout, &log.name, log.start_offset, Some(log.end_offset), &files)))
+}
+
+/// Builds log metadata from the schema and sort order of an Iceberg table.
+pub(crate) fn live_log_from_table(
+    stream: &str,
+    name: String,
+    published: Option<String>,
+    start_offset: i64,
+    table: &IcebergTable,
+) -> Result<LiveLog, LifecycleError> {
+    let layout = match table.arrow_schema() {
+        Some(hex) => TableLayout::from_arrow_schema_hex(hex)?,
+        None => TableLayout::from_iceberg_schema(table.schema())?,
+    };
+    let invalid_schema = |error: serde_json::Error| LifecycleError::InvalidSchema {
+        stream: stream.to_owned(),
+        reason: error.to_string(),
+    };
+    Ok(LiveLog {
+        name,
+        published,
+        start_offset,
+        start_ts: None,
+        schema: json::deserialize(layout.schema().canonical()).map_err(invalid_schema)?,
+        system_schema: system_schema(),
+        sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
+    })
+}

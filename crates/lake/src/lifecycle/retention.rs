@@ -1,0 +1,383 @@
+//! Time-based retention.
+//!
+//! Retention takes two passes, an hour apart. The first commits a new floor to the metadata, so readers stop seeing the
+//! rows below it. The second deletes the files, after running queries have had time to finish.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use streamcast_sys::{failpoint, now_us, remove_durable, should_log_blocker};
+use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
+
+use super::conflict_retry::retry_on_conflict;
+use super::context::LakeStorage;
+use super::delete::belongs_to_successor_stream;
+use super::error::LifecycleError;
+use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
+use super::retention_floor::{first_offset_newer_than, live_log_floor};
+use crate::MetadataError;
+use crate::metadata::{
+    CommitOrder, DroppedLog, ManifestUpdate, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
+    StreamMetadata, file_uri_to_path, is_inside,
+};
+
+/// Result of one retention pass.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RetentionOutcome {
+    /// No rows expired and no deletion was due.
+    Unchanged,
+    /// The retention floor advanced. Rows below it are hidden from readers but not deleted yet.
+    Expired {
+        /// First offset that is kept.
+        floor: i64,
+        /// Names of the logs that expired completely.
+        dropped: Vec<String>,
+    },
+    /// The files of previously expired rows were deleted.
+    Deleted {
+        /// First offset that is kept.
+        floor: i64,
+        /// Names of the logs that were deleted completely.
+        dropped: Vec<String>,
+    },
+}
+
+/// Sets the stream's retention period in microseconds (`None` is unlimited). Only the metadata changes.
+///
+/// # Errors
+/// Fails if the metadata is missing or cannot be written.
+pub async fn set_retention(
+    metadata_store: &MetadataStore,
+    stream: &str,
+    window_us: Option<i64>,
+) -> Result<(), LifecycleError> {
+    update_metadata(metadata_store, stream, |metadata| metadata.retention = window_us).await
+}
+
+/// Applies `change` to the stream metadata and commits the result, retrying on conflict.
+async fn update_metadata(
+    metadata_store: &MetadataStore,
+    stream: &str,
+    change: impl Fn(&mut StreamMetadata),
+) -> Result<(), LifecycleError> {
+    retry_on_conflict(|| async {
+        let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+        let current = metadata_store.current().await?.ok_or_else(missing)?;
+        let mut metadata = current.metadata.clone();
+        change(&mut metadata);
+        if metadata == current.metadata {
+            metadata_store.fsync_local()?;
+            // An earlier failed change may have reached the bucket; syncing the copy reverts it.
+            return Ok(metadata_store.sync_copies().await?);
+        }
+        // Write the data root last, so a bucket failure changes nothing locally and the request can be retried.
+        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::CopyFirst).await?;
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the stream's retention period in microseconds (`None` is unlimited).
+///
+/// # Errors
+/// Fails if the metadata cannot be read.
+pub(crate) async fn read_retention(storage: LakeStorage<'_>, stream: &str) -> Result<Option<i64>, LifecycleError> {
+    Ok(storage.metadata_store(stream).current().await?.and_then(|current| current.metadata.retention))
+}
+
+/// Runs one retention pass: deletes the files of a pending expiry whose grace period has ended or, if none is pending,
+/// expires the rows older than the retention period at `now_us`.
+///
+/// # Errors
+/// Fails on a metadata, table or I/O error. The next pass continues the work.
+pub(crate) async fn run_retention(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |_| true).await
+}
+
+/// Runs only the expiry half of [`run_retention`]. Does nothing while a deletion is pending.
+///
+/// # Errors
+/// See [`run_retention`].
+pub(crate) async fn expire_rows(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_none()).await
+}
+
+/// Runs only the deletion half of [`run_retention`], also for retired and guarded streams.
+///
+/// # Errors
+/// See [`run_retention`].
+pub(crate) async fn delete_expired_files(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_some()).await
+}
+
+/// Runs a retention pass if the stream's metadata satisfies `condition`.
+async fn run_retention_if(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    now_us: i64,
+    condition: impl Fn(&StreamMetadata) -> bool,
+) -> Result<RetentionOutcome, LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    retry_on_conflict(|| async {
+        match metadata_store.current().await? {
+            Some(current) if condition(&current.metadata) => {
+                run_pass(storage, &metadata_store, &current, now_us, false).await
+            }
+            _ => Ok(RetentionOutcome::Unchanged),
+        }
+    })
+    .await
+}
+
+/// Returns what a retention pass would do, using `window_us` instead of the stored retention period if given.
+///
+/// # Errors
+/// As [`run_retention`], or if the stream does not exist.
+pub(crate) async fn preview_retention(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    window_us: Option<Option<i64>>,
+    now_us: i64,
+) -> Result<RetentionOutcome, LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
+    let mut current = metadata_store.current().await?.ok_or_else(missing)?;
+    if let Some(window_us) = window_us {
+        current.metadata.retention = window_us;
+    }
+    run_pass(storage, &metadata_store, &current, now_us, true).await
+}
+
+async fn run_pass(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    now_us: i64,
+    dry_run: bool,
+) -> Result<RetentionOutcome, LifecycleError> {
+    current.metadata.require_directory(storage.store);
+    if let Some(pending) = current.metadata.pending.clone() {
+        if pending.is_due(now_us) {
+            return delete_pending(storage, metadata_store, current, pending, dry_run).await;
+        }
+        // An expiry dated by a clock that ran ahead would block all later ones. Its rows are older than now, so cap its
+        // date at one retention period from now.
+        let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
+        let stream = current.metadata.stream.as_str();
+        if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("cut ahead", stream) {
+            tracing::warn!(
+                stream,
+                until = super::timestamp::format_iso8601(pending.at),
+                "rows were cut off by a clock that was ahead: their files stay until then, and erasures may not count as purged; \
+                 set a retention, and they go when that has passed"
+            );
+        }
+        if pending.at > latest_us && !dry_run {
+            let metadata = StreamMetadata {
+                pending: Some(PendingDeletion { at: latest_us, ..pending }),
+                ..current.metadata.clone()
+            };
+            metadata_store.commit(metadata, ManifestUpdate::Keep, Some(current), CommitOrder::DataRootFirst).await?;
+        }
+        return Ok(RetentionOutcome::Unchanged);
+    }
+    let applies = current.metadata.retirement.is_none() && !storage.guarded_streams.contains(&current.metadata.stream);
+    let Some(window_us) = current.metadata.retention.filter(|_| applies) else {
+        return Ok(RetentionOutcome::Unchanged);
+    };
+    advance_floor(storage, metadata_store, current, now_us, now_us.saturating_sub(window_us), dry_run).await
+}
+
+async fn advance_floor(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    now_us: i64,
+    cutoff_us: i64,
+    dry_run: bool,
+) -> Result<RetentionOutcome, LifecycleError> {
+    let before = &current.metadata;
+    let mut metadata = before.clone();
+    let mut floor = None;
+    let mut dropped = Vec::new();
+    while floor.is_none() && !metadata.sealed_logs.is_empty() {
+        floor = first_retained_offset(storage, &metadata.sealed_logs[0], cutoff_us).await?;
+        if floor.is_none() {
+            let log = metadata.sealed_logs.remove(0);
+            dropped.push(DroppedLog { name: log.name, published: log.published });
+        }
+    }
+    let floor = match floor {
+        Some(floor) => floor,
+        None => live_log_floor(storage, &metadata, cutoff_us).await?,
+    };
+    let mut rows = manifest_rows(metadata_store, current).await?;
+    rows.retain(|row| !dropped.iter().any(|log| log.name == row.log));
+    let start =
+        metadata.sealed_logs.first_mut().map_or(&mut metadata.live_log.start_offset, |log| &mut log.start_offset);
+    if dropped.is_empty() && floor <= *start {
+        return Ok(RetentionOutcome::Unchanged);
+    }
+    *start = floor.max(*start);
+    let floor = *start;
+    let names: Vec<String> = dropped.iter().map(|log| log.name.clone()).collect();
+    if dry_run {
+        return Ok(RetentionOutcome::Expired { floor, dropped: names });
+    }
+    metadata.pending = Some(PendingDeletion { floor, at: now_us, dropped });
+    let manifest = manifest_update(&metadata, rows)?;
+    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    failpoint("floor committed");
+    Ok(RetentionOutcome::Expired { floor, dropped: names })
+}
+
+/// Returns the first unexpired offset of a finished log, or `None` if the whole log has expired.
+async fn first_retained_offset(
+    storage: LakeStorage<'_>,
+    log: &SealedLog,
+    cutoff_us: i64,
+) -> Result<Option<i64>, LifecycleError> {
+    if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| end_ts <= cutoff_us) {
+        return Ok(None);
+    }
+    if !has_timestamps(log) {
+        return Ok(Some(log.start_offset));
+    }
+    let location = log.table();
+    let Some(mut table) = IcebergTable::open_for_read(storage.store, &location).await? else {
+        return Err(LifecycleError::TableMissing { location });
+    };
+    let files = table.files().await?;
+    let layout = TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?;
+    let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
+    // Rows that a rolled-back table lacks must not be treated as expired.
+    let end = files.last().map_or(log.start_offset, |file| file.end);
+    let first_missing = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
+    Ok(first.or(first_missing).map(|offset| offset.max(log.start_offset)))
+}
+
+/// Whether the log has the `streamcast_ts` column.
+fn has_timestamps(log: &SealedLog) -> bool {
+    log.system_schema["properties"].get("streamcast_ts").is_some()
+}
+
+async fn delete_pending(
+    storage: LakeStorage<'_>,
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    pending: PendingDeletion,
+    dry_run: bool,
+) -> Result<RetentionOutcome, LifecycleError> {
+    let names: Vec<String> = pending.dropped.iter().map(|log| log.name.clone()).collect();
+    let floor = pending.floor;
+    if dry_run {
+        return Ok(RetentionOutcome::Deleted { floor, dropped: names });
+    }
+    // Another data root may have restored and deleted the stream during the grace period.
+    metadata_store.check_location_owner(&current.metadata).await?;
+    let mut metadata = current.metadata.clone();
+    for log in &pending.dropped {
+        drop_log(storage, &metadata, log, floor, pending.at).await?;
+        failpoint("log deleted");
+    }
+    let mut rows = manifest_rows(metadata_store, current).await?;
+    if let Some((expired_log, table)) = partly_expired_log(&metadata) {
+        let count = truncate_table(storage, &metadata, &table, expired_log, floor).await?;
+        set_count(&mut rows, expired_log, count.and_then(|count| i64::try_from(count).ok()));
+    }
+    failpoint("table cut");
+    metadata.pending = None;
+    let manifest = manifest_update(&metadata, rows)?;
+    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    Ok(RetentionOutcome::Deleted { floor, dropped: names })
+}
+
+/// Deletes a fully expired log: its table, its directory and its catalog entries.
+async fn drop_log(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
+    log: &DroppedLog,
+    through: i64,
+    at_us: i64,
+) -> Result<(), LifecycleError> {
+    let (stream, published) = (&metadata.stream, log.published.as_deref().unwrap_or_default());
+    if !belongs_to_successor_stream(storage.store, metadata, published, &log.name).await? {
+        // Table deletion requires the retired mark, which a crash may have prevented.
+        mark_table_retired(storage.store, &log.table(), metadata.owner.as_ref(), through, at_us).await?;
+        delete_table(storage.store, &log.table(), false).await?;
+    }
+    failpoint("table deleted");
+    let own = format!("{stream}/{}", log.name);
+    let is_inside = |prefix: &str| is_inside(prefix, storage.root, &own);
+    // Keep the directory if it contains the tables of later logs, as it does after a restore or a move of the data
+    // root.
+    let has_others = metadata.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
+        || may_have_other_entries(&storage.root.join(&own).join("published"), &log.name);
+    if log.name.starts_with(stream) && (file_uri_to_path(published).is_none() || is_inside(published)) && !has_others {
+        let path = storage.root.join(&own);
+        remove_durable(&path, fs::remove_dir_all).map_err(|source| MetadataError::Io {
+            action: "delete",
+            path,
+            source,
+        })?;
+    }
+    if let Ok(known) = storage.catalog.find(stream, &log.name) {
+        storage.catalog.remove_log(known.id)?;
+    }
+    Ok(())
+}
+
+/// Whether `directory` contains an entry other than `name`, or cannot be read.
+fn may_have_other_entries(directory: &Path, name: &str) -> bool {
+    match directory.read_dir() {
+        Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == name)),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
+
+/// Removes the files that lie entirely below `floor` from the catalog and the table. Returns the remaining row count.
+async fn truncate_table(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
+    location: &str,
+    log: &str,
+    floor: i64,
+) -> Result<Option<u64>, LifecycleError> {
+    let Some(mut table) = IcebergTable::open_for_write(storage.store, location, metadata.owner.as_ref()).await? else {
+        return Ok(None);
+    };
+    table.check_owner(metadata.owner.as_ref())?;
+    // Update the catalog first: a cataloged file missing from the table would be considered lost and published again.
+    if let Ok(known) = storage.catalog.find(&metadata.stream, log) {
+        // After an interrupted purge the table has a rewritten file, which may end at a lower offset than the catalog
+        // entry.
+        let (table_files, mut purged) = (table.files().await?, storage.catalog.intents()?);
+        let is_expired = |uri: &str| table_files.iter().any(|file| file.uri == uri && file.end <= floor);
+        purged
+            .retain(|intent| intent.log == known.id && intent.file.as_ref().is_some_and(|rest| is_expired(&rest.uri)));
+        let is_below = |start: i64, end: i64| end <= floor || purged.iter().any(|intent| intent.range == (start, end));
+        let below = known.files.iter().filter(|file| file.published && is_below(file.start, file.end));
+        let starts: Vec<i64> = below.map(|file| file.start).collect();
+        let now_us = now_us();
+        storage.catalog.evict_local(known.id, &starts, now_us)?;
+        storage.catalog.remove_files(known.id, &starts)?;
+        failpoint("files left the catalog");
+    }
+    let (writer_epoch, owner) = (Some(storage.catalog.writer_epoch()), metadata.owner.clone());
+    table.truncate(floor, &CommitOptions { writer_epoch, owner, ..CommitOptions::default() }).await?;
+    failpoint("files left the table");
+    Ok(Some(table.row_count().await?))
+}

@@ -1,0 +1,116 @@
+//! Retires and revives streams.
+
+use streamcast_sys::{failpoint, now_us};
+use streamcast_table::IcebergTable;
+
+use super::context::{LakeStorage, LifecycleContext};
+use super::delete::check_stream_directory_owner;
+use super::error::LifecycleError;
+use super::{finish_log, reconciliation};
+use crate::metadata::{CommitOrder, LiveLog, ManifestUpdate, StreamMetadata, StreamRetirement, system_schema};
+
+/// Retires a stream, so that it accepts no more rows. Idempotent.
+///
+/// Steps: publish all rows, commit the metadata (the commit point), delete the journal's rows and publisher marks, mark
+/// the table as retired.
+///
+/// # Errors
+/// Fails if the stream does not exist or a step fails.
+pub async fn retire_stream(
+    context: &mut LifecycleContext<'_>,
+    stream: &str,
+) -> Result<StreamRetirement, LifecycleError> {
+    let (record, metadata_store, current) = context.load_stream(stream).await?;
+    if let Some(retirement) = &current.metadata.retirement {
+        // Complete an earlier retirement that was interrupted after its metadata commit.
+        metadata_store.sync_copies().await?;
+        reconciliation::apply_metadata(context.journal, &record, &current.metadata)?;
+        finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
+        return Ok(retirement.clone());
+    }
+    let live = current.metadata.live_log.clone();
+    let finished = finish_log::finish_live_log(context, &record, &current.metadata).await?;
+    let manifest = finish_log::manifest_with(&metadata_store, &current, finished.statistics).await?;
+    let retirement = StreamRetirement {
+        at: now_us(),
+        end_offset: finished.end,
+        sort_by: live.sort_by.clone().filter(|columns| !columns.is_empty()),
+        start_ts: live.start_ts.or(finished.ts_us.map(|ts| ts.0)),
+        end_ts: finished.ts_us.map(|ts| ts.1),
+    };
+    let metadata = StreamMetadata { retirement: Some(retirement.clone()), ..current.metadata.clone() };
+    let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
+    failpoint("document committed");
+    reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
+    failpoint("journal follows");
+    finish_log::mark_finished_table(context.storage.store, &committed.metadata, now_us()).await?;
+    Ok(retirement)
+}
+
+/// Revives a retired stream with a new log that has the same schema and starts where the stream ended. Publisher
+/// sequence numbers restart at 1. Returns the new log.
+///
+/// # Errors
+/// Fails if the stream is missing, not retired or fenced, the new log's location has a table with rows, or the metadata
+/// cannot be written.
+pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &str) -> Result<LiveLog, LifecycleError> {
+    let (record, metadata_store, current) = context.load_stream(stream).await?;
+    // Check all tables in the directory: a new owner's retention may have deleted the one it took over, but its later
+    // tables carry the fencing token too.
+    check_stream_directory_owner(context.storage.store, context.storage.root, stream).await?;
+    // Complete any interrupted retirement or revival now, so that it cannot block the new log later.
+    metadata_store.sync_copies().await?;
+    finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
+    let metadata = revived_metadata(context.storage, &current.metadata)?;
+    // An interrupted restore may have taken over only the new log's table.
+    if let Some(table) = IcebergTable::open_partial(context.storage.store, &metadata.live_log.table()).await? {
+        table.check_owner(metadata.owner.as_ref())?;
+        if table.snapshot_count() > 0 {
+            let reason = "it has rows of a log that the stream does not know. If this data root was put back from a backup, \
+                       `restore --revive` the stream into a new one; otherwise move the table away, and revive again";
+            return Err(LifecycleError::TableMismatch {
+                location: metadata.live_log.table(),
+                reason: reason.to_owned(),
+            });
+        }
+    }
+    if metadata.has_copy(context.storage.root) {
+        // Create the table before the commit. If the metadata copy is never updated, only the table shows a restore
+        // that offsets may have been assigned.
+        let layout = finish_log::layout(stream, &metadata.live_log)?;
+        finish_log::open_live_table(context.storage, &metadata, &layout).await?;
+    }
+    let committed =
+        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst).await?;
+    failpoint("document committed");
+    reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
+    failpoint("journal follows");
+    Ok(committed.metadata.live_log)
+}
+
+/// Returns the metadata of a retired stream with a new live log appended.
+pub(crate) fn revived_metadata(
+    storage: LakeStorage<'_>,
+    metadata: &StreamMetadata,
+) -> Result<StreamMetadata, LifecycleError> {
+    let stream = &metadata.stream;
+    let Some(retirement) = metadata.retirement.clone() else {
+        return Err(LifecycleError::NotRetired { stream: stream.clone() });
+    };
+    let mut next = metadata.clone();
+    let old = metadata.live_log.clone();
+    let name = metadata.next_log_name()?;
+    let published = metadata.next_prefix(storage.root, &name)?;
+    next.live_log = LiveLog {
+        name,
+        published: Some(published),
+        start_offset: retirement.end_offset,
+        start_ts: None,
+        schema: old.schema.clone(),
+        system_schema: system_schema(),
+        sort_by: Some(retirement.sort_by.unwrap_or_default()),
+    };
+    next.sealed_logs.push(old.seal(retirement.end_offset, retirement.start_ts, retirement.end_ts));
+    next.retirement = None;
+    Ok(next)
+}

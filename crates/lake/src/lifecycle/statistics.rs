@@ -1,0 +1,97 @@
+//! Keeps the statistics manifest of finished logs in sync when a purge removes rows.
+
+use streamcast_sys::failpoint;
+use streamcast_table::{IcebergTable, log_statistics, read_manifest_parquet};
+
+use super::conflict_retry::retry_on_conflict;
+use super::context::LakeStorage;
+use super::error::LifecycleError;
+use super::finish_log::{layout, manifest_rows, manifest_update};
+use crate::metadata::{CommitOrder, LiveLog, ManifestUpdate, MetadataStore, MetadataVersion};
+
+/// Sets a log's row count in the statistics manifest to unknown, before a purge reduces it.
+///
+/// # Errors
+/// Fails if the metadata cannot be read or written.
+pub(crate) async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    retry_on_conflict(|| async {
+        let Some(current) = metadata_store.current().await? else { return Ok(()) };
+        let mut rows = manifest_rows(&metadata_store, &current).await?;
+        // Drop the reference to a missing manifest: if the file reappeared, it would have the count from before the
+        // purge.
+        let is_lost = rows.is_empty() && current.metadata.manifest.is_some();
+        let count = rows.iter_mut().find(|row| row.log == log).and_then(|row| row.record_count.take());
+        if is_lost || count.is_some() {
+            commit_manifest(&metadata_store, &current, manifest_update(&current.metadata, rows)?).await?;
+            failpoint("recount: the count is open");
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Recomputes a log's manifest statistics from its table. The table is always read, because an earlier purge may have
+/// crashed before this step.
+///
+/// # Errors
+/// Fails if the metadata or the table cannot be read or written.
+pub(crate) async fn refresh_log_statistics(
+    storage: LakeStorage<'_>,
+    stream: &str,
+    log: &str,
+) -> Result<(), LifecycleError> {
+    retry_on_conflict(|| refresh_once(storage, stream, log)).await
+}
+
+async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+    let metadata_store = storage.metadata_store(stream);
+    let Some(current) = metadata_store.current().await? else { return Ok(()) };
+    let mut rows = manifest_rows(&metadata_store, &current).await?;
+    let Some(index) = rows.iter().position(|row| row.log == log) else { return Ok(()) };
+    let metadata = &current.metadata;
+    let sealed = metadata.sealed_logs.iter().find(|sealed| sealed.name == log);
+    let found: LiveLog = match sealed {
+        Some(sealed) => LiveLog {
+            name: sealed.name.clone(),
+            published: sealed.published.clone(),
+            start_offset: sealed.start_offset,
+            start_ts: sealed.start_ts,
+            schema: sealed.schema.clone(),
+            system_schema: sealed.system_schema.clone(),
+            sort_by: sealed.sort_by.clone(),
+        },
+        None if metadata.live_log.name == log => metadata.live_log.clone(),
+        None => return Ok(()),
+    };
+    let Some(mut table) = IcebergTable::open_for_read(storage.store, &found.table()).await? else { return Ok(()) };
+    let files = table.files_with_columns().await?;
+    let (start, end) = (rows[index].start_offset, rows[index].end_offset);
+    let counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
+    // A purge clears the count first, so a higher recorded count means lost rows. Keep it, so readers can detect the
+    // loss.
+    if rows[index].record_count > counted.record_count {
+        return Ok(());
+    }
+    let before = rows.clone();
+    rows[index] = counted;
+    let manifest = manifest_update(metadata, rows)?;
+    // Compare after a round trip, because the manifest reorders columns and omits some.
+    if let ManifestUpdate::Replace(bytes) = &manifest
+        && read_manifest_parquet(log, bytes.clone().into())? != before
+    {
+        commit_manifest(&metadata_store, &current, manifest).await?;
+        failpoint("recount: the log is counted");
+    }
+    Ok(())
+}
+
+async fn commit_manifest(
+    metadata_store: &MetadataStore,
+    current: &MetadataVersion,
+    manifest: ManifestUpdate,
+) -> Result<(), LifecycleError> {
+    // Write the copy first, so readers never see a row count that includes rows about to be deleted.
+    metadata_store.commit(current.metadata.clone(), manifest, Some(current), CommitOrder::CopyFirst).await?;
+    Ok(())
+}

@@ -1,0 +1,2 @@
+pub(crate) mod newer_files;
+pub(crate) mod startup_check;

@@ -1,0 +1,217 @@
+//! State and concurrency limits shared by all maintenance tasks.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+
+use streamcast_journal::{JobSender, JournalRowReader, WriterJob};
+use streamcast_sys::{BrokerTelemetry, spawn_blocking};
+use streamcast_table::ObjectStoreClient;
+use tokio::sync::Semaphore;
+
+use super::consistency::startup_check::BucketWaitBudget;
+use super::error::MaintenanceError;
+use super::replay_archive::ReplayCursorCache;
+use super::settings::LakeSettings;
+use super::stream_state::MaintainedStream;
+use crate::catalog::{FileCatalog, LogId};
+use crate::lifecycle::LakeStorage;
+
+/// Maximum number of idle journal read connections kept in the pool.
+const MAX_IDLE_READERS: usize = 4;
+
+/// Maximum number of concurrent seals across all streams.
+const MAX_CONCURRENT_SEALS: usize = 2;
+
+/// Maximum concurrent retention passes against buckets, each of which occupies a blocking thread. With four erasure
+/// searches and one purge, this leaves one of the eight threads for local I/O.
+const MAX_BUCKET_RETENTION_PASSES: usize = 2;
+
+/// Maximum concurrent metadata syncs per bucket. Each holds a file descriptor, and startup queues one for every stream.
+const MAX_CONCURRENT_METADATA_SYNCS: usize = 64;
+
+/// Concurrency limits shared by the streams of one bucket.
+pub(crate) struct BucketConcurrencyLimits {
+    /// Allows one upload of a compacted file at a time, leaving bandwidth for publishing.
+    merge_uploads: Semaphore,
+    pub metadata_syncs: Semaphore,
+}
+
+pub(crate) struct MaintenanceContext {
+    pub root: PathBuf,
+    pub journal: PathBuf,
+    pub catalog: FileCatalog,
+    pub store: ObjectStoreClient,
+    pub streams: RwLock<HashMap<u32, Arc<MaintainedStream>>>,
+    /// Channel to the journal writer. Unset in offline commands.
+    pub jobs: OnceLock<JobSender>,
+    pub telemetry: OnceLock<Arc<BrokerTelemetry>>,
+    /// Allows one compaction at a time, since each may use the whole compaction memory budget.
+    merge_permits: Semaphore,
+    /// Allows one purge of a bucket-only file at a time. Separate from `merge_permits`, because remote reads can stall
+    /// until they time out.
+    pub bucket_purge_permits: Semaphore,
+    pub bucket_retention_permits: Semaphore,
+    /// Concurrency limits by bucket name.
+    buckets: Mutex<HashMap<String, Arc<BucketConcurrencyLimits>>>,
+    /// Allows one pre-publish compaction at a time, without queueing behind the longer regular compactions.
+    pub pre_publish_permits: Semaphore,
+    pub seal_permits: Semaphore,
+    /// Background seals acquire this first. All streams flush at the same moment, and an awaited seal would otherwise
+    /// queue behind all of them.
+    pub background_seal_permits: Semaphore,
+    /// Held by the one task that empties the shared trash. Maps each log to its first undeletable file, the only one
+    /// that is reported.
+    pub trash_lock: tokio::sync::Mutex<HashMap<LogId, String>>,
+    /// Number of running seals that report the backlog to the writer.
+    pub throttle_guards: Mutex<usize>,
+    pub bucket_wait_budget: Mutex<BucketWaitBudget>,
+    pub cursors: ReplayCursorCache,
+    pub max_row_group_bytes: u64,
+    guarded_streams: Vec<String>,
+    readers: Mutex<Vec<JournalRowReader>>,
+    seal_lock: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
+}
+
+impl MaintenanceContext {
+    pub(crate) fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
+        Ok(Self {
+            root: root.to_owned(),
+            journal: journal.to_owned(),
+            catalog: FileCatalog::open(root)?,
+            store: ObjectStoreClient::new(settings.store.clone()),
+            streams: RwLock::default(),
+            jobs: OnceLock::new(),
+            telemetry: OnceLock::new(),
+            merge_permits: Semaphore::new(1),
+            bucket_purge_permits: Semaphore::new(1),
+            bucket_retention_permits: Semaphore::new(MAX_BUCKET_RETENTION_PASSES),
+            buckets: Mutex::default(),
+            pre_publish_permits: Semaphore::new(1),
+            seal_permits: Semaphore::new(MAX_CONCURRENT_SEALS),
+            background_seal_permits: Semaphore::new(MAX_CONCURRENT_SEALS),
+            trash_lock: tokio::sync::Mutex::default(),
+            throttle_guards: Mutex::default(),
+            bucket_wait_budget: Mutex::default(),
+            cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
+            max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
+            guarded_streams: settings.guarded_streams.clone(),
+            readers: Mutex::default(),
+            seal_lock: Mutex::default(),
+        })
+    }
+
+    /// Returns the lock held while a log is sealed. It is keyed by log, because a seal blocked on I/O can outlive the
+    /// stream's registration and overlap the next one.
+    pub(crate) fn seal_lock(&self, log: LogId) -> Arc<Mutex<()>> {
+        Arc::clone(self.seal_lock.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
+    }
+
+    pub(crate) fn bucket_limits(&self, bucket: &str) -> Arc<BucketConcurrencyLimits> {
+        let new = || {
+            Arc::new(BucketConcurrencyLimits {
+                merge_uploads: Semaphore::new(1),
+                metadata_syncs: Semaphore::new(MAX_CONCURRENT_METADATA_SYNCS),
+            })
+        };
+        Arc::clone(
+            self.buckets.lock().unwrap_or_else(PoisonError::into_inner).entry(bucket.to_owned()).or_insert_with(new),
+        )
+    }
+
+    /// Runs `write` with the compaction permit. `write` must not wait for a table or bucket, which would stall all
+    /// other streams.
+    pub(crate) async fn with_merge_permit<T>(&self, write: impl Future<Output = T>) -> T {
+        // panics: never, the semaphore is never closed
+        let _permit = self.merge_permits.acquire().await.expect("the semaphore is open");
+        write.await
+    }
+
+    /// Uploads a compacted or purged file to `uri`, one at a time per bucket.
+    pub(crate) async fn upload_merged(&self, bucket: &str, path: &Path, uri: &str) -> Result<(), MaintenanceError> {
+        let limits = self.bucket_limits(bucket);
+        let _permit = limits.merge_uploads.acquire().await;
+        Ok(self.store.upload(path, uri).await.map(drop)?)
+    }
+
+    /// Returns the storage handles that lifecycle operations need.
+    pub(crate) fn storage(&self) -> LakeStorage<'_> {
+        LakeStorage {
+            root: &self.root,
+            store: &self.store,
+            catalog: &self.catalog,
+            guarded_streams: &self.guarded_streams,
+        }
+    }
+
+    pub(crate) fn stream(&self, id: u32) -> Option<Arc<MaintainedStream>> {
+        self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(crate) fn stream_by_name(&self, name: &str) -> Result<Arc<MaintainedStream>, MaintenanceError> {
+        let streams = self.streams.read().unwrap_or_else(PoisonError::into_inner);
+        let found = streams.values().find(|stream| stream.name == name);
+        found.cloned().ok_or_else(|| MaintenanceError::StreamNotRegistered(name.to_owned()))
+    }
+
+    pub(crate) fn all_streams(&self) -> Vec<Arc<MaintainedStream>> {
+        let mut streams: Vec<_> =
+            self.streams.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+        streams.sort_by_key(|stream| stream.id);
+        streams
+    }
+
+    /// Runs `read` with a pooled journal read connection.
+    pub(crate) fn read_journal<T>(
+        &self,
+        read: impl FnOnce(&JournalRowReader) -> Result<T, MaintenanceError>,
+    ) -> Result<T, MaintenanceError> {
+        let idle = self.readers.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let reader = match idle {
+            Some(reader) => reader,
+            None => JournalRowReader::open(&self.journal)?,
+        };
+        let result = read(&reader);
+        if result.is_ok() {
+            let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+            if readers.len() < MAX_IDLE_READERS {
+                readers.push(reader);
+            }
+        }
+        result
+    }
+
+    /// Closes the pooled read connections, which would prevent the journal's final WAL checkpoint.
+    pub(crate) fn close_readers(&self) {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// Drops idle replay cursors and updates the metrics for the cursor cache and the journal's file size.
+    pub(crate) fn housekeeping(&self) {
+        self.cursors.close_idle();
+        let Some(telemetry) = self.telemetry.get() else { return };
+        telemetry.writer.replay_file_bytes.store(self.cursors.cached_bytes() as u64, Relaxed);
+        if let Ok(metadata) = std::fs::metadata(&self.journal) {
+            telemetry.writer.journal_bytes.store(metadata.len(), Relaxed);
+        }
+    }
+
+    /// Asks the writer to evict journal rows below `below`, if it has not already. Without a writer the caller evicts
+    /// them.
+    pub(crate) fn evict_journal(&self, stream: &MaintainedStream, below: i64) {
+        if let Some(jobs) = self.jobs.get()
+            && stream.counters.lake.evicted_end().is_none_or(|end| end < below)
+        {
+            // If the writer has stopped, the rows are evicted after the next startup.
+            let _ = jobs.send(WriterJob::Evict { stream: stream.id, below });
+        }
+    }
+}
+
+/// Runs `work` on the blocking pool and converts a panic or cancellation into an error.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, MaintenanceError> + Send + 'static,
+) -> Result<T, MaintenanceError> {
+    spawn_blocking(work).await.unwrap_or_else(|error| Err(MaintenanceError::Aborted(error.to_string())))
+}

@@ -1,0 +1,66 @@
+//! A dirty flag that does not lose requests made while the work is running.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// Tracks whether work is pending. Uses two counters, because clearing a boolean after the work would drop requests
+/// made during it.
+#[derive(Debug, Default)]
+pub(crate) struct DirtyFlag {
+    requested: AtomicU64,
+    completed: AtomicU64,
+}
+
+/// Snapshot of the request counter, taken when the work starts.
+#[must_use = "the work stays due until its end is told"]
+pub(crate) struct DirtyFlagTicket(u64);
+
+impl DirtyFlag {
+    /// Creates a flag that is initially set or clear.
+    pub(crate) fn new(is_set: bool) -> Self {
+        Self { requested: AtomicU64::new(is_set.into()), completed: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn set(&self) {
+        self.requested.fetch_add(1, SeqCst);
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        // Load `completed` first: a request between the two loads can then only make the result true.
+        let completed = self.completed.load(SeqCst);
+        self.requested.load(SeqCst) > completed
+    }
+
+    /// Returns a ticket for the requests so far. Call this before starting the work.
+    pub(crate) fn begin_work(&self) -> DirtyFlagTicket {
+        DirtyFlagTicket(self.requested.load(SeqCst))
+    }
+
+    /// Marks the requests covered by `ticket` as done.
+    pub(crate) fn complete(&self, ticket: &DirtyFlagTicket) {
+        self.completed.fetch_max(ticket.0, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_during_work_keeps_flag_set() {
+        let flag = DirtyFlag::new(true);
+        assert!(flag.is_set());
+        let ticket = flag.begin_work();
+        flag.set();
+        flag.complete(&ticket);
+        assert!(flag.is_set(), "it was asked for after the work had begun");
+        let (early, late) = (flag.begin_work(), flag.begin_work());
+        flag.complete(&late);
+        flag.complete(&early);
+        assert!(!flag.is_set());
+        let fresh = DirtyFlag::new(false);
+        assert!(!fresh.is_set());
+        fresh.set();
+        assert!(fresh.is_set());
+    }
+}

@@ -1,0 +1,182 @@
+//! Opens finished logs for purging: loads their files into the catalog and keeps their manifest statistics in sync.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_proto::{Schema, StreamRecord};
+use streamcast_sys::{StreamCounters, may_exist, now_us};
+use streamcast_table::IcebergTable;
+
+use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::lifecycle;
+use crate::maintenance::context::MaintenanceContext;
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::stream_state::{MaintainedStream, StreamRegistration};
+use crate::metadata::{MetadataStore, SealedLog, StreamMetadata, file_uri_to_path};
+
+/// A stream's finished logs and retention state, as a purge needs them.
+#[derive(Default)]
+pub(crate) struct FinishedLogs {
+    /// Finished logs whose files may contain erased rows.
+    pub logs: Vec<Arc<MaintainedStream>>,
+    /// Whether the stream is retired, so its last log is finished too.
+    pub is_retired: bool,
+    /// Whether retention has expired logs or files that are not deleted yet.
+    pub has_pending_deletion: bool,
+    /// Offset below which retention is currently deleting files.
+    pub deleting_below: Option<i64>,
+    /// Set if `logs` is incomplete, because the metadata omits a cataloged log or data files remain without their
+    /// table.
+    pub incomplete: Option<MaintenanceError>,
+}
+
+/// Opens the stream's finished logs, except those already purged through the erasure at `newest`.
+pub(crate) async fn find_unpurged(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    newest: i64,
+) -> Result<FinishedLogs, MaintenanceError> {
+    let metadata_store = MetadataStore::new(&context.root, &stream.name, None);
+    let mut current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
+    let mut _rewriting = None;
+    // Take the lock only if there are finished logs, because its holder may be waiting for a bucket.
+    if current.as_ref().is_some_and(|current| !current.metadata.sealed_logs.is_empty()) {
+        // The lock keeps two callers from adding the same files to the catalog.
+        _rewriting = Some(stream.rewrite_lock.lock().await);
+        // Read the metadata again: retention may have dropped logs while waiting for the lock.
+        current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
+    }
+    let Some(metadata) = current.map(|current| current.metadata) else {
+        // The first log is named after the stream, so this stream has no finished logs.
+        if stream.log_name == stream.name {
+            return Ok(FinishedLogs::default());
+        }
+        return Err(MaintenanceError::metadata(
+            "they are gone, and nothing else tells of its earlier logs; put them back",
+        ));
+    };
+    let (mut logs, mut orphaned) = (Vec::new(), None);
+    for log in &metadata.sealed_logs {
+        if !is_purged(context, &stream.name, &log.name, newest)? {
+            match open_finished_log(context, stream, log).await {
+                // A log without a table must not block purging of the other logs.
+                Err(error @ MaintenanceError::FilesWithoutTable { .. }) => orphaned = Some(error),
+                found => logs.push(found?),
+            }
+        }
+    }
+    let incomplete = check_unlisted_logs(context, stream, &metadata).or(orphaned);
+    // Retention removes files from the catalog before it removes them from the table.
+    let deleting_below =
+        metadata.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
+    let has_pending_deletion =
+        metadata.pending.is_some_and(|pending| !pending.dropped.is_empty()) || deleting_below.is_some();
+    Ok(FinishedLogs {
+        logs,
+        is_retired: metadata.retirement.is_some(),
+        has_pending_deletion,
+        deleting_below,
+        incomplete,
+    })
+}
+
+/// Returns an error for a cataloged log with files that the metadata does not list, unless its table was deleted.
+fn check_unlisted_logs(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    metadata: &StreamMetadata,
+) -> Option<MaintenanceError> {
+    let log = context.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
+        !log.files.is_empty()
+            && metadata.tables().all(|(_, name)| name != log.name)
+            && file_uri_to_path(&log.location).is_none_or(|table| may_exist(&table))
+    })?;
+    let (name, table) = (&log.name, &log.location);
+    Some(MaintenanceError::metadata(format!(
+        "they do not tell of its log {name:?}; put the earlier ones back. Only if they are lost, delete {table}"
+    )))
+}
+
+fn is_purged(context: &MaintenanceContext, stream: &str, log: &str, newest: i64) -> Result<bool, MaintenanceError> {
+    let Ok(known) = context.catalog.find(stream, log) else { return Ok(false) };
+    let rewritten = context.catalog.rewritten_through(known.id)?.is_some_and(|through| through >= newest);
+    Ok(rewritten && context.catalog.oldest_condemned_marker(known.id)?.is_none())
+}
+
+/// Builds the maintenance state of a finished log, so that its files can be rewritten. The caller holds the stream's
+/// `rewrite_lock`.
+pub(crate) async fn open_finished_log(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    log: &SealedLog,
+) -> Result<Arc<MaintainedStream>, MaintenanceError> {
+    let published = log.published.as_deref().unwrap_or_default();
+    let table = IcebergTable::open_for_write(&context.store, &log.table(), stream.owner.as_ref()).await?;
+    let files = match table {
+        Some(mut table) => table.files().await?,
+        None if context.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
+        // After a restore only the table lists these files, so an erasure by filter would silently miss them.
+        None => match super::purging::list_table_data(context, &log.table()).await?.pop() {
+            Some(uri) => return Err(MaintenanceError::FilesWithoutTable { location: log.table(), uri }),
+            None => Vec::new(),
+        },
+    };
+    // The first file can start below the retention floor, because retention deletes only whole files.
+    let start_offset = files.first().map_or(log.start_offset, |file| file.start.min(log.start_offset));
+    let schema = Schema::compile(&log.schema, true).map_err(MaintenanceError::metadata)?;
+    let record = StreamRecord {
+        id: stream.id,
+        name: stream.name.clone(),
+        stream_id: stream.stream_id.clone(),
+        log: log.name.clone(),
+        schema_canonical: schema.canonical().to_owned(),
+        sort_by: log.sort_by.clone().unwrap_or_default(),
+        exactly_once: false,
+        first_offset: log.start_offset,
+        floor: None,
+        end_offset: log.end_offset,
+        created_us: 0,
+    };
+    let state = Arc::new(MaintainedStream::new(
+        context,
+        &StreamRegistration {
+            record: &record,
+            schema: &schema,
+            published,
+            start_offset,
+            replay_published: false,
+            settings: stream.settings.clone(),
+            counters: Arc::new(StreamCounters::new(&stream.name, true, Some(log.end_offset))),
+        },
+    )?);
+    // A finished log needs no staleness check: it accepts no rows, and the live log's table is checked.
+    state.mark_verified();
+    state.stopped.store(stream.stopped.load(Relaxed), Relaxed);
+    let known = state.view(&context.catalog)?;
+    let files = files.into_iter().filter(|file| file.start >= known.sealed_end);
+    let new: Vec<NewCatalogFile> = files
+        .map(|file| NewCatalogFile { file, path: None, tier: FileOrigin::Ingested, local: false, published: true })
+        .collect();
+    if !new.is_empty() {
+        context.catalog.append(state.log, &new)?;
+    }
+    Ok(state)
+}
+
+/// Clears a finished log's row count in the manifest before a purge, so readers do not report missing rows.
+pub(crate) async fn before_purge(
+    context: &Arc<MaintenanceContext>,
+    log: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::metadata)
+}
+
+/// Recomputes a finished log's manifest statistics after a purge.
+pub(crate) async fn after_purge(
+    context: &Arc<MaintenanceContext>,
+    log: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    lifecycle::refresh_log_statistics(context.storage(), &log.name, &log.log_name)
+        .await
+        .map_err(MaintenanceError::metadata)
+}

@@ -1,0 +1,507 @@
+//! Purging: rewrites Parquet files without their erased rows, locally and in the table
+//! (docs/internals/storage-format.md#purging).
+//!
+//! A file contains erased rows if it has more rows than non-hole offsets. Its replacement is written, recorded as an
+//! intent, uploaded and committed like a compaction output. Once all live files are clean, every obsolete file of the
+//! log is recorded as *condemned*, since it may hold erased rows until snapshot expiry deletes it. An erasure is purged
+//! when the last condemned file is gone.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use streamcast_journal::JournalRowReader;
+use streamcast_proto::is_s3_uri;
+use streamcast_sys::{failpoint, ignore_not_found, may_exist, should_log_blocker, sync_directory};
+use streamcast_table::{DataFile, IcebergTable, local_uri, rewrite_without_rows};
+use tokio::runtime::Handle;
+
+use super::finished_logs;
+use super::finished_logs::FinishedLogs;
+use crate::catalog::{CatalogFile, FileOrigin, WriteIntent};
+use crate::maintenance::compaction::intent_recovery::{
+    IntentRecoveryMode, record_replacement, recover_intents, unresolved_intents,
+};
+use crate::maintenance::compaction::merge;
+use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::file_source::open_source;
+use crate::maintenance::gc::cleanup::{
+    empty_trash, expire_snapshots, list_data_files, referenced_uris, sweep_local, sweep_orphans,
+};
+use crate::maintenance::pipeline::publishing::{check_owner, commit_options, open_or_create_table, publish};
+use crate::maintenance::pipeline::sealing::{delete_failed_seals, view_metrics};
+use crate::maintenance::stream_state::MaintainedStream;
+use crate::metadata::file_uri_to_path;
+
+/// Maximum number of failed purge attempts whose output files are kept. Each is about as large as the file being
+/// purged.
+const MAX_ATTEMPTS_IN_DOUBT: usize = 3;
+
+/// What a purge pass does about obsolete files that remain after a log was rewritten.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ObsoleteFileAction {
+    /// Leave the obsolete files for a later pass.
+    Skip,
+    /// Expire old snapshots and check which obsolete files are gone.
+    ExpireSnapshots,
+    /// Expire old snapshots and also delete orphan files.
+    SweepOrphans,
+}
+
+/// Purges all logs of a stream as far as currently possible. Returns whether work remains.
+pub(crate) async fn purge(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    action: ObsoleteFileAction,
+) -> Result<bool, MaintenanceError> {
+    let id = stream.id;
+    let Some(newest) = context.read_journal(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
+    let FinishedLogs { logs, is_retired, has_pending_deletion, deleting_below, incomplete } =
+        finished_logs::find_unpurged(context, stream, newest).await?;
+    let (mut through, mut failed) = (newest, None);
+    let finished_states = logs.into_iter().map(|log| (log, true));
+    for (log, is_finished) in [(Arc::clone(stream), is_retired)].into_iter().chain(finished_states) {
+        // A purge may add a snapshot, so the log needs garbage collection again.
+        stream.collected_logs().remove(&log.log_name);
+        match purge_log(context, &log, (newest, deleting_below), (action, is_finished)).await {
+            Ok(purged) => through = through.min(purged),
+            // Stop on a transient error, because the other logs use the same store.
+            Err(error) if error.is_transient() => return Err(failed.unwrap_or(error)),
+            // A corrupt file must not block purging of the other logs.
+            Err(error) => failed = failed.or(Some(error)),
+        }
+    }
+    failed.or(incomplete).map_or(Ok(()), Err)?;
+    // Logs dropped by retention are not rewritten, so the purge is incomplete until they are deleted.
+    if has_pending_deletion {
+        return Ok(true);
+    }
+    if through > stream.purged_through.load(Relaxed) {
+        context.cursors.close(id);
+        let worker = Arc::clone(context);
+        if !run_blocking(move || Ok(worker.catalog.truncate_wal()?)).await? {
+            if should_log_blocker("reader", "lake.db") {
+                tracing::warn!(
+                    "no erasure counts as purged while another process has a transaction open on lake.db; end that"
+                );
+            }
+            return Ok(true);
+        }
+    }
+    stream.purged_through.fetch_max(through, Relaxed);
+    Ok(through < newest)
+}
+
+/// Purges one log. Returns the offset through which all erasures are gone from its files.
+async fn purge_log(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    (newest, deleting_below): (i64, Option<i64>),
+    (action, is_finished): (ObsoleteFileAction, bool),
+) -> Result<i64, MaintenanceError> {
+    // Files on an unmounted volume would be mistaken for deleted.
+    stream.check_directory_mounted(context)?;
+    let log = stream.log;
+    let is_rewritten = context.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
+    if !is_rewritten {
+        rewrite_all(context, stream, is_finished).await?;
+        if is_finished {
+            // Delete temporary files left by a crash; startup does this only for the live log.
+            let rewriting = stream.rewrite_lock.lock().await;
+            sweep_local(context, stream, Duration::ZERO, false).await?;
+            drop(rewriting);
+            finished_logs::after_purge(context, stream).await?;
+        }
+        condemn_obsolete_files(context, stream, newest, deleting_below).await?;
+    }
+    if (action != ObsoleteFileAction::Skip || !is_rewritten) && context.catalog.oldest_condemned_marker(log)?.is_some()
+    {
+        // Outputs of failed attempts are condemned too. Resolve them here, because a stream without compaction has no
+        // other task that does.
+        let rewriting = stream.rewrite_lock.lock().await;
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        if is_finished && is_rewritten {
+            // After a data root move, the recorded paths of condemned and trashed copies are outdated, so sweep the
+            // directory.
+            sweep_local(context, stream, Duration::ZERO, false).await?;
+        }
+        drop(rewriting);
+        empty_trash(context).await?;
+        // A table that has lost rows cannot expire snapshots, but files missing from a bucket are truly deleted. Local
+        // files may merely have been moved.
+        let lost = match expire_snapshots(context, stream).await {
+            Err(lost @ MaintenanceError::TableLostRows { .. }) if !stream.is_local() => Some(lost),
+            expired => expired.map(|_| None)?,
+        };
+        release_deleted_files(context, stream, deleting_below).await?;
+        warn_stray_files(context, stream)?;
+        if let Some(lost) = lost {
+            return context.catalog.oldest_condemned_marker(log)?.map_or(Ok(newest), |_| Err(lost));
+        }
+        // Leftovers of an interrupted commit belong to no snapshot and need an orphan sweep. A finished log with one
+        // snapshot is swept at once.
+        let is_last = |slot: &Option<IcebergTable>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
+        let is_due =
+            action == ObsoleteFileAction::SweepOrphans || (is_finished && is_last(&*stream.table.lock().await));
+        if is_due && context.catalog.oldest_condemned_marker(log)?.is_some() {
+            sweep_orphans(context, stream, false).await?;
+        }
+    }
+    Ok(context.catalog.oldest_condemned_marker(log)?.map_or(newest, |marker| marker - 1))
+}
+
+/// Rewrites every file that has erased rows, including rows erased while this runs.
+async fn rewrite_all(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    is_finished: bool,
+) -> Result<(), MaintenanceError> {
+    let (lake, log) = (Arc::clone(context), Arc::clone(stream));
+    // Wait for a running seal, which may have read rows before they were erased.
+    run_blocking(move || {
+        delete_failed_seals(&lake, &log, &log.seal_lock.lock().unwrap_or_else(PoisonError::into_inner))
+    })
+    .await?;
+    let sealed_end = stream.view(&context.catalog)?.sealed_end;
+    // Publish first: a file whose table commit is in doubt cannot be replaced.
+    publish(context, stream).await?;
+    let (mut from, mut changed) = (i64::MIN, false);
+    loop {
+        let rewriting = stream.rewrite_lock.lock().await;
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        let Some(file) = next_with_erased_rows(context, stream, from, sealed_end).await? else { return Ok(()) };
+        if !file.published {
+            // The file was marked as unpublished meanwhile, because the table had lost it.
+            drop(rewriting);
+            publish(context, stream).await?;
+            continue;
+        }
+        if unresolved_intents(context, stream)?.len() >= MAX_ATTEMPTS_IN_DOUBT {
+            return Err(MaintenanceError::PurgeInDoubt {
+                location: stream.location.clone(),
+                attempts: MAX_ATTEMPTS_IN_DOUBT,
+            });
+        }
+        if is_finished && !changed {
+            finished_logs::before_purge(context, stream).await?;
+        }
+        rewrite_file(context, stream, &file).await?;
+        (from, changed) = (file.end, true);
+    }
+}
+
+/// Whether a file contains erased rows, that is, has more `rows` than `offsets` outside holes.
+fn has_erased(
+    reader: &JournalRowReader,
+    stream: &MaintainedStream,
+    offsets: Range<i64>,
+    rows: u64,
+) -> Result<bool, MaintenanceError> {
+    let holes = reader.skipped_between(stream.id, offsets.start, offsets.end)?;
+    Ok(rows.saturating_add(holes) > offsets.end.abs_diff(offsets.start))
+}
+
+/// Returns the next file after the offset `from` that has erased rows and is published or starts below `sealed_end`.
+async fn next_with_erased_rows(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    from: i64,
+    sealed_end: i64,
+) -> Result<Option<Arc<CatalogFile>>, MaintenanceError> {
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        let view = stream.view(&context.catalog)?;
+        context.read_journal(|reader| {
+            for file in view.files.iter().filter(|file| file.end > from && (file.published || file.start < sealed_end))
+            {
+                if has_erased(reader, &stream, file.start..file.end, file.rows)? {
+                    return Ok(Some(Arc::clone(file)));
+                }
+            }
+            Ok(None)
+        })
+    })
+    .await
+}
+
+/// Replaces a file with a copy without its erased rows, or removes it if no row survives.
+pub(crate) async fn rewrite_file(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    file: &Arc<CatalogFile>,
+) -> Result<(), MaintenanceError> {
+    check_owner(context, stream).await?;
+    // A file of a local table can also lack a path, if its catalog entry was loaded from the table.
+    let survivors = if file.path.is_some() || !is_s3_uri(&file.uri) {
+        context.with_merge_permit(write_survivors(context, stream, file)).await?
+    } else {
+        let _permit = context.bucket_purge_permits.acquire().await;
+        write_survivors(context, stream, file).await?
+    };
+    if let Some(((data, path), bucket)) = survivors.as_ref().zip(stream.bucket()) {
+        context.upload_merged(bucket, path, &data.uri).await?;
+        failpoint("purge: the rest is uploaded");
+    }
+    let range = (file.start, file.end);
+    let mut slot = stream.table.lock().await;
+    let table = open_or_create_table(context, stream, &mut slot).await?;
+    let files: Vec<DataFile> = survivors.iter().map(|(data, _)| data.clone()).collect();
+    if let Err(error) = table.purge(range.0..range.1, &files, &commit_options(context, stream)).await {
+        // The commit may have succeeded; intent recovery checks that before the next attempt.
+        *slot = None;
+        return Err(error.into());
+    }
+    failpoint("purge: the table has the rest");
+    let view = match survivors {
+        Some((data, path)) => {
+            record_replacement(context, stream, range, (data, FileOrigin::Compacted, &path), Duration::ZERO)?
+        }
+        None => context.catalog.replace(
+            stream.log,
+            range,
+            &[],
+            crate::maintenance::gc::eviction::deadline_us(Duration::ZERO),
+        )?,
+    };
+    failpoint("purge: the catalog has the rest");
+    stream.counters.lake.update(&view_metrics(&view));
+    Ok(())
+}
+
+/// Removes catalog entries of fully erased files that an interrupted purge already removed from the table. Such a purge
+/// writes no file, so it leaves no intent. The caller holds `rewrite_lock`.
+pub(crate) async fn remove_emptied_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    for file in stream.view(&context.catalog)?.files.iter().filter(|file| file.published) {
+        let holes = context.read_journal(|reader| Ok(reader.skipped_between(stream.id, file.start, file.end)?))?;
+        if holes < file.end.abs_diff(file.start) {
+            continue;
+        }
+        let table_files = open_or_create_table(context, stream, &mut *stream.table.lock().await).await?.files().await?;
+        if table_files.iter().all(|there| there.end <= file.start || there.start >= file.end) {
+            context.catalog.replace(
+                stream.log,
+                (file.start, file.end),
+                &[],
+                crate::maintenance::gc::eviction::deadline_us(Duration::ZERO),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the unerased rows of `file` to a new file and records its write intent. Returns `None` if no row survives.
+async fn write_survivors(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    file: &Arc<CatalogFile>,
+) -> Result<Option<(DataFile, PathBuf)>, MaintenanceError> {
+    stream.check_directory_mounted(context)?;
+    context.store.check_available(&stream.location)?;
+    let source = open_source(&context.store, Some(&Handle::current()), file)?;
+    let (lake, log, into) = (Arc::clone(context), Arc::clone(stream), stream.directory(FileOrigin::Compacted));
+    let survivors = run_blocking(move || {
+        lake.read_journal(|reader| {
+            let mut in_hole = reader.in_hole(log.id);
+            let mut is_erased = |offset| in_hole(offset).map_err(|error| error.to_string());
+            Ok(rewrite_without_rows(&source, &log.layout, &into, &log.options, &mut is_erased)?)
+        })
+    })
+    .await?;
+    if survivors.omitted == 0 {
+        return Err(MaintenanceError::Aborted(format!("{} has more rows than the stream has offsets there", file.uri)));
+    }
+    let found = survivors.omitted + survivors.file.as_ref().map_or(0, |survivors| survivors.file().rows);
+    if found != file.rows {
+        return Err(MaintenanceError::Aborted(format!(
+            "{} has {found} rows and was written with {}",
+            file.uri, file.rows
+        )));
+    }
+    failpoint("purge: the rest is written");
+    let Some(staged) = survivors.file else { return Ok(None) };
+    merge::install_output(context, stream, staged, (file.start, file.end), "purge").await.map(Some)
+}
+
+/// Records all obsolete files of the log as possibly containing rows erased up to `newest`.
+async fn condemn_obsolete_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    newest: i64,
+    deleting_below: Option<i64>,
+) -> Result<(), MaintenanceError> {
+    let _rewriting = stream.rewrite_lock.lock().await;
+    // Hold the table lock to exclude pre-publish compaction.
+    let mut slot = stream.table.lock().await;
+    let found = list_obsolete_files(context, stream, &mut slot, deleting_below).await;
+    // On error, reopen the table next time; a stream without maintenance has no other task that would.
+    let Some(mut found) = found.inspect_err(|_| *slot = None)? else { return Ok(()) };
+    // Read the catalog after the listing: a new file has its intent recorded before it becomes visible.
+    let view = stream.view(&context.catalog)?;
+    let mut needed: HashSet<String> =
+        view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
+    // No compaction is running, so compaction intents are leftovers, which may contain erased rows.
+    let is_made = |intent: &&WriteIntent| intent.log == stream.log && intent.tier != FileOrigin::Compacted;
+    for intent in context.catalog.intents()?.iter().filter(is_made) {
+        needed.insert(local_uri(&intent.path));
+        needed.insert(stream.uri(intent.tier, &intent.path));
+    }
+    needed.extend(view.files.iter().map(|file| file.uri.clone()));
+    found.retain(|uri| !needed.contains(uri));
+    context.catalog.record_condemned(stream.log, newest, &found)?;
+    failpoint("purge: what may hold erased rows is noted");
+    Ok(())
+}
+
+/// Checks that table files unknown to the catalog, which were therefore not rewritten, have no erased rows. Such files
+/// arise when a stale data root seals rows that the table already has.
+async fn check_uncataloged_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    files: Vec<DataFile>,
+) -> Result<(), MaintenanceError> {
+    let (context, stream) = (Arc::clone(context), Arc::clone(stream));
+    run_blocking(move || {
+        context.read_journal(|reader| {
+            for file in files {
+                if has_erased(reader, &stream, file.start..file.end, file.rows)? {
+                    return Err(MaintenanceError::UnpurgeableFile { uri: file.uri });
+                }
+            }
+            Ok(())
+        })
+    })
+    .await
+}
+
+/// Removes condemned files that no longer exist from the catalog.
+async fn release_deleted_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deleting_below: Option<i64>,
+) -> Result<(), MaintenanceError> {
+    let Some(there) = list_obsolete_files(context, stream, &mut *stream.table.lock().await, deleting_below).await?
+    else {
+        return Ok(());
+    };
+    let there: HashSet<String> = there.into_iter().collect();
+    let gone: Vec<String> =
+        context.catalog.condemned_files(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
+    if gone.is_empty() {
+        return Ok(());
+    }
+    let directories = gone.iter().filter_map(|uri| Some(file_uri_to_path(uri)?.parent()?.to_owned())).collect();
+    run_blocking(move || sync_directories(directories)).await?;
+    Ok(context.catalog.remove_condemned(stream.log, &gone)?)
+}
+
+/// Warns about condemned files that orphan removal will never delete: those outside `data/` and `metadata/`, and those
+/// named like a live file.
+fn warn_stray_files(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
+    fn name(uri: &str) -> &str {
+        uri.rsplit('/').next().unwrap_or(uri)
+    }
+    let (view, table) = (stream.view(&context.catalog)?, format!("{}/", stream.location));
+    // Skip files referenced through another path to the table, which would look like copies of themselves.
+    let own = view.files.iter().filter(|file| file.uri.starts_with(table.as_str()));
+    let in_use: HashMap<&str, &str> = own.map(|file| (name(&file.uri), file.uri.as_str())).collect();
+    let mut strays = context.catalog.condemned_files(stream.log)?;
+    strays.retain(|uri| {
+        let Some(path) = uri.strip_prefix(table.as_str()) else { return false };
+        let is_copy = in_use.get(name(uri)).is_some_and(|original| *original != uri.as_str());
+        is_copy || !(path.starts_with("data/") || path.starts_with("metadata/"))
+    });
+    if let Some(first) = strays.first()
+        && should_log_blocker("stray", first)
+    {
+        tracing::warn!(
+            stream = stream.name,
+            first = first.as_str(),
+            files = strays.len(),
+            "files that somebody has put below the table may have erased rows, and no erasure counts as purged while they are \
+             there; take them away"
+        );
+    }
+    Ok(())
+}
+
+/// Syncs `directories` to make deletions durable, since the deleting process may have been killed before its own sync.
+fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MaintenanceError> {
+    for path in directories.into_iter().filter(|path| may_exist(path)) {
+        ignore_not_found(sync_directory(&path)).map_err(|source| MaintenanceError::Io {
+            action: "sync",
+            path,
+            source,
+        })?;
+    }
+    Ok(())
+}
+
+/// Lists the table's obsolete files and, for a bucket table, all local copies including live ones. Returns `None` while
+/// retention has removed files below `deleting_below` from the catalog but not yet from the table.
+async fn list_obsolete_files(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &mut Option<IcebergTable>,
+    deleting_below: Option<i64>,
+) -> Result<Option<Vec<String>>, MaintenanceError> {
+    // A table that has lost rows is still searched, but is not cached for other tasks to append to.
+    let mut lossy_table = match crate::maintenance::pipeline::republish::open_table(context, stream, slot).await {
+        Err(MaintenanceError::TableLostRows { .. }) => IcebergTable::open(&context.store, &stream.location).await?,
+        opened => opened.map(|()| None)?,
+    };
+    let mut found = match slot.as_mut().or(lossy_table.as_mut()) {
+        Some(table) => {
+            let superseded = table.superseded_files().await?;
+            table.check_owner(stream.owner.as_ref())?;
+            let (mut unknown, known) = (table.files().await?, referenced_uris(context, stream)?);
+            unknown.retain(|file| !known.contains(&file.uri));
+            if deleting_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
+                return Ok(None);
+            }
+            // A rolled-back table can reference files again that were condemned or deleted.
+            check_uncataloged_files(context, stream, unknown).await?;
+            superseded
+        }
+        None => files_without_table(context, stream).await?,
+    };
+    if !stream.is_local() {
+        let worker = Arc::clone(stream);
+        let local_files = run_blocking(move || list_data_files(&worker.data_dir)).await?;
+        found.extend(local_files.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
+        // Include the outputs of failed compactions, whose upload may still complete. The table lock keeps their
+        // intents from being resolved meanwhile.
+        found.extend(unresolved_intents(context, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
+    }
+    Ok(Some(found))
+}
+
+/// Lists the data files at a location without a table. Fails on an uncataloged file, which nothing would ever purge or
+/// delete.
+async fn files_without_table(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<Vec<String>, MaintenanceError> {
+    let found = list_table_data(context, &stream.location).await?;
+    let known = referenced_uris(context, stream)?;
+    match found.iter().find(|uri| !known.contains(*uri)) {
+        Some(uri) => Err(MaintenanceError::FilesWithoutTable { location: stream.location.clone(), uri: uri.clone() }),
+        None => Ok(found),
+    }
+}
+
+/// Lists the Parquet files under `<location>/data`, whether or not a table exists there.
+pub(crate) async fn list_table_data(
+    context: &MaintenanceContext,
+    location: &str,
+) -> Result<Vec<String>, MaintenanceError> {
+    let (listing, mut found) = (context.store.list(&format!("{location}/data"))?, Vec::new());
+    listing.for_each(|object| found.extend(object.uri.ends_with(".parquet").then_some(object.uri))).await?;
+    Ok(found)
+}

@@ -1,0 +1,66 @@
+//! Searches rows that replays cannot reach, for an erasure by filter: finished logs and rows that exist only in the
+//! table (docs/reference/http-api.md#erasures).
+
+use std::sync::Arc;
+
+use streamcast_proto::CompiledFilter;
+use streamcast_table::ParquetRowReader;
+use tokio::runtime::Handle;
+
+use super::finished_logs;
+use crate::boxed::boxed;
+use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::file_source::open_source;
+use crate::maintenance::replay_archive::replayable_filter;
+use crate::maintenance::stream_state::MaintainedStream;
+
+/// Returns up to `limit` ascending offsets of unerased rows that match `filter` and that replays cannot reach. A column
+/// missing from an older log reads as null.
+pub(crate) async fn find_unreplayable(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    filter: Arc<CompiledFilter>,
+    limit: usize,
+) -> Result<Vec<i64>, MaintenanceError> {
+    let finished_logs::FinishedLogs { mut logs, incomplete, .. } = tokio::select! {
+        biased;
+        // Stop once the stream is unregistered: recording its logs would displace those of a new stream with the same
+        // name.
+        () = stream.wait_unregistered() => return Err(MaintenanceError::StreamNotRegistered(stream.name.clone())),
+        // Passing `i64::MAX` includes logs that are already purged.
+        found = boxed(finished_logs::find_unpurged(context, stream, i64::MAX)) => found?,
+    };
+    incomplete.map_or(Ok(()), Err)?;
+    logs.push(Arc::clone(stream));
+    let (context, current, handle) = (Arc::clone(context), Arc::clone(stream), Handle::current());
+    run_blocking(move || {
+        let mut found = Vec::new();
+        context.read_journal(|reader| {
+            for log in &logs {
+                let view = log.view(&context.catalog)?;
+                let replayed = replayable_filter(log);
+                let filter = filter.for_earlier_log(current.layout.schema(), log.layout.schema());
+                for file in view.files.iter().filter(|file| log.log != current.log || !replayed(file)) {
+                    let source = open_source(&context.store, Some(&handle), file)?;
+                    let mut rows = ParquetRowReader::open(source, &log.layout, view.start_offset, i64::MAX)?
+                        .expect_row_count(file.rows)?;
+                    let mut erased = reader.in_hole(log.id);
+                    while let Some(row) = rows.peek()? {
+                        let offset = row.offset;
+                        if filter.matches(row.line) && !erased(offset)? {
+                            found.push(offset);
+                            if found.len() == limit {
+                                return Ok(());
+                            }
+                        }
+                        rows.advance();
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    })
+    .await
+}

@@ -1,0 +1,111 @@
+//! Garbage collection for finished logs: expires their snapshots and removes orphan files. A fully collected table gets
+//! a `cleared` property, after which only its metadata is read, once per process.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use streamcast_sys::failpoint;
+use streamcast_table::IcebergTable;
+
+use super::cleanup::{
+    ORPHAN_MIN_AGE, empty_trash, expire_snapshots, files_kept_for_recovery, sweep_local, sweep_table,
+};
+use crate::maintenance::compaction::intent_recovery::{IntentRecoveryMode, recover_intents};
+use crate::maintenance::context::MaintenanceContext;
+use crate::maintenance::erasure::finished_logs::open_finished_log;
+use crate::maintenance::erasure::purging::remove_emptied_files;
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::stream_state::MaintainedStream;
+use crate::metadata::{MetadataStore, SealedLog};
+
+/// Collects garbage in the stream's finished logs, including the last log of a retired stream. Errors are logged and
+/// retried on the next pass.
+pub(crate) async fn collect_garbage(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+    if let Err(error) = collect_all(context, stream, ORPHAN_MIN_AGE).await {
+        tracing::warn!(stream = stream.name, %error, "files of finished logs are not deleted yet");
+    }
+}
+
+/// Collects garbage in all finished logs. A log is complete only when its table has been unchanged for `min_age`,
+/// because younger files may still be being written.
+pub(crate) async fn collect_all(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    min_age: Duration,
+) -> Result<(), MaintenanceError> {
+    // Empty the trash too; a stream without maintenance has no other task that does.
+    empty_trash(context).await?;
+    let current =
+        MetadataStore::new(&context.root, &stream.name, None).current().await.map_err(MaintenanceError::metadata)?;
+    let Some(metadata) = current.map(|current| current.metadata) else { return Ok(()) };
+    let last = metadata.retirement.is_some().then_some((&stream.log_name, None));
+    let mut failed = None;
+    for (name, log) in metadata.sealed_logs.iter().map(|log| (&log.name, Some(log))).chain(last) {
+        if stream.stopped.load(Relaxed) {
+            break;
+        }
+        if stream.collected_logs().contains(name) {
+            continue;
+        }
+        match collect_log(context, stream, log, min_age).await {
+            Ok(true) => drop(stream.collected_logs().insert(name.clone())),
+            Ok(false) => {}
+            // Stop on a transient error, because the other logs most likely use the same store.
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => failed = Some(error),
+        }
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// Collects garbage in the log `sealed`, or in the last log if `None`. Returns whether this process can skip the log
+/// from now on.
+async fn collect_log(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    sealed: Option<&SealedLog>,
+    min_age: Duration,
+) -> Result<bool, MaintenanceError> {
+    // Exclude retention, which truncates finished tables under this lock.
+    let _rewriting = stream.rewrite_lock.lock().await;
+    let location = sealed.map_or_else(|| stream.location.clone(), SealedLog::table);
+    let Some(mut table) = IcebergTable::open_for_write(&context.store, &location, stream.owner.as_ref()).await? else {
+        return Ok(true);
+    };
+    if table.is_cleared() {
+        return Ok(true);
+    }
+    // Wait until the last change is older than the snapshot retention, so all old snapshots expire in one commit.
+    let unchanged = table.unchanged_for().await?;
+    let retention = stream.settings.snapshot_retention;
+    let is_last = unchanged > retention.max(min_age);
+    if !is_last && (unchanged <= retention || table.snapshot_count() <= 1) && !table.has_future_timestamp().await? {
+        return Ok(false);
+    }
+    let log = match sealed {
+        Some(sealed) => open_finished_log(context, stream, sealed).await?,
+        None => Arc::clone(stream),
+    };
+    // Resolve interrupted purges first, or a file that the catalog still lists would outlive the last snapshot that
+    // references it.
+    if !recover_intents(context, &log, IntentRecoveryMode::CheckTable).await? {
+        return Ok(false);
+    }
+    remove_emptied_files(context, &log).await?;
+    if !expire_snapshots(context, &log).await? {
+        return Ok(false);
+    }
+    if is_last {
+        sweep_local(context, &log, min_age, false).await?;
+        while sweep_table(context, &log, false).await?.is_truncated {}
+        // Do not set `cleared` while a tag or a missing file keeps garbage alive. Neither change creates a snapshot
+        // that would reset the property, so the next startup must look again.
+        if table.is_expiry_blocked()? || !files_kept_for_recovery(context, &log).await?.is_empty() {
+            return Ok(true);
+        }
+        failpoint("remains: nothing of a finished log is left");
+        table.set_cleared(stream.owner.as_ref()).await?;
+    }
+    Ok(is_last)
+}

@@ -1,0 +1,29 @@
+//! Table maintenance: sealing journal rows into Parquet files, publishing them to Iceberg, compaction, purging and
+//! garbage collection (docs/internals/storage-format.md#maintenance).
+
+pub(crate) mod compaction;
+pub(crate) mod consistency;
+pub(crate) mod context;
+pub(crate) mod dirty_flag;
+pub(crate) mod erasure;
+pub(crate) mod error;
+pub(crate) mod file_source;
+pub(crate) mod gc;
+pub(crate) mod pipeline;
+pub(crate) mod replay_archive;
+pub(crate) mod runtime;
+pub(crate) mod service;
+pub(crate) mod settings;
+pub(crate) mod shutdown;
+pub(crate) mod stream_state;
+pub(crate) mod tasks;
+
+pub(crate) use consistency::newer_files::find_newer_file;
+pub use error::MaintenanceError;
+pub use service::LakeService;
+pub use settings::{LakeSettings, MaintenanceSettings};
+pub use shutdown::UnflushedStream;
+pub use stream_state::StreamRegistration;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,100 @@
+//! Keeps the metadata copy and `holes.json` next to the tables up to date, so that a restore sees all logs and
+//! erasures.
+
+use std::sync::Arc;
+
+use futures_util::future::OptionFuture;
+use streamcast_sys::now_us;
+use streamcast_table::TableError;
+
+use crate::boxed::boxed;
+use crate::lifecycle::mark_finished_table;
+use crate::maintenance::compaction::intent_recovery::{IntentRecoveryMode, recover_intents};
+use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::stream_state::MaintainedStream;
+use crate::metadata::HolesFile;
+
+/// If the metadata is flagged dirty: syncs the metadata copy, recovers write intents in the bucket and marks finished
+/// tables. Startup defers this work so that it does not wait for a bucket.
+pub(crate) async fn sync_metadata(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if !stream.metadata_dirty.is_set() {
+        return Ok(());
+    }
+    let ticket = stream.metadata_dirty.begin_work();
+    // Exclude retention, which also commits metadata under this lock.
+    let _rewriting = stream.rewrite_lock.lock().await;
+    match sync_copy(context, stream).await {
+        // Without a metadata copy only the retired mark was pending, and that is now the new owner's job.
+        Err(MaintenanceError::Table(TableError::OwnerMismatch { .. })) if !stream.has_copy => {
+            stream.metadata_dirty.complete(&ticket);
+            return Ok(());
+        }
+        completed => completed?,
+    }
+    // For a local table, intent recovery already ran when the stream was registered.
+    if !stream.is_local() {
+        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+    }
+    if let Some(current) =
+        context.storage().metadata_store(&stream.name).current().await.map_err(MaintenanceError::metadata)?
+    {
+        mark_finished_table(&context.store, &current.metadata, now_us()).await.map_err(MaintenanceError::metadata)?;
+    }
+    stream.metadata_dirty.complete(&ticket);
+    Ok(())
+}
+
+async fn sync_copy(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) -> Result<(), MaintenanceError> {
+    crate::maintenance::consistency::startup_check::check_before_metadata_write(context, stream).await?;
+    let limits = stream.bucket().map(|bucket| context.bucket_limits(bucket));
+    let _permit = OptionFuture::from(limits.as_ref().map(|limits| limits.metadata_syncs.acquire())).await;
+    context.storage().metadata_store(&stream.name).sync_copies().await.map_err(MaintenanceError::metadata)
+}
+
+/// Syncs the metadata copy before a log's table is created. A restore reads the copy, and would miss the rows of a log
+/// it does not list.
+pub(crate) async fn sync_copy_before_table(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if stream.metadata_dirty.is_set() { boxed(sync_copy(context, stream)).await } else { Ok(()) }
+}
+
+/// Syncs a local metadata copy, which can miss any change because publishing continues when the copy cannot be written.
+pub(crate) async fn sync_local_copy(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    if stream.has_copy && stream.is_local() { sync_copy(context, stream).await } else { Ok(()) }
+}
+
+/// Writes `holes.json` if the journal has new holes or the file may be missing.
+pub(crate) async fn publish_holes(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    let id = stream.id;
+    let mut published = stream.holes_published.lock().await;
+    let Some(last) = context.read_journal(|reader| Ok(reader.last_hole(id)?))? else { return Ok(()) };
+    if *published == last && !stream.holes_dirty.is_set() {
+        return Ok(());
+    }
+    let ticket = stream.holes_dirty.begin_work();
+    crate::maintenance::consistency::startup_check::check_before_metadata_write(context, stream).await?;
+    let metadata_store = context.storage().metadata_store(&stream.name);
+    let Some(current) = metadata_store.current().await.map_err(MaintenanceError::metadata)? else { return Ok(()) };
+    let worker = Arc::clone(context);
+    let (holes, erasures) = run_blocking(move || worker.read_journal(|reader| Ok(reader.holes(id)?))).await?;
+    let holes = HolesFile { stream_id: current.metadata.stream_id.clone(), holes, erasures };
+    metadata_store.write_holes(&current.metadata, &holes).await.map_err(MaintenanceError::metadata)?;
+    *published = last;
+    stream.holes_dirty.complete(&ticket);
+    if let Err(error) = sync_local_copy(context, stream).await {
+        tracing::warn!(stream = stream.name, %error, "the copy of the documents beside the tables gets the holes later");
+    }
+    Ok(())
+}

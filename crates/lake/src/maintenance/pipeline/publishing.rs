@@ -1,0 +1,177 @@
+//! Publishing: commits sealed files to the Iceberg table.
+//!
+//! Files are uploaded if the table is in a bucket, added in one commit, and then marked as published in the catalog.
+//! Each step is idempotent: an upload writes the same bytes, and the table skips files whose offsets it already has.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_sys::failpoint;
+use streamcast_table::{CommitOptions, IcebergTable, ParquetSource, read_data_file};
+
+use super::sealing::view_metrics;
+use super::{metadata_sync, republish};
+use crate::catalog::{CatalogFile, LogView};
+use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::stream_state::MaintainedStream;
+
+/// Maximum number of files added by one table commit.
+const MAX_FILES_PER_COMMIT: usize = 512;
+
+/// Approximate byte limit of one table commit. No file of a commit can be evicted until all of them are uploaded.
+const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
+
+/// Publishes all files that are sealed when the table lock is acquired, then updates the lag metrics.
+pub(crate) async fn publish(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    let mut table = stream.table.lock().await;
+    // Fix the end offset first, because files may be sealed faster than they are committed.
+    let end = stream.view(&context.catalog)?.sealed_end;
+    while stream.view(&context.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
+        let result = publish_next(context, stream, &mut table).await;
+        stream.reachable.store(result.is_ok(), Relaxed);
+        // After any error, reopen the table on the next attempt.
+        result.inspect_err(|_| *table = None)?;
+        // Release the lock between commits: the backlog of an outage can take hours, and evictions must be able to free
+        // disk space.
+        drop(table);
+        table = stream.table.lock().await;
+    }
+    stream.reachable.store(true, Relaxed);
+    update_lag_metrics(context, stream)
+}
+
+/// Returns the oldest unpublished files that fit in one commit.
+fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<CatalogFile>> {
+    let mut bytes = 0;
+    let fits = move |file: &&Arc<CatalogFile>| {
+        bytes += file.size_bytes;
+        bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
+    };
+    view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT).take_while(fits)
+}
+
+/// Whether the unpublished files need more than one commit.
+pub(crate) fn has_backlog(view: &LogView) -> bool {
+    view.files.iter().filter(|file| !file.published).count() > next_commit(view).count()
+}
+
+/// Uploads and commits the next batch of unpublished files.
+async fn publish_next(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &mut Option<IcebergTable>,
+) -> Result<(), MaintenanceError> {
+    // Detect files that the table has lost first, so they are republished before newer ones.
+    republish::open_table(context, stream, slot).await?;
+    let view = stream.view(&context.catalog)?;
+    let batch: Vec<_> = next_commit(&view).cloned().collect();
+    let Some(last) = batch.last() else { return Ok(()) };
+    let published_end = last.end;
+    let starts: Vec<i64> = batch.iter().map(|file| file.start).collect();
+    // Validate before uploading, so nothing is uploaded to a table that has another owner or cannot be created.
+    if let Some(table) = slot.as_ref() {
+        table.check_owner(stream.owner.as_ref())?;
+        crate::maintenance::consistency::startup_check::check_table_not_ahead(context, stream, table)?;
+    } else {
+        metadata_sync::sync_copy_before_table(context, stream).await?;
+    }
+    for file in &batch {
+        // One missing file or corrupt footer would make the whole table unreadable, so verify each file first.
+        if file.is_in_local_table() && context.store.size(&file.uri).await? != Some(file.size_bytes) {
+            return Err(MaintenanceError::UnpublishedFileMissing { uri: file.uri.clone() });
+        }
+        let Some(path) = &file.path else { continue };
+        let (worker, local_path) = (Arc::clone(stream), path.clone());
+        run_blocking(move || Ok(read_data_file(ParquetSource::from_path(&local_path)?, &worker.layout, "")?)).await?;
+        // A failed attempt is retried every few seconds, so skip files that it already uploaded.
+        let may_be_uploaded = file.end <= stream.commit_attempted_end.load(Relaxed) || !stream.reachable.load(Relaxed);
+        if !(file.is_in_local_table()
+            || may_be_uploaded && context.store.size(&file.uri).await? == Some(file.size_bytes))
+        {
+            context.store.upload_with_priority(path, &file.uri, stream.awaited_flush_lock.try_lock().is_err()).await?;
+            failpoint("publish: a file is uploaded");
+        }
+    }
+    let mut files = context.catalog.data_files(stream.log, &starts)?;
+    for (file, known) in files.iter_mut().zip(&batch) {
+        file.uri.clone_from(&known.uri);
+    }
+    if files.len() != batch.len() {
+        return Err(MaintenanceError::Aborted(format!(
+            "the catalog describes {} of {} files of log {:?}",
+            files.len(),
+            batch.len(),
+            stream.log_name
+        )));
+    }
+    let table = open_or_create_table(context, stream, slot).await?;
+    stream.commit_attempted_end.fetch_max(published_end, Relaxed);
+    table.append(&files, &commit_options(context, stream)).await?;
+    failpoint("publish: the table has the files");
+    let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
+    failpoint("publish: the catalog knows");
+    stream.counters.lake.update(&view_metrics(&view));
+    Ok(())
+}
+
+/// Returns the stream's Iceberg table, opening or creating it if `slot` is empty.
+pub(crate) async fn open_or_create_table<'a>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    slot: &'a mut Option<IcebergTable>,
+) -> Result<&'a mut IcebergTable, MaintenanceError> {
+    republish::open_table(context, stream, slot).await?;
+    let table = match slot.take() {
+        Some(table) => table,
+        None => {
+            stream.check_directory_mounted(context)?;
+            metadata_sync::sync_copy_before_table(context, stream).await?;
+            IcebergTable::create_or_open(&context.store, &stream.table_spec()?).await?
+        }
+    };
+    Ok(slot.insert(table))
+}
+
+/// Checks that this data root still owns the table, before a file is written for it.
+pub(crate) async fn check_owner(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+) -> Result<(), MaintenanceError> {
+    Ok(open_or_create_table(context, stream, &mut *stream.table.lock().await)
+        .await?
+        .check_owner(stream.owner.as_ref())?)
+}
+
+/// Returns the values recorded with every table commit: highest assigned offset, writer epoch and fencing token.
+pub(crate) fn commit_options(context: &MaintenanceContext, stream: &MaintainedStream) -> CommitOptions {
+    CommitOptions {
+        issued_through: Some(stream.trusted_end() - 1).filter(|issued| *issued >= 0),
+        writer_epoch: Some(context.catalog.writer_epoch()),
+        owner: stream.owner.clone(),
+        ..CommitOptions::default()
+    }
+}
+
+/// Updates the stream's file metrics, including the timestamp of its oldest unpublished row.
+pub(crate) fn update_lag_metrics(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<(), MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
+    let mut numbers = view_metrics(&view);
+    if numbers.unpublished_since_us.is_none() {
+        let sealed_end = view.sealed_end;
+        let since_us = if stream.has_unsealed() {
+            context.read_journal(|reader| Ok(reader.ts_us_at(stream.id, sealed_end)?))?
+        } else {
+            None
+        };
+        numbers.unpublished_since_us = Some(since_us.unwrap_or(0));
+    }
+    stream.counters.lake.update(&numbers);
+    Ok(())
+}

@@ -1,0 +1,294 @@
+//! Reads rows that have left the journal from Parquet files, for replays.
+//!
+//! A replay reads one page at a time, and a page is a small part of a file. The cursor at the end of each page is
+//! cached, because the next page usually starts there.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use streamcast_journal::RowArchive;
+use streamcast_table::{ParquetCodecError, ParquetRowReader};
+use tokio::runtime::Handle;
+
+use super::context::MaintenanceContext;
+use super::file_source::open_source;
+use super::stream_state::MaintainedStream;
+use crate::catalog::{CatalogFile, LogView};
+
+/// Maximum number of cached replay positions.
+pub(crate) const MAX_CURSORS: usize = 256;
+
+/// Default limit on decoded rows held by all cached cursors, in bytes. A cursor can hold a whole row group if the file
+/// is not sorted by offset.
+const MAX_DECODED_BYTES: usize = 512 << 20;
+
+/// One file may stay open per this many bytes of the cache limit. Parquet page buffers are not counted.
+const OPEN_FILE_BYTES: usize = 8 << 20;
+
+/// Maximum bytes of upcoming rows kept by a cursor that had to close its file, so the row group is not decoded again
+/// for every page.
+const READ_AHEAD_BYTES: usize = 2 << 20;
+
+/// Maximum number of open cursors of readers that have fetched only one page. Most such readers, like single-row
+/// lookups, never return.
+const MAX_FIRST_PAGE_CURSORS: usize = 8;
+
+/// Maximum attempts to open a file that may be deleted between the catalog lookup and the open.
+const MAX_ATTEMPTS: usize = 3;
+
+/// Idle time after which a cached replay position is dropped.
+const MAX_IDLE: Duration = Duration::from_secs(30);
+
+/// Concurrency key shared by all local directories outside the data root, since several may be on one hung disk. Not a
+/// valid bucket name.
+const EXTERNAL_DIRECTORIES_KEY: &str = "/";
+
+/// [`RowArchive`] implementation over the Parquet files of all registered streams.
+pub(crate) struct ParquetArchive {
+    context: Arc<MaintenanceContext>,
+    /// Runtime that performs object store reads for the blocking reader threads.
+    handle: Option<Handle>,
+}
+
+/// Open Parquet file positioned at the row where a replay page ended.
+struct ReplayFileCursor {
+    stream: u32,
+    next: i64,
+    /// Offset at which this cursor is exhausted: the end of the file, or of the read-ahead if the file was closed.
+    end: i64,
+    file: Arc<CatalogFile>,
+    rows: ParquetRowReader,
+    /// Whether the reader has come back for a second page.
+    is_resumed: bool,
+}
+
+/// Stream and offset at which a replay page ended, with its cursor if that is still cached.
+struct SavedReplayPosition {
+    since: Instant,
+    stream: u32,
+    next: i64,
+    /// `None` if the cursor was dropped. The position alone still identifies a returning reader.
+    cursor: Option<ReplayFileCursor>,
+}
+
+impl SavedReplayPosition {
+    fn is_first_page(&self) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| !cursor.is_resumed)
+    }
+}
+
+/// Cache of replay cursors between pages. Open cursors pin deleted files on disk, so the cache is small and entries
+/// expire quickly.
+pub(crate) struct ReplayCursorCache {
+    positions: Mutex<VecDeque<SavedReplayPosition>>,
+    max_bytes: usize,
+}
+
+impl ReplayCursorCache {
+    pub(crate) fn new(max_bytes: Option<usize>) -> Self {
+        Self { positions: Mutex::default(), max_bytes: max_bytes.unwrap_or(MAX_DECODED_BYTES) }
+    }
+
+    fn positions(&self) -> MutexGuard<'_, VecDeque<SavedReplayPosition>> {
+        self.positions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes and returns the newest entry at this offset, which is the most likely to still have its cursor.
+    fn take(&self, stream: u32, next: i64) -> Option<SavedReplayPosition> {
+        let mut positions = self.positions();
+        let position = positions.iter().rposition(|position| position.stream == stream && position.next == next)?;
+        positions.remove(position)
+    }
+
+    /// Bytes that each cursor may keep regardless of the others.
+    fn min_bytes_per_cursor(&self) -> usize {
+        self.max_bytes / MAX_CURSORS
+    }
+
+    /// Returns the read-ahead allowance for a cursor that must close its file. It shrinks as the cache fills.
+    fn read_ahead_bytes(&self) -> usize {
+        (self.max_bytes.saturating_sub(self.sum(ParquetRowReader::printed_bytes)) / 4)
+            .max(self.min_bytes_per_cursor())
+            .min(READ_AHEAD_BYTES)
+    }
+
+    /// Closes the oldest cursor that has served only one page. Returns whether there was one.
+    fn close_first_page(&self) -> bool {
+        self.positions()
+            .iter_mut()
+            .find(|position| position.is_first_page())
+            .map(|position| position.cursor = None)
+            .is_some()
+    }
+
+    /// Whether another file with `bytes` of decoded rows may stay open.
+    fn has_capacity(&self, bytes: usize) -> bool {
+        let positions = self.positions();
+        let open = positions.iter().filter_map(|position| position.cursor.as_ref()?.rows.decoded_bytes());
+        open.clone().count() < (self.max_bytes / OPEN_FILE_BYTES).max(2)
+            && (bytes <= self.min_bytes_per_cursor() || open.sum::<usize>() + bytes <= self.max_bytes)
+    }
+
+    fn save(&self, mut cursor: ReplayFileCursor) {
+        let (stream, next) = (cursor.stream, cursor.next);
+        // Do not evict the least recently used cursor: with replays in round-robin, that one is needed next.
+        let has_capacity = || cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_capacity(bytes));
+        while cursor.is_resumed && !has_capacity() && self.close_first_page() {}
+        let fits = has_capacity();
+        if !fits && cursor.is_resumed {
+            // On a read error, drop the cursor; the page that reaches the corrupt row reports it.
+            let Ok(rest) = cursor.rows.release_file(self.read_ahead_bytes()) else { return };
+            cursor.end = rest.unwrap_or(cursor.end);
+        }
+        let cursor = (fits || cursor.is_resumed).then_some(cursor);
+        let mut positions = self.positions();
+        positions.push_back(SavedReplayPosition { since: Instant::now(), stream, next, cursor });
+        if let Some(oldest) =
+            positions.iter_mut().rev().filter(|position| position.is_first_page()).nth(MAX_FIRST_PAGE_CURSORS)
+        {
+            oldest.cursor = None;
+        }
+        if positions.len() > MAX_CURSORS {
+            positions.pop_front();
+        }
+    }
+
+    /// Returns the bytes of decoded and encoded rows held by all cached cursors.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.sum(|rows| rows.decoded_bytes().unwrap_or(0) + rows.printed_bytes())
+    }
+
+    fn sum(&self, bytes: fn(&ParquetRowReader) -> usize) -> usize {
+        self.positions().iter().filter_map(|position| Some(bytes(&position.cursor.as_ref()?.rows))).sum()
+    }
+
+    /// Drops all cached cursors of a stream.
+    pub(crate) fn close(&self, stream: u32) {
+        self.positions().retain(|position| position.stream != stream);
+    }
+
+    /// Drops the cursors that have been idle for [`MAX_IDLE`].
+    pub(crate) fn close_idle(&self) {
+        self.positions().retain(|position| position.since.elapsed() < MAX_IDLE);
+    }
+}
+
+impl ParquetArchive {
+    pub(crate) fn new(context: Arc<MaintenanceContext>, handle: Option<Handle>) -> Self {
+        Self { context, handle }
+    }
+
+    fn view(&self, stream: u32) -> Option<(Arc<MaintainedStream>, Arc<LogView>)> {
+        let stream = self.context.stream(stream)?;
+        let view = self.context.catalog.log(stream.log)?;
+        Some((stream, view))
+    }
+
+    /// Returns a cached or newly opened cursor at `from`, or `None` if no file reaches that offset. Sets `is_resumed`
+    /// if a previous page ended there.
+    fn cursor(&self, stream: u32, from: i64, is_resumed: &mut bool) -> Result<Option<ReplayFileCursor>, String> {
+        // Discard a cursor whose file was compacted or purged, so a slow replay does not keep the deleted file open.
+        let is_in_log = |saved: &ReplayFileCursor| {
+            let view = self.view(stream);
+            view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == saved.file.uri).is_some())
+        };
+        let position = self.context.cursors.take(stream, from);
+        *is_resumed |= position.is_some();
+        let is_resumed = *is_resumed;
+        if let Some(saved) = position.and_then(|position| position.cursor).filter(is_in_log) {
+            return Ok(Some(ReplayFileCursor { is_resumed, ..saved }));
+        }
+        let mut failure = String::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let Some((state, view)) = self.view(stream) else { return Ok(None) };
+            let is_replayable = replayable_filter(&state);
+            let Some((_, file)) = view.file_at_or_above(from, is_replayable) else { return Ok(None) };
+            match self.open(&state, file, from) {
+                Ok(rows) => {
+                    let (end, file) = (file.end, Arc::clone(file));
+                    return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
+                }
+                // The file may have been compacted or evicted meanwhile, so retry with a fresh view.
+                Err(error) => failure = error.to_string(),
+            }
+        }
+        Err(failure)
+    }
+
+    fn open(
+        &self,
+        state: &MaintainedStream,
+        file: &CatalogFile,
+        from: i64,
+    ) -> Result<ParquetRowReader, ParquetCodecError> {
+        let source = open_source(&self.context.store, self.handle.as_ref(), file)?;
+        ParquetRowReader::open(source, &state.layout, from, i64::MAX)?.expect_row_count(file.rows)
+    }
+}
+
+/// Returns a predicate for the files that replays may read: the local tier, or all files with `replay_published`.
+pub(crate) fn replayable_filter(stream: &MaintainedStream) -> impl Fn(&CatalogFile) -> bool + use<> {
+    let published = stream.replay_published.load(Relaxed);
+    move |file| file.local || published
+}
+
+impl RowArchive for ParquetArchive {
+    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
+        let Some((state, view)) = self.view(stream) else { return Ok(None) };
+        Ok(view.file_at_or_above(offset, replayable_filter(&state)).map(|(_, file)| (file.start, file.end)))
+    }
+
+    fn is_remote(&self, stream: u32, offset: i64) -> bool {
+        let Some((state, view)) = self.view(stream) else { return false };
+        view.file_at_or_above(offset, replayable_filter(&state)).is_some_and(|(_, file)| file.path.is_none())
+    }
+
+    fn remote_location(&self, stream: u32, offset: i64) -> String {
+        let Some((state, view)) = self.view(stream) else { return String::new() };
+        match view.file_at_or_above(offset, replayable_filter(&state)) {
+            Some((_, file)) if file.path.is_none() => state.bucket().unwrap_or(EXTERNAL_DIRECTORIES_KEY).to_owned(),
+            Some(_) if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
+            // The empty key stands for the data root's disk.
+            _ => String::new(),
+        }
+    }
+
+    fn read_rows(
+        &self,
+        stream: u32,
+        from: i64,
+        until: i64,
+        take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+    ) -> Result<(), String> {
+        let (first, was_remote) = (from, self.is_remote(stream, from));
+        let (mut from, mut is_resumed) = (from, false);
+        while from < until {
+            if from > first && !was_remote && self.is_remote(stream, from) {
+                return Ok(());
+            }
+            let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
+            while let Some(row) = cursor.rows.peek().map_err(|error| error.to_string())? {
+                let offset = row.offset;
+                if offset >= cursor.end {
+                    let (name, end) = (cursor.rows.name(), cursor.end);
+                    return Err(format!(
+                        "{name} has the offset {offset} and should end before {end}: it is another file"
+                    ));
+                }
+                if offset >= until {
+                    return Ok(());
+                }
+                if !take(offset, row.ts_us, row.line) {
+                    self.context.cursors.save(cursor);
+                    return Ok(());
+                }
+                cursor.rows.advance();
+                cursor.next = offset + 1;
+            }
+            from = from.max(cursor.end);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,597 @@
+//! [`LakeService`]: the entry point to maintenance for one data root.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use streamcast_journal::{JobSender, JournalRowReader, RowArchive};
+use streamcast_proto::{CompiledFilter, StreamRecord};
+use streamcast_sys::BrokerTelemetry;
+use streamcast_table::{IcebergTable, ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::compaction::intent_recovery::IntentRecoveryMode;
+use super::compaction::{intent_recovery, merge};
+use super::consistency::startup_check;
+use super::context::MaintenanceContext;
+use super::erasure::{purging, search};
+use super::error::MaintenanceError;
+use super::gc::{cleanup, eviction, finished_tables};
+use super::pipeline::{metadata_sync, publish_wait, publishing, republish, sealing};
+use super::replay_archive::ParquetArchive;
+use super::settings::LakeSettings;
+use super::shutdown::{TASK_GRACE, UnflushedStream};
+use super::stream_state::{MaintainedStream, StreamRegistration};
+use super::{runtime, shutdown, tasks};
+use crate::boxed::{boxed, boxed_local};
+use crate::catalog::{FileCatalog, LogView};
+use crate::lifecycle::LakeStorage;
+
+/// Time that a running maintenance step gets to finish when its stream is unregistered.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Owns a data root's catalog and runs maintenance for its registered streams, in the background for a broker or on
+/// demand for offline commands.
+///
+/// Methods block. Call them from threads that may block, never from the service's own tasks.
+pub struct LakeService {
+    context: Arc<MaintenanceContext>,
+    runtime: Option<Runtime>,
+    stop: watch::Sender<bool>,
+    /// Background tasks of each stream, keyed by its journal id.
+    tasks: Mutex<Vec<(u32, Vec<JoinHandle<()>>)>>,
+}
+
+impl std::fmt::Debug for LakeService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lake").field("root", &self.context.root).finish_non_exhaustive()
+    }
+}
+
+/// Result of [`LakeService::flush`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlushOutcome {
+    /// All rows below this offset are sealed.
+    pub sealed_end: i64,
+    /// All rows below this offset are published.
+    pub published_end: i64,
+    /// Number of rows sealed by this flush.
+    pub rows: u64,
+}
+
+impl LakeService {
+    /// Opens the catalog in the data root `root` and starts the maintenance runtime, without any tasks. `root` is
+    /// absolute and locked by the caller; `journal` is the path of the journal database.
+    ///
+    /// # Errors
+    /// Fails if the catalog cannot be opened or the runtime cannot start.
+    pub fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
+        let context = Arc::new(MaintenanceContext::open(root, journal, settings)?);
+        let runtime = runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
+            MaintenanceError::Io { action: "start the threads of the lake below", path: root.to_owned(), source }
+        })?;
+        let (stop, _) = watch::channel(false);
+        Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })
+    }
+
+    /// Registers a stream, or registers it again after its log or settings changed.
+    ///
+    /// Runs the consistency check and cleans up files left by a crash. Cleanup that needs a bucket is deferred to the
+    /// background tasks, if the stream has any. The tasks start immediately if [`LakeService::start`] was called.
+    ///
+    /// # Errors
+    /// Fails if the data root is stale, the schema cannot be stored in a table, or on a catalog or journal error.
+    pub fn register(&self, stream: &StreamRegistration<'_>) -> Result<(), MaintenanceError> {
+        self.unregister(stream.record.id);
+        let state = Arc::new(MaintainedStream::new(&self.context, stream)?);
+        let view = state.view(&self.context.catalog)?;
+        startup_check::check_catalog(&self.context, &state, stream.record)?;
+        state.counters.lake.update(&sealing::view_metrics(&view));
+        sealing::measure_unsealed(&self.context, &state)?;
+        self.block_on(async {
+            startup_check::check_before_serving(&self.context, &state, stream.record).await?;
+            // For a local table, this check is part of the table check above.
+            if !state.is_local() {
+                startup_check::check_no_newer_files(&self.context, &state, stream.record.end_offset)?;
+            }
+            cleanup::sweep_local(&self.context, &state, Duration::ZERO, false).await?;
+            let mode = if state.has_tasks() && !state.is_local() {
+                IntentRecoveryMode::LocalOnly
+            } else {
+                IntentRecoveryMode::CheckTable
+            };
+            // A corrupt table or a full disk must not keep the stream from being served; the compaction task retries.
+            // An offline command tolerates a corrupt table unless a compaction is in doubt.
+            let no_merge = || {
+                intent_recovery::unresolved_intents(&self.context, &state)
+                    .is_ok_and(|left| left.iter().all(|it| it.file.is_none()))
+            };
+            let may_wait = |error: &MaintenanceError| match error {
+                MaintenanceError::Table(_) => state.has_tasks() || no_merge(),
+                _ => state.has_tasks() && error.is_disk_full(),
+            };
+            match intent_recovery::recover_intents(&self.context, &state, mode).await {
+                Err(error) if error.is_transient() || may_wait(&error) => {
+                    tracing::warn!(stream = state.name, %error, "what a crash left cannot be settled yet");
+                    Ok(())
+                }
+                result => result.map(drop),
+            }
+        })?;
+        startup_check::warn_missing_files(&self.context, &state, &*state.view(&self.context.catalog)?);
+        publishing::update_lag_metrics(&self.context, &state)?;
+        self.context.streams.write().unwrap_or_else(PoisonError::into_inner).insert(state.id, Arc::clone(&state));
+        if self.context.jobs.get().is_some() {
+            self.start_tasks(&state);
+        }
+        Ok(())
+    }
+
+    /// Stops a stream's maintenance after its current step, without flushing.
+    pub fn unregister(&self, stream: u32) {
+        self.unregister_by(stream, Instant::now() + STEP_TIMEOUT);
+    }
+
+    fn unregister_by(&self, stream: u32, deadline: Instant) {
+        let state = self.context.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
+        let mut ending = Vec::new();
+        if let Some(state) = &state {
+            state.stopped.store(true, SeqCst);
+            state.unregistered.notify_waiters();
+            ending.extend(state.awaited_flush_task.lock().unwrap_or_else(PoisonError::into_inner).take());
+        }
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
+        drop(tasks);
+        if !ending.is_empty() {
+            self.block_on(shutdown::join_or_abort(ending, deadline));
+        }
+        if let Some(state) = state.filter(|state| state.rewrite_lock.try_lock().is_err()) {
+            // An erasure search is not one of the stream's tasks. It releases the lock as soon as it sees the stream is
+            // unregistered.
+            drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), state.rewrite_lock.lock()).await }));
+        }
+        self.context.cursors.close(stream);
+    }
+
+    /// Flushes a stream if `maintain` is set, unregisters it, and purges erased rows for at most `purge_timeout`. For
+    /// streams that may stay unserved for a long time.
+    ///
+    /// # Errors
+    /// As [`LakeService::flush`], or [`MaintenanceError::BucketUnresponsive`]. The stream is unregistered either way.
+    pub fn flush_and_unregister(&self, stream: u32, purge_timeout: Duration) -> Result<(), MaintenanceError> {
+        let Some(state) = self.context.stream(stream) else { return Ok(()) };
+        let flushed = match state.settings.maintain {
+            true => self
+                .block_on(shutdown::unless_bucket_unresponsive(&self.context, &state, self.flush_stream(&state)))
+                .map(drop),
+            false => Ok(()),
+        };
+        let is_unresponsive = matches!(flushed, Err(MaintenanceError::BucketUnresponsive { .. }));
+        let within = |time| Instant::now() + if is_unresponsive { Duration::ZERO } else { time };
+        let purged_by = within(purge_timeout);
+        // Stop the tasks first, so the final purge does not run concurrently with the purge task.
+        self.unregister_by(stream, within(STEP_TIMEOUT));
+        if state.settings.purge {
+            self.block_on(shutdown::finish_purging(&self.context, &state, purged_by));
+        }
+        match flushed {
+            // Nothing was pending; the flush only waited behind other work.
+            Err(_) if is_unresponsive && shutdown::is_fully_published(&self.context, &state)? => Ok(()),
+            flushed => flushed,
+        }
+    }
+
+    /// Schedules a rewrite of the metadata copy, after a failed metadata change that may have reached the bucket.
+    pub fn mark_metadata_dirty(&self, stream: u32) {
+        if let Some(state) = self.context.stream(stream) {
+            state.mark_metadata_dirty();
+        }
+    }
+
+    /// Makes the next cleanup pass apply retention, after the retention period changed.
+    pub fn schedule_retention(&self, stream: u32) {
+        if let Some(state) = self.context.stream(stream) {
+            state.retention_due.store(true, Relaxed);
+        }
+    }
+
+    /// Whether the stream's directory is missing from the data root although it held the only copy of some rows.
+    #[must_use]
+    pub fn has_missing_files(&self, record: &StreamRecord) -> bool {
+        let stream_dir = self.root().join(&record.name);
+        let is_in_stream_dir = |path: &Path| path.starts_with(&stream_dir);
+        !stream_dir.exists()
+            && self.context.catalog.logs_of(&record.name, &record.stream_id).any(|log| {
+                log.files.iter().any(|file| {
+                    (!file.published || file.is_in_local_table()) && file.path.as_deref().is_some_and(is_in_stream_dir)
+                })
+            })
+    }
+
+    /// Returns the table URI that the catalog recorded for the stream's live log.
+    #[must_use]
+    pub fn table_location(&self, record: &StreamRecord) -> Option<String> {
+        let view = self.context.catalog.find(&record.name, &record.log).ok()?;
+        view.belongs_to(&record.stream_id).then(|| view.location.clone())
+    }
+
+    /// Returns the timestamp of the live log's first row in Unix microseconds, if it can be determined.
+    #[must_use]
+    pub fn first_ts_us(&self, record: &StreamRecord) -> Option<i64> {
+        let view = self.context.catalog.find(&record.name, &record.log).ok();
+        let own = view.as_ref().filter(|view| view.belongs_to(&record.stream_id));
+        if let Some(first) = own.and_then(|view| view.files.first()) {
+            return (first.ts_us != UNKNOWN_TIMESTAMPS).then_some(first.ts_us.0);
+        }
+        let from = record.floor.unwrap_or(record.first_offset);
+        if from >= record.end_offset {
+            // Skip the journal for an empty log: after each new stream, a reader would reload the definitions of all
+            // tables.
+            return None;
+        }
+        let read = |reader: &JournalRowReader| {
+            let mut first = None;
+            reader.rows(record.id, from, i64::MAX, |offset, ts_us, _| {
+                first = Some((offset, ts_us));
+                false
+            })?;
+            let Some((offset, ts_us)) = first else { return Ok(None) };
+            // If earlier offsets are missing, they may be in files that an old catalog lacks. The metadata keeps this
+            // timestamp forever, so do not guess.
+            Ok((reader.skipped_between(record.id, from, offset)? == offset.abs_diff(from)).then_some(ts_us))
+        };
+        self.context.read_journal(read).ok().flatten()
+    }
+
+    /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
+    pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
+        // Repeated calls keep the first values.
+        let _ = self.context.telemetry.set(telemetry);
+        let _ = self.context.jobs.set(jobs);
+        self.context.housekeeping();
+        for stream in self.context.all_streams() {
+            self.start_tasks(&stream);
+        }
+    }
+
+    /// Returns the reader through which replays access rows that have left the journal.
+    #[must_use]
+    pub fn archive(&self) -> Arc<dyn RowArchive> {
+        let handle = self.runtime.as_ref().map(|runtime| runtime.handle().clone());
+        Arc::new(ParquetArchive::new(Arc::clone(&self.context), handle))
+    }
+
+    /// Returns the catalog of Parquet files.
+    #[must_use]
+    pub fn catalog(&self) -> &FileCatalog {
+        &self.context.catalog
+    }
+
+    /// Returns the store that holds the Iceberg tables.
+    #[must_use]
+    pub fn store(&self) -> &ObjectStoreClient {
+        &self.context.store
+    }
+
+    /// Returns the configured upper limit on a Parquet row group, in Arrow bytes.
+    #[must_use]
+    pub(crate) fn max_row_group_bytes(&self) -> u64 {
+        self.context.max_row_group_bytes
+    }
+
+    /// Returns the storage handles that lifecycle operations need.
+    #[must_use]
+    pub fn storage(&self) -> LakeStorage<'_> {
+        self.context.storage()
+    }
+
+    /// Returns the absolute path of the data root.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.context.root
+    }
+
+    /// Returns the catalog view of a stream's live log.
+    ///
+    /// # Errors
+    /// Fails if the stream is not registered.
+    pub(crate) fn view(&self, stream: &str) -> Result<Arc<LogView>, MaintenanceError> {
+        self.context.stream_by_name(stream)?.view(&self.context.catalog)
+    }
+
+    /// Opens the Iceberg table of a stream's live log. Returns `None` if it does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the stream is not registered or the table cannot be read.
+    pub(crate) fn table(&self, stream: &str) -> Result<Option<IcebergTable>, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async { Ok(IcebergTable::open_for_read(&self.context.store, &stream.location).await?) })
+    }
+
+    /// Seals all journal rows, then publishes all sealed files and `holes.json`. Without a running writer, the caller
+    /// evicts the journal rows below [`FlushOutcome::sealed_end`].
+    ///
+    /// # Errors
+    /// Fails if the stream is not registered or a step fails. Completed steps remain valid.
+    pub fn flush(&self, stream: &str) -> Result<FlushOutcome, MaintenanceError> {
+        self.block_on(self.flush_stream(&self.context.stream_by_name(stream)?))
+    }
+
+    async fn flush_stream(&self, stream: &Arc<MaintainedStream>) -> Result<FlushOutcome, MaintenanceError> {
+        let rows = sealing::seal_all(&self.context, stream, i64::MAX, true).await?;
+        publishing::publish(&self.context, stream).await?;
+        metadata_sync::publish_holes(&self.context, stream).await?;
+        let view = stream.view(&self.context.catalog)?;
+        Ok(FlushOutcome { sealed_end: view.sealed_end, published_end: view.published_end, rows })
+    }
+
+    /// Checks that the data root is not stale. Call this before changing a stream's metadata.
+    ///
+    /// # Errors
+    /// Fails if the data root is stale or the table location cannot be read.
+    pub fn check_before_metadata_write(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(startup_check::check_before_metadata_write(&self.context, &stream))
+    }
+
+    /// Opens the table and marks published files that it no longer contains as unpublished.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn detect_lost_files(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async { republish::open_table(&self.context, &stream, &mut *stream.table.lock().await).await })
+    }
+
+    /// Verifies that the bucket has every published file before the local copies are evicted, repairing it as needed.
+    /// Also drops catalog entries of files that a purge removed from the table.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn verify_published(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async {
+            let _rewriting = stream.rewrite_lock.lock().await;
+            purging::remove_emptied_files(&self.context, &stream).await?;
+            republish::verify_uploaded(&self.context, &stream, i64::MAX).await
+        })
+    }
+
+    /// Publishes all sealed files.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn publish(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(publishing::publish(&self.context, &stream))
+    }
+
+    /// Creates the live log's table if [`LakeService::detect_lost_files`] found none and nothing was published since.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn ensure_table(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async {
+            let mut slot = stream.table.lock().await;
+            if slot.is_none() {
+                startup_check::check_location_owner(&self.context, &stream).await?;
+                publishing::open_or_create_table(&self.context, &stream, &mut slot).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Compacts files until the plan finds nothing more to merge.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn compact(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async {
+            while merge::compact_once(&self.context, &stream).await? {}
+            Ok(())
+        })
+    }
+
+    /// Evicts all published files from the local tier and returns their number. Replays then reach those rows only with
+    /// `replay_published`.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub fn evict(&self, stream: &str) -> Result<usize, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(eviction::evict_all(&self.context, &stream))
+    }
+
+    /// Runs garbage collection once: evicts by policy, empties the trash, expires snapshots and cleans up finished
+    /// logs.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn clean(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async {
+            eviction::evict_by_policy(&self.context, &stream).await?;
+            loop {
+                match cleanup::empty_trash(&self.context).await? {
+                    cleanup::TrashPassOutcome { first_error: Some(error), .. } => return Err(error.into()),
+                    summary if !summary.more => break,
+                    _ => {}
+                }
+            }
+            cleanup::expire_snapshots(&self.context, &stream).await?;
+            finished_tables::collect_garbage(&self.context, &stream).await;
+            Ok(())
+        })
+    }
+
+    /// Brings the metadata copy up to date, as a broker does after startup.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn sync_metadata(&self, stream: &str) -> Result<(), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(metadata_sync::sync_metadata(&self.context, &stream))
+    }
+
+    /// Publishes `holes.json` and purges erased rows as far as currently possible. Returns whether files that may
+    /// contain erased rows still await deletion.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn purge(&self, stream: &str) -> Result<bool, MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(async {
+            metadata_sync::publish_holes(&self.context, &stream).await?;
+            purging::purge(&self.context, &stream, purging::ObsoleteFileAction::ExpireSnapshots).await
+        })
+    }
+
+    /// Returns a future that resolves when the stream's rows below `end` are published, or fails at `deadline`. The
+    /// rows must be in the journal. Returns `None` if the stream is not registered.
+    pub fn wait_until_published(
+        &self,
+        stream: u32,
+        end: i64,
+        deadline: Instant,
+    ) -> Option<impl Future<Output = Result<(), MaintenanceError>> + Send + 'static> {
+        let state = self.context.stream(stream)?;
+        let task = self.runtime.as_ref()?.spawn(boxed(publish_wait::wait_until_published(
+            Arc::clone(&self.context),
+            state,
+            end,
+            deadline.into(),
+        )));
+        Some(async { task.await.unwrap_or_else(|error| Err(MaintenanceError::Aborted(error.to_string()))) })
+    }
+
+    /// Wakes the stream's purge task after an erasure. Ignored if the stream is not registered.
+    pub fn schedule_purge(&self, stream: u32) {
+        if let Some(stream) = self.context.stream(stream) {
+            stream.purge_wakeup.notify_one();
+        }
+    }
+
+    /// Returns the offset through which this process has confirmed that all erasures of the stream are purged from
+    /// files.
+    #[must_use]
+    pub fn purged_through(&self, stream: u32) -> Option<i64> {
+        let through = self.context.stream(stream)?.purged_through.load(Relaxed);
+        Some(through).filter(|through| *through != i64::MIN)
+    }
+
+    /// Returns up to `limit` ascending offsets of unerased rows that match `filter` and that replays cannot reach:
+    /// those in finished logs or only in the table. May block on the object store.
+    ///
+    /// # Errors
+    /// As [`LakeService::flush`], or if a file is corrupt.
+    pub fn find_unreplayable(
+        &self,
+        stream: u32,
+        filter: Arc<CompiledFilter>,
+        limit: usize,
+    ) -> Result<Vec<i64>, MaintenanceError> {
+        let stream = self
+            .context
+            .stream(stream)
+            .ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("number {stream}")))?;
+        self.block_on(search::find_unreplayable(&self.context, &stream, filter, limit))
+    }
+
+    /// Returns the state shared by all maintenance tasks.
+    #[cfg(test)]
+    pub(crate) fn context(&self) -> Arc<MaintenanceContext> {
+        Arc::clone(&self.context)
+    }
+
+    /// Returns the maintenance state of a registered stream.
+    #[cfg(test)]
+    pub(crate) fn stream_state(&self, stream: &str) -> Arc<MaintainedStream> {
+        self.context.stream_by_name(stream).expect("it is here")
+    }
+
+    /// Finds orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
+    ///
+    /// # Errors
+    /// See [`LakeService::flush`].
+    pub(crate) fn sweep(
+        &self,
+        stream: &str,
+        dry_run: bool,
+    ) -> Result<(OrphanScanResult, Vec<PathBuf>), MaintenanceError> {
+        let stream = self.context.stream_by_name(stream)?;
+        self.block_on(cleanup::sweep_orphans(&self.context, &stream, dry_run))
+    }
+
+    /// Returns the URIs of the trashed files, of all streams, that are due for deletion.
+    ///
+    /// # Errors
+    /// Fails if the catalog cannot be read.
+    pub(crate) fn due_trash(&self) -> Result<Vec<String>, MaintenanceError> {
+        self.block_on(cleanup::due_trash(&self.context))
+    }
+
+    /// Runs a future to completion on the calling thread, within the maintenance runtime.
+    pub fn block_on<F: Future>(&self, future: F) -> F::Output {
+        // Pass the output through a variable, so `Runtime::block_on` is instantiated only once.
+        let (future, mut result) = (boxed_local(future), None);
+        self.runtime().block_on(boxed_local(async { result = Some(future.await) }));
+        // panics: never, `block_on` returns only after the future has stored its output
+        result.expect("a result")
+    }
+
+    fn runtime(&self) -> &Runtime {
+        match &self.runtime {
+            Some(runtime) => runtime,
+            // panics: never, the runtime is taken only in `drop`
+            None => unreachable!("the lake is dropped"),
+        }
+    }
+
+    /// Stops all tasks, then seals, publishes and purges until `deadline`. The writer must have committed all rows and
+    /// still be running. Returns the streams that could not be fully published.
+    pub fn stop(&self, deadline: Instant) -> Vec<UnflushedStream> {
+        for stream in self.context.all_streams() {
+            stream.stopped.store(true, Relaxed);
+        }
+        self.stop.send_replace(true);
+        let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let unfinished = shutdown::finish_with_watchdog(self.runtime().handle(), &self.context, tasks, deadline);
+        self.context.close_readers();
+        unfinished
+    }
+
+    fn start_tasks(&self, stream: &Arc<MaintainedStream>) {
+        if !stream.has_tasks() {
+            return;
+        }
+        if stream.metadata_dirty.is_set() {
+            // Wake the purge task, so the metadata sync deferred at startup runs immediately.
+            stream.purge_wakeup.notify_one();
+        }
+        let Some(runtime) = &self.runtime else { return };
+        let _entered = runtime.enter();
+        let stop = self.stop.subscribe();
+        let started = if stream.settings.maintain {
+            tasks::start(&self.context, stream, &stop)
+        } else {
+            vec![tasks::start_purging(&self.context, stream, &stop)]
+        };
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push((stream.id, started));
+    }
+}
+
+impl Drop for LakeService {
+    fn drop(&mut self) {
+        self.stop.send_replace(true);
+        if let Some(runtime) = self.runtime.take() {
+            // Do not wait for a running compaction; the next startup deletes its leftovers.
+            runtime.shutdown_timeout(TASK_GRACE);
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Graceful shutdown: seals, publishes and purges what is pending within the shutdown deadline.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{RecvTimeoutError, bounded};
+use futures_util::StreamExt as _;
+use futures_util::future::{AbortHandle, Abortable, join_all};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use super::context::MaintenanceContext;
+use super::erasure::purging;
+use super::error::MaintenanceError;
+use super::pipeline::{metadata_sync, publishing, sealing};
+use super::stream_state::MaintainedStream;
+use crate::boxed::boxed_local;
+
+/// Time beyond the shutdown deadline that a running task gets before it is aborted.
+pub(crate) const TASK_GRACE: Duration = Duration::from_millis(500);
+
+/// Minimum time for the final flush of one bucket's streams, or the local ones, even if the deadline has passed.
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
+
+/// Time after the deadline at which a shutdown is considered hung and is abandoned.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval between liveness probes of a bucket. A probe that takes `PROBE_TIMEOUT` marks the bucket as unresponsive.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum concurrent final flushes per bucket. They mostly wait for I/O.
+const MAX_CONCURRENT_FLUSHES: usize = 16;
+
+/// A stream that could not be fully published before shutdown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnflushedStream {
+    /// Name of the stream.
+    pub stream: String,
+    /// Number of rows that are only in the journal.
+    pub unsealed_rows: u64,
+    /// Number of rows that are not in the Iceberg table.
+    pub unpublished_rows: u64,
+    /// Message of the error that stopped the flush.
+    pub error: String,
+}
+
+/// Streams whose tables share a bucket or are all local, with their tasks.
+#[derive(Default)]
+struct ShutdownGroup {
+    streams: Vec<Arc<MaintainedStream>>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+/// Flushes all streams after their `tasks` were signalled to stop. The calling thread only enforces the timeout,
+/// because a hung mount can block the runtime and its timers. The work runs on a new thread, since the maintenance
+/// threads have reduced priority.
+pub(crate) fn finish_with_watchdog(
+    runtime: &Handle,
+    context: &Arc<MaintenanceContext>,
+    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    deadline: Instant,
+) -> Vec<UnflushedStream> {
+    let ((task_sender, task_receiver), (result_sender, result_receiver), (abort_handle, abort_registration)) =
+        (bounded(1), bounded(1), AbortHandle::new_pair());
+    let (handle, finished) = (runtime.clone(), Arc::clone(context));
+    let run = move || {
+        let finishing = finish_all(&finished, task_receiver.recv().unwrap_or_default(), deadline);
+        result_sender.send(handle.block_on(Abortable::new(boxed_local(finishing), abort_registration)))
+    };
+    let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(run) else {
+        return runtime.block_on(boxed_local(finish_all(context, tasks, deadline)));
+    };
+    // The thread is blocked on this channel, so the send cannot fail.
+    let _ = task_sender.send(tasks);
+    let answer = result_receiver.recv_deadline(deadline.max(Instant::now()) + HANG_TIMEOUT);
+    if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
+        // Join the thread: if it held the last reference to the catalog, the process could exit without closing it.
+        let _sent = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        return answer.ok().and_then(Result::ok).unwrap_or_default();
+    }
+    abort_handle.abort();
+    tracing::warn!("a directory or a disk does not answer; what is left to publish or purge waits for the next start");
+    let maintained = context.all_streams().into_iter().filter(|stream| stream.settings.maintain);
+    let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &shutdown_timeout()));
+    left.filter(|left| left.unpublished_rows > 0).collect()
+}
+
+/// Finishes each bucket's streams concurrently, so an unresponsive bucket delays only its own streams.
+pub(crate) async fn finish_all(
+    context: &Arc<MaintenanceContext>,
+    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    deadline: Instant,
+) -> Vec<UnflushedStream> {
+    let bucket = |stream: &MaintainedStream| stream.bucket().map(str::to_owned);
+    let mut groups: BTreeMap<Option<String>, ShutdownGroup> = BTreeMap::new();
+    for stream in context.all_streams() {
+        groups.entry(bucket(&stream)).or_default().streams.push(stream);
+    }
+    for (id, tasks) in tasks {
+        groups.entry(context.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
+    }
+    join_all(groups.into_values().map(|group| boxed_local(finish_group(context, group, deadline)))).await.concat()
+}
+
+async fn finish_group(
+    context: &Arc<MaintenanceContext>,
+    ShutdownGroup { streams, tasks }: ShutdownGroup,
+    deadline: Instant,
+) -> Vec<UnflushedStream> {
+    join_or_abort(tasks, deadline).await;
+    // If the deadline has passed, the group shares one short extension, which suffices for local tables.
+    let last = deadline.max(Instant::now() + MIN_FLUSH_TIME);
+    let maintained = streams.iter().filter(|stream| stream.settings.maintain);
+    let finishing = futures_util::stream::iter(maintained)
+        .map(async |stream| unflushed_report(context, stream, &final_flush(context, stream, last).await.err()?));
+    let unflushed: Vec<_> = finishing.buffer_unordered(MAX_CONCURRENT_FLUSHES).collect().await;
+    for stream in streams.iter().filter(|stream| stream.settings.purge) {
+        finish_purging(context, stream, deadline).await;
+    }
+    unflushed.into_iter().flatten().collect()
+}
+
+/// Runs `work` for as long as the stream's bucket answers HEAD probes in time, however long uploads take. Sequential
+/// request timeouts would take minutes to detect an outage.
+pub(crate) async fn unless_bucket_unresponsive<T>(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    work: impl Future<Output = Result<T, MaintenanceError>>,
+) -> Result<T, MaintenanceError> {
+    let watchdog = async {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if timeout(PROBE_TIMEOUT, context.store.head(&stream.location)).await.is_err() {
+                return MaintenanceError::BucketUnresponsive {
+                    location: stream.location.clone(),
+                    seconds: PROBE_TIMEOUT.as_secs(),
+                };
+            }
+        }
+    };
+    tokio::select! {
+        done = boxed_local(work) => done,
+        error = watchdog, if !stream.is_local() => Err(error),
+    }
+}
+
+/// Waits for `tasks` to finish and aborts those that miss the deadline.
+pub(crate) async fn join_or_abort(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
+    for mut task in tasks {
+        if timeout_at((deadline + TASK_GRACE).into(), &mut task).await.is_err() {
+            task.abort();
+            // An aborted task keeps running until its next await point, so wait for it.
+            let _aborted = task.await;
+        }
+    }
+}
+
+async fn final_flush(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) -> Result<(), MaintenanceError> {
+    let work = async {
+        // Without `flush_every` only full files are sealed, even at shutdown.
+        if stream.settings.flush_every.is_some() && stream.has_unsealed() {
+            sealing::seal_all(context, stream, i64::MAX, true).await?;
+        }
+        publishing::publish(context, stream).await?;
+        metadata_sync::publish_holes(context, stream).await
+    };
+    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
+}
+
+fn unflushed_report(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+    error: &MaintenanceError,
+) -> Option<UnflushedStream> {
+    let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
+    let view = stream.view(&context.catalog).ok()?;
+    let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
+    let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
+    Some(UnflushedStream { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
+}
+
+/// Whether all rows of the stream are published and all erasures are purged.
+pub(crate) fn is_fully_published(
+    context: &MaintenanceContext,
+    stream: &MaintainedStream,
+) -> Result<bool, MaintenanceError> {
+    let view = stream.view(&context.catalog)?;
+    let is_published = !stream.has_unsealed() && view.files.iter().all(|file| file.published);
+    Ok(is_published && context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_none())
+}
+
+/// Purges pending erasures until `deadline`. The remainder is purged after the next startup.
+pub(crate) async fn finish_purging(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) {
+    let Err(error) = purge_by(context, stream, deadline).await else { return };
+    // With no unpurged erasure, only `holes.json` was pending; a restore also creates a hole.
+    if matches!(context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
+        tracing::warn!(stream = stream.name, %error, "the document of holes is looked at again after the next start");
+    } else {
+        tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start");
+    }
+}
+
+async fn purge_by(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    deadline: Instant,
+) -> Result<(), MaintenanceError> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() {
+        let unpurged = context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?;
+        return unpurged.map_or(Ok(()), |_| Err(shutdown_timeout()));
+    }
+    let work = async {
+        metadata_sync::publish_holes(context, stream).await?;
+        purging::purge(context, stream, purging::ObsoleteFileAction::Skip).await.map(drop)
+    };
+    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
+}
+
+fn shutdown_timeout() -> MaintenanceError {
+    MaintenanceError::Aborted("the time for stopping was up".to_owned())
+}

@@ -1,0 +1,299 @@
+//! Per-stream maintenance state.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Instant;
+
+use streamcast_proto::{Schema, StreamRecord, is_s3_uri, split_s3_uri};
+use streamcast_sys::{StreamCounters, is_missing_or_empty};
+use streamcast_table::{IcebergTable, ParquetWriteOptions, StreamOwner, TableLayout, TableSpec};
+use tokio::task::JoinHandle;
+
+use super::compaction::merge::UnreadableFiles;
+use super::consistency::startup_check::read_stale_marker;
+use super::context::MaintenanceContext;
+use super::dirty_flag::DirtyFlag;
+use super::error::MaintenanceError;
+use super::settings::MaintenanceSettings;
+use crate::MetadataError;
+use crate::catalog::{FileCatalog, FileOrigin, LogId, LogRegistration, LogView};
+use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
+
+/// Parameters for registering a stream with the lake service.
+pub struct StreamRegistration<'a> {
+    /// The stream's journal record.
+    pub record: &'a StreamRecord,
+    /// Schema of the live log.
+    pub schema: &'a Schema,
+    /// Table prefix of the live log, from the stream metadata.
+    pub published: &'a str,
+    /// First offset of the live log, from the stream metadata.
+    pub start_offset: i64,
+    /// Whether replays may read files outside the local tier (docs/reference/protocol.md#replay).
+    pub replay_published: bool,
+    /// Maintenance settings of the stream.
+    pub settings: MaintenanceSettings,
+    /// Metrics and end offset, shared with the writer.
+    pub counters: Arc<StreamCounters>,
+}
+
+/// Maintenance state of one log of a registered stream: settings, locks, cached table and progress.
+pub(crate) struct MaintainedStream {
+    pub id: u32,
+    pub name: String,
+    pub stream_id: String,
+    pub log: LogId,
+    pub log_name: String,
+    /// Fencing token of this data root, if it restored the stream.
+    pub owner: Option<StreamOwner>,
+    pub layout: TableLayout,
+    pub options: ParquetWriteOptions,
+    pub settings: MaintenanceSettings,
+    pub location: String,
+    /// Local `data/` directory, inside the table if that is local, else inside the log's directory.
+    pub data_dir: PathBuf,
+    /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
+    pub seals_in_data_root: bool,
+    pub replay_published: AtomicBool,
+    pub counters: Arc<StreamCounters>,
+    /// Value of `frame_bytes_total` up to which rows are sealed. Starts negative if the journal has unsealed rows at
+    /// registration.
+    pub sealed_frame_bytes: AtomicI64,
+    /// Held while a file is sealed.
+    pub seal_lock: Arc<Mutex<()>>,
+    /// Held during a flush that a client is waiting for.
+    pub awaited_flush_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Task of the current awaited flush, joined when the stream is unregistered.
+    pub awaited_flush_task: Mutex<Option<JoinHandle<()>>>,
+    /// Held while files are compacted, purged, expired or evicted.
+    pub rewrite_lock: tokio::sync::Mutex<()>,
+    /// Cached Iceberg table, locked during commits. `None` until opened and after an error.
+    pub table: tokio::sync::Mutex<Option<IcebergTable>>,
+    /// Files below this offset may be in the table even if the catalog says unpublished, so they must not be merged.
+    /// Initially covers all files sealed by earlier processes.
+    pub commit_attempted_end: AtomicI64,
+    /// End offset at registration, or `i64::MAX` once the staleness check has passed.
+    unverified_end: AtomicI64,
+    /// Offsets that, at registration, were in neither the journal nor any cataloged file.
+    pub uncataloged_range: OnceLock<Range<i64>>,
+    /// Whether the last publish attempt succeeded.
+    pub reachable: AtomicBool,
+    /// Whether the next cleanup pass should apply retention ahead of schedule.
+    pub retention_due: AtomicBool,
+    /// Whether the last orphan sweep hit its limit, so another should follow.
+    pub sweep_due: AtomicBool,
+    expiry_paused_until: Mutex<Option<Instant>>,
+    /// Retention period in microseconds as of the last retention pass. Zero means unlimited.
+    pub retention_us: AtomicI64,
+    /// Offset through which this process has confirmed that all erasures are purged.
+    pub purged_through: AtomicI64,
+    /// Names of finished logs whose garbage this process has fully collected.
+    collected_logs: Mutex<HashSet<String>>,
+    unreadable: Mutex<UnreadableFiles>,
+    /// Wakes the purge task.
+    pub purge_wakeup: tokio::sync::Notify,
+    /// Whether the stream keeps a metadata copy next to its tables.
+    pub has_copy: bool,
+    /// Whether the metadata copy was verified not to be newer than the data root.
+    pub is_copy_verified: AtomicBool,
+    /// Whether the data root may be a copy or backup of the one that last wrote the stream.
+    pub may_be_copied: bool,
+    /// Set when the metadata copy or the retired mark of a finished table may be out of date.
+    pub metadata_dirty: DirtyFlag,
+    /// End of the last hole that this process wrote to `holes.json`. Locked during the write.
+    pub holes_published: tokio::sync::Mutex<i64>,
+    /// Set when `holes.json` may be missing and must be rewritten.
+    pub holes_dirty: DirtyFlag,
+    /// Set when the stream is being unregistered or the service is shutting down.
+    pub stopped: AtomicBool,
+    /// Wakes sleeping tasks when the stream is unregistered.
+    pub unregistered: tokio::sync::Notify,
+}
+
+impl MaintainedStream {
+    pub(crate) fn new(context: &MaintenanceContext, stream: &StreamRegistration<'_>) -> Result<Self, MaintenanceError> {
+        let (root, catalog, record) = (&context.root, &context.catalog, stream.record);
+        let log_name = &record.log;
+        let location = join_uri(stream.published, log_name);
+        if file_uri_to_path(&location).is_none() && !is_s3_uri(&location) {
+            let reason = "is neither file:///… nor s3://…";
+            return Err(MaintenanceError::InvalidLocation { stream: record.name.clone(), location, reason });
+        }
+        let data = data_directory(root, &record.name, log_name, &location);
+        let view = catalog.ensure_log(&LogRegistration {
+            stream: &record.name,
+            stream_id: &record.stream_id,
+            name: log_name,
+            location: &location,
+            start_offset: stream.start_offset,
+        })?;
+        let metadata = MetadataStore::read_local(root, &record.name).map_err(MaintenanceError::metadata)?;
+        if let Some(current) = &metadata {
+            current.metadata.require_directory(&context.store);
+        }
+        let has_copy =
+            is_s3_uri(stream.published) || metadata.as_ref().is_some_and(|current| current.metadata.has_copy(root));
+        let seals_in_data_root =
+            metadata.is_some() && (is_s3_uri(&location) || is_inside(&location, root, &record.name));
+        // A crash may have left a retired stream's table unmarked.
+        let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
+        let unverified_end =
+            read_stale_marker(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
+        let layout = TableLayout::new(stream.schema)?;
+        layout.sort_indices(&record.sort_by)?;
+        Ok(Self {
+            id: record.id,
+            name: record.name.clone(),
+            stream_id: record.stream_id.clone(),
+            log: view.id,
+            log_name: log_name.clone(),
+            owner: metadata.and_then(|current| current.metadata.owner),
+            options: ParquetWriteOptions {
+                required_directory: context.store.required_ancestor(&data),
+                ..ParquetWriteOptions::new(&record.sort_by).with_max_row_group_bytes(context.max_row_group_bytes)
+            },
+            layout,
+            settings: stream.settings.clone(),
+            data_dir: data,
+            seals_in_data_root,
+            location,
+            replay_published: AtomicBool::new(stream.replay_published),
+            counters: Arc::clone(&stream.counters),
+            sealed_frame_bytes: AtomicI64::new(0),
+            seal_lock: context.seal_lock(view.id),
+            awaited_flush_lock: Arc::default(),
+            awaited_flush_task: Mutex::default(),
+            rewrite_lock: tokio::sync::Mutex::new(()),
+            table: tokio::sync::Mutex::new(None),
+            commit_attempted_end: AtomicI64::new(view.sealed_end),
+            unverified_end: AtomicI64::new(unverified_end),
+            uncataloged_range: OnceLock::new(),
+            reachable: AtomicBool::new(true),
+            retention_due: AtomicBool::new(false),
+            sweep_due: AtomicBool::new(false),
+            expiry_paused_until: Mutex::default(),
+            retention_us: AtomicI64::new(0),
+            purged_through: AtomicI64::new(i64::MIN),
+            collected_logs: Mutex::default(),
+            unreadable: Mutex::default(),
+            purge_wakeup: tokio::sync::Notify::new(),
+            has_copy,
+            is_copy_verified: AtomicBool::new(!has_copy),
+            may_be_copied: streamcast_journal::may_be_stale_copy(root, record),
+            metadata_dirty: DirtyFlag::new(has_copy || is_retired),
+            holes_published: tokio::sync::Mutex::new(i64::MIN),
+            holes_dirty: DirtyFlag::new(false),
+            stopped: AtomicBool::new(false),
+            unregistered: tokio::sync::Notify::new(),
+        })
+    }
+
+    /// Fails if the stream's directory is missing or empty, as with an unmounted volume. Files sealed into the mount
+    /// point would be hidden by a later mount.
+    pub(crate) fn check_directory_mounted(&self, context: &MaintenanceContext) -> Result<(), MaintenanceError> {
+        let stream_dir = context.root.join(&self.name);
+        if self.seals_in_data_root && is_missing_or_empty(&stream_dir) {
+            return Err(MaintenanceError::metadata(MetadataError::StreamDirectoryMissing {
+                stream: self.name.clone(),
+                path: stream_dir,
+            }));
+        }
+        Ok(())
+    }
+
+    /// Whether the staleness check has confirmed that the table is not ahead of the data root.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.unverified_end.load(Relaxed) == i64::MAX
+    }
+
+    pub(crate) fn mark_verified(&self) {
+        self.unverified_end.store(i64::MAX, Relaxed);
+    }
+
+    /// Returns the stream's next offset. Until the staleness check passes, rows accepted since registration are
+    /// excluded, so a stale data root cannot catch up by reusing offsets.
+    pub(crate) fn trusted_end(&self) -> i64 {
+        self.counters.end_offset.load(Relaxed).min(self.unverified_end.load(Relaxed))
+    }
+
+    /// Resolves when the stream is unregistered.
+    pub(crate) async fn wait_unregistered(&self) {
+        let left = self.unregistered.notified();
+        if !self.stopped.load(SeqCst) {
+            left.await;
+        }
+    }
+
+    /// Whether the stream has any background task.
+    pub(crate) fn has_tasks(&self) -> bool {
+        self.settings.maintain || self.settings.purge
+    }
+
+    /// Whether the journal may have unsealed rows. Uses counters, because querying the journal gets slower with the
+    /// number of streams.
+    pub(crate) fn has_unsealed(&self) -> bool {
+        self.counters.lake.sealed_end() != Some(self.counters.end_offset.load(Acquire))
+    }
+
+    /// Locks the set of finished logs that need no more garbage collection. Code that modifies a table must remove its
+    /// log from the set.
+    pub(crate) fn collected_logs(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.collected_logs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the set of files that compaction could not read.
+    pub(crate) fn unreadable(&self) -> MutexGuard<'_, UnreadableFiles> {
+        self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the time until which snapshot expiry is paused after a slow, failed attempt.
+    pub(crate) fn expiry_paused_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.expiry_paused_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the local directory for files of the given origin.
+    pub(crate) fn directory(&self, origin: FileOrigin) -> PathBuf {
+        self.data_dir.join(origin.as_str())
+    }
+
+    /// Returns the URI under which the table references the local file at `path`.
+    pub(crate) fn uri(&self, origin: FileOrigin, path: &Path) -> String {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        format!("{}/data/{}/{name}", self.location, origin.as_str())
+    }
+
+    /// Schedules a rewrite of the metadata copy, which may differ from the data root.
+    pub(crate) fn mark_metadata_dirty(&self) {
+        if self.has_copy {
+            self.metadata_dirty.set();
+        }
+    }
+
+    /// Whether the table is on the local file system, so sealed files need no upload.
+    pub(crate) fn is_local(&self) -> bool {
+        self.location.starts_with("file://")
+    }
+
+    /// Returns the name of the table's bucket, or `None` for a local table.
+    pub(crate) fn bucket(&self) -> Option<&str> {
+        split_s3_uri(&self.location).map(|(bucket, _)| bucket)
+    }
+
+    pub(crate) fn view(&self, catalog: &FileCatalog) -> Result<Arc<LogView>, MaintenanceError> {
+        catalog.log(self.log).ok_or_else(|| MaintenanceError::StreamNotRegistered(self.name.clone()))
+    }
+
+    pub(crate) fn table_spec(&self) -> Result<TableSpec, MaintenanceError> {
+        Ok(TableSpec {
+            location: self.location.clone(),
+            schema: self.layout.iceberg_schema()?,
+            sort_by: self.options.sort_by.clone(),
+            arrow_schema: Some(self.layout.arrow_schema_hex()?),
+            properties: std::collections::BTreeMap::new(),
+        })
+    }
+}

@@ -1,0 +1,342 @@
+//! Periodic background tasks of a stream: sealing, publishing, compaction, cleanup and purging, each with its own
+//! interval and retry backoff.
+
+use std::future::Future;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures_util::FutureExt as _;
+use streamcast_sys::LogRateLimiter;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::compaction::{merge, pre_publish};
+use super::context::MaintenanceContext;
+use super::erasure::purging;
+use super::erasure::purging::ObsoleteFileAction;
+use super::error::MaintenanceError;
+use super::gc::{cleanup, eviction, finished_tables};
+use super::pipeline::{metadata_sync, publishing, sealing};
+use super::stream_state::MaintainedStream;
+use crate::boxed::boxed;
+
+/// Retry delays after consecutive failures. The last one repeats.
+const BACKOFF: [Duration; 5] = [
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(5),
+    Duration::from_secs(10),
+];
+
+/// Number of snapshot expiry runs per snapshot retention period.
+const EXPIRIES_PER_RETENTION: u32 = 12;
+
+/// Bounds of the interval between snapshot expiry runs.
+const EXPIRY_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
+
+/// Maximum interval between checks whether the obsolete files of a purge are gone.
+const MAX_PURGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval between orphan file sweeps.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(4 * 3600);
+
+/// Name of the seal task in logs and in the stream's status.
+pub(crate) const SEAL_TASK: &str = "sealing";
+
+/// Name of the purge task, the only one that can be woken early.
+const PURGE_TASK: &str = "purging";
+
+/// While a purge waits for deletions, one in this many checks also sweeps orphan files.
+const PURGE_CHECKS_PER_SWEEP: u32 = 10;
+
+/// Bounds of the interval between retention passes, which is a twelfth of the retention period.
+const RETENTION_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3600);
+
+/// Spawns all background tasks of a stream. They exit when `stop` becomes true.
+pub(crate) fn start(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+) -> Vec<JoinHandle<()>> {
+    let every = &stream.settings;
+    let mut schedule = FlushSchedule::new(every.flush_every);
+    let mut flushes = false;
+    let sealing =
+        spawn_periodic_if(context, stream, stop, SEAL_TASK, every.seal_every, move |context, stream, is_retry| {
+            flushes = schedule.advance() || (flushes && is_retry);
+            (stream.has_unsealed() && (flushes || sealing::has_full_file(&stream))).then_some(async move {
+                if flushes {
+                    sealing::seal_all(&context, &stream, i64::MAX, false).await.map(drop)
+                } else {
+                    sealing::seal_full(&context, &stream).await
+                }
+            })
+        });
+    let publishing =
+        spawn_periodic(context, stream, stop, "publishing", every.publish_every, |context, stream, _| async move {
+            let merged = pre_publish::compact_unpublished(&context, &stream).await;
+            // Publish even if pre-publish compaction failed, and report that failure afterwards.
+            publishing::publish(&context, &stream).await?;
+            merged.map(|_| ())
+        });
+    let merging =
+        spawn_periodic(context, stream, stop, "merging", every.compact_every, |context, stream, _| async move {
+            let mut more = true;
+            while more && !stream.stopped.load(Relaxed) {
+                more = merge::compact_once(&context, &stream).await?;
+            }
+            Ok(())
+        });
+    let expire_every = expire_every(stream);
+    let mut expired = None;
+    let mut swept = None;
+    let mut retained = None;
+    let ending = stop.clone();
+    let cleaning =
+        spawn_periodic(context, stream, stop, "cleaning", every.clean_every, move |context, stream, is_retry| {
+            let expire = is_due(&mut expired, expire_every) || is_retry;
+            let sweep = is_due(&mut swept, SWEEP_INTERVAL) || stream.sweep_due.load(Relaxed) || is_retry;
+            if sweep && cleanup::is_expiry_paused(&stream) {
+                // The sweep is skipped while expiry is paused, so keep it due.
+                swept = None;
+            }
+            let requested = stream.retention_due.swap(false, Relaxed);
+            // Failed retention has its own retry interval.
+            let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
+            let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
+            let ending = ending.clone();
+            async move {
+                context.evict_journal(&stream, stream.view(&context.catalog)?.sealed_end);
+                cleanup::empty_trash(&context).await?;
+                context.housekeeping();
+                if retain {
+                    cleanup::apply_retention(&context, &stream).await;
+                }
+                tokio::select! {
+                    evicted = boxed(eviction::evict_by_policy(&context, &stream)) => evicted.map(drop)?,
+                    // Eviction can wait for the bucket and is not urgent, so cancel it on shutdown.
+                    () = wait_for_stop(&stream, ending) => return Ok(()),
+                }
+                if expire {
+                    cleanup::expire_snapshots(&context, &stream).await?;
+                }
+                if sweep {
+                    cleanup::sweep_orphans(&context, &stream, false).await?;
+                }
+                Ok(())
+            }
+        });
+    vec![sealing, publishing, merging, cleaning, start_purging(context, stream, stop)]
+}
+
+/// Spawns the task that purges erased rows, syncs metadata and collects garbage in finished logs. It also runs for
+/// streams with `maintain` off.
+pub(crate) fn start_purging(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+) -> JoinHandle<()> {
+    let every = &stream.settings;
+    let check_every = (every.snapshot_retention / 4).clamp(Duration::from_secs(1), MAX_PURGE_CHECK_INTERVAL);
+    let collect_every = expire_every(stream);
+    let mut collect_finished = None;
+    let mut checked = None;
+    let mut swept = Some(Instant::now());
+    spawn_periodic(context, stream, stop, PURGE_TASK, every.clean_every, move |context, stream, is_retry| {
+        let check = is_due(&mut checked, check_every) || is_retry;
+        let sweep =
+            is_due(&mut swept, check_every * PURGE_CHECKS_PER_SWEEP) || stream.sweep_due.load(Relaxed) || is_retry;
+        let collect_finished = is_due(&mut collect_finished, collect_every);
+        async move {
+            if !stream.settings.maintain {
+                // Without `maintain` no other task updates these metrics, and the journal keeps growing.
+                context.housekeeping();
+                publishing::update_lag_metrics(&context, &stream)?;
+            }
+            // For a local table, a failed metadata sync must not block purging or freeing disk space.
+            let completed = match metadata_sync::sync_metadata(&context, &stream).await {
+                Err(error) if !stream.is_local() => return Err(error),
+                Ok(()) if check => metadata_sync::sync_local_copy(&context, &stream).await,
+                result => result,
+            };
+            if check && context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
+                // Until the purge completes, `holes.json` is the bucket's only record of the erasure, so make sure it
+                // still exists.
+                stream.holes_dirty.set();
+            }
+            metadata_sync::publish_holes(&context, &stream).await?;
+            if collect_finished {
+                cleanup::delete_expired(&context, &stream).await;
+                finished_tables::collect_garbage(&context, &stream).await;
+            }
+            let action = match (sweep, check) {
+                (true, _) => ObsoleteFileAction::SweepOrphans,
+                (false, true) => ObsoleteFileAction::ExpireSnapshots,
+                (false, false) => ObsoleteFileAction::Skip,
+            };
+            purging::purge(&context, &stream, action).await?;
+            completed
+        }
+    })
+}
+
+/// Resolves when the stream is unregistered or the service stops.
+async fn wait_for_stop(stream: &MaintainedStream, mut stop: watch::Receiver<bool>) {
+    tokio::select! {
+        () = stream.wait_unregistered() => {}
+        () = stop.wait_for(|stop| *stop).map(drop) => {}
+    }
+}
+
+fn expire_every(stream: &MaintainedStream) -> Duration {
+    let every = stream.settings.snapshot_retention / EXPIRIES_PER_RETENTION;
+    every.clamp(*EXPIRY_INTERVAL_RANGE.start(), *EXPIRY_INTERVAL_RANGE.end())
+}
+
+fn retention_interval(stream: &MaintainedStream) -> Duration {
+    match u64::try_from(stream.retention_us.load(Relaxed)) {
+        _ if stream.counters.lake.is_failing(cleanup::RETENTION_TASK) => *RETENTION_INTERVAL_RANGE.start(),
+        Ok(period_us) if period_us > 0 => Duration::from_micros(period_us / 12)
+            .clamp(*RETENTION_INTERVAL_RANGE.start(), *RETENTION_INTERVAL_RANGE.end()),
+        _ => *RETENTION_INTERVAL_RANGE.end(),
+    }
+}
+
+fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
+    let due = last.is_none_or(|last| last.elapsed() >= every);
+    if due {
+        *last = Some(Instant::now());
+    }
+    due
+}
+
+/// Schedule of full flushes, at wall-clock multiples of the interval. The slot in which the process started counts as
+/// done.
+#[derive(Debug, Clone, Copy)]
+struct FlushSchedule {
+    every: Option<Duration>,
+    last_slot: u128,
+}
+
+impl FlushSchedule {
+    fn new(every: Option<Duration>) -> Self {
+        let mut schedule = Self { every: every.filter(|every| !every.is_zero()), last_slot: 0 };
+        schedule.last_slot = schedule.current_slot().unwrap_or(0);
+        schedule
+    }
+
+    fn current_slot(&self) -> Option<u128> {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Some(since.as_micros() / self.every?.as_micros().max(1))
+    }
+
+    /// Returns whether a new flush slot has started since the last call.
+    fn advance(&mut self) -> bool {
+        let now = self.current_slot().filter(|now| *now != self.last_slot);
+        self.last_slot = now.unwrap_or(self.last_slot);
+        now.is_some()
+    }
+}
+
+/// Runs `pass` at the interval `every`, with backoff after an error or panic, until the stream stops. After a failure
+/// `pass` gets `true` and must redo all its steps, or it could skip the failing one and report success.
+fn spawn_periodic<F, P>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+    task_name: &'static str,
+    every: Duration,
+    mut pass: P,
+) -> JoinHandle<()>
+where
+    F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
+    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> F + Send + 'static,
+{
+    spawn_periodic_if(context, stream, stop, task_name, every, move |context, stream, is_retry| {
+        Some(pass(context, stream, is_retry))
+    })
+}
+
+/// Like [`spawn_periodic`], but `pass` returns `None` when it has no work, which avoids spawning a task.
+fn spawn_periodic_if<F, P>(
+    context: &Arc<MaintenanceContext>,
+    stream: &Arc<MaintainedStream>,
+    stop: &watch::Receiver<bool>,
+    task_name: &'static str,
+    every: Duration,
+    mut pass: P,
+) -> JoinHandle<()>
+where
+    F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
+    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> Option<F> + Send + 'static,
+{
+    let (context, stream, mut stop) = (Arc::clone(context), Arc::clone(stream), stop.clone());
+    tokio::spawn(async move {
+        // Each pass runs in its own task and may panic. A panic of this loop would end maintenance, so report it.
+        let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a task of the lake"));
+        let mut backoff = FailureBackoff::default();
+        let mut began: Option<Instant> = None;
+        let mut wait = every;
+        // Create the wakeups before checking `stopped`, so a notification in between is not lost.
+        let (mut unregistered, mut stopped) =
+            (pin!(stream.unregistered.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
+        // A `JoinSet` aborts the running pass if this task is aborted.
+        let mut running = JoinSet::new();
+        while !stream.stopped.load(SeqCst) {
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                // Wake early at most once per interval; each pass handles all pending erasures.
+                () = stream.purge_wakeup.notified(), if task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every) => {}
+                () = &mut unregistered => return,
+                () = &mut stopped => return,
+            }
+            began = Some(Instant::now());
+            if let Some(pass) = pass(Arc::clone(&context), Arc::clone(&stream), backoff.failures > 0) {
+                running.spawn(boxed(pass));
+            }
+            let result = match running.join_next().await {
+                Some(Ok(result)) => result,
+                Some(Err(error)) => Err(MaintenanceError::Aborted(error.to_string())),
+                None => Ok(()),
+            };
+            wait = match result {
+                Ok(()) => {
+                    backoff.succeeded(&stream, task_name);
+                    every
+                }
+                Err(error) => backoff.failed(&stream, task_name, &error).max(every.min(BACKOFF[0])),
+            };
+        }
+    })
+}
+
+/// Counts a task's consecutive failures, to choose the retry delay and rate-limit warnings.
+#[derive(Default)]
+struct FailureBackoff {
+    failures: usize,
+    log_limiter: LogRateLimiter,
+}
+
+impl FailureBackoff {
+    fn failed(&mut self, stream: &MaintainedStream, task_name: &'static str, error: &MaintenanceError) -> Duration {
+        stream.counters.lake.record_failure(task_name, error.to_string());
+        // Errors are expected while a stream is being deleted, so do not log them.
+        if !stream.counters.is_stopping.load(Relaxed) && self.log_limiter.is_due(Instant::now()) {
+            tracing::warn!(stream = stream.name, %error, times = self.failures + 1, "{task_name} failed and is tried again");
+        }
+        self.failures += 1;
+        BACKOFF[(self.failures - 1).min(BACKOFF.len() - 1)]
+    }
+
+    fn succeeded(&mut self, stream: &MaintainedStream, task_name: &'static str) {
+        if self.failures > 0 {
+            tracing::info!(stream = stream.name, times = self.failures, "{task_name} works again");
+            stream.counters.lake.record_success(task_name);
+            *self = Self::default();
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Tests that retention expires exactly the rows that are too old.
+
+use streamcast_table::IcebergTable;
+
+use super::purges::next_log;
+use super::*;
+use crate::lifecycle::retention::{preview_retention, run_retention};
+use crate::lifecycle::{OfflineDataRoot, RetentionOutcome, expire_rows};
+use crate::maintenance::gc::cleanup;
+
+/// Timestamp that [`append`] gives to rows 1 to 50. Each further batch is one microsecond later.
+const FIRST_FRAME_US: i64 = 1_700_000_000_000_000;
+
+/// Grace period between expiring rows and deleting their files.
+const HOUR_US: i64 = 3_600_000_000;
+
+/// Creates a stream with a retention of one microsecond and three published files of 100 rows.
+fn root_with_short_retention(root: &Path, sort_by: &[&str]) -> OfflineDataRoot {
+    append(root, sort_by, 1..301);
+    fixture(root, sort_by, None, true).flush();
+    let mut root = OfflineDataRoot::open(root, &LakeSettings::default()).expect("opens");
+    root.retain("t", Some(1)).expect("set");
+    root
+}
+
+fn pass(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
+    root.lake().block_on(run_retention(root.lake().context().storage(), "t", now_us)).expect("a pass")
+}
+
+fn previewed(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
+    root.lake().block_on(preview_retention(root.lake().context().storage(), "t", None, now_us)).expect("looked")
+}
+
+fn expired_to(floor: i64) -> RetentionOutcome {
+    RetentionOutcome::Expired { floor, dropped: Vec::new() }
+}
+
+/// Moves the retention floor into the middle of the second file and checks that only the first file is deleted.
+fn expire_into_second_file(root: &OfflineDataRoot) {
+    assert_eq!(previewed(root, FIRST_FRAME_US), RetentionOutcome::Unchanged);
+    for frames in 1..6 {
+        assert_eq!(previewed(root, FIRST_FRAME_US + frames), expired_to(1 + 50 * frames));
+    }
+    let now_us = FIRST_FRAME_US + 3;
+    assert_eq!(pass(root, now_us), expired_to(151));
+    assert_eq!(pass(root, now_us + HOUR_US), RetentionOutcome::Deleted { floor: 151, dropped: Vec::new() });
+    let lake = root.lake();
+    let log = lake.catalog().find("t", "t").expect("known");
+    let known: Vec<_> = log.files.iter().map(|file| (file.start, file.end)).collect();
+    assert_eq!(known, [(101, 201), (201, 301)]);
+    let mut table = lake.block_on(IcebergTable::open(lake.store(), &log.location)).expect("read").expect("a table");
+    let published = lake.block_on(table.files()).expect("read");
+    assert_eq!(published.iter().map(|file| (file.start, file.end)).collect::<Vec<_>>(), known);
+}
+
+#[test]
+fn floor_is_first_unexpired_row_and_its_file_stays_replayable() {
+    for sort_by in [&[][..], &["id"]] {
+        let dir = tempfile::tempdir().expect("a directory");
+        expire_into_second_file(&root_with_short_retention(dir.path(), sort_by));
+        assert_eq!(fixture(dir.path(), sort_by, None, true).replay(101, 4_096), offsets(101..301));
+    }
+}
+
+#[test]
+fn a_finished_log_is_dropped_only_when_its_last_row_is_too_old() {
+    for is_revived in [false, true] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut root = root_with_short_retention(dir.path(), &[]);
+        match is_revived {
+            true => next_log(&mut root),
+            false => assert!(root.migrate("t", &schema(), Some(&["id".to_owned()])).expect("migrated").changed),
+        }
+        expire_into_second_file(&root);
+        assert_eq!(
+            pass(&root, FIRST_FRAME_US + 6),
+            RetentionOutcome::Expired { floor: 301, dropped: vec!["t".to_owned()] }
+        );
+    }
+}
+
+#[test]
+fn rolled_back_table_does_not_expire_its_whole_log() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (metadata, earlier) = (dir.path().join("t/t/published/t/metadata"), dir.path().join("earlier"));
+    append(dir.path(), &[], 1..101);
+    fixture(dir.path(), &[], None, true).flush();
+    std::fs::create_dir(&earlier).expect("made");
+    for entry in metadata.read_dir().expect("listed").flatten() {
+        std::fs::copy(entry.path(), earlier.join(entry.file_name())).expect("copied");
+    }
+    append(dir.path(), &[], 101..401);
+    fixture(dir.path(), &[], None, true).flush();
+    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+    next_log(&mut root);
+    root.retain("t", Some(1)).expect("set");
+    std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("set back");
+    assert_eq!(pass(&root, FIRST_FRAME_US + 3), expired_to(101));
+}
+
+#[test]
+fn retired_stream_expires_nothing_until_revived() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut root = root_with_short_retention(dir.path(), &[]);
+    root.retire("t").expect("retired");
+    for now_us in [FIRST_FRAME_US + 3, i64::MAX] {
+        let cut = root.lake().block_on(expire_rows(root.lake().context().storage(), "t", now_us)).expect("a pass");
+        assert_eq!([cut, previewed(&root, now_us), pass(&root, now_us)], [const { RetentionOutcome::Unchanged }; 3]);
+    }
+    root.revive("t").expect("revived");
+    assert_eq!(pass(&root, FIRST_FRAME_US + 3), expired_to(151));
+}
+
+#[test]
+fn compaction_skips_files_close_to_expiry() {
+    let age_us = streamcast_sys::now_us() - FIRST_FRAME_US;
+    for (retention_us, files) in [(3 * age_us, 4), (5 * age_us, 1)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        for start in [1, 101, 201, 301] {
+            append(dir.path(), &[], start..start + 100);
+            fixture(dir.path(), &[], None, true).flush();
+        }
+        OfflineDataRoot::open(dir.path(), &LakeSettings::default())
+            .expect("opens")
+            .retain("t", Some(retention_us))
+            .expect("set");
+        let env = fixture(dir.path(), &[], None, true);
+        env.lake.compact("t").expect("merged");
+        assert_eq!(env.lake.catalog().find("t", "t").expect("known").files.len(), files);
+    }
+}
+
+#[test]
+fn stream_status_reports_failing_retention() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(root_with_short_retention(dir.path(), &[]));
+    let env = fixture(dir.path(), &[], None, true);
+    let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
+    let hint = dir.path().join("t/t.metadata/version-hint.text");
+    let kept = std::fs::read(&hint).expect("read");
+    std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("damaged");
+    env.lake.block_on(cleanup::apply_retention(&context, &stream));
+    assert!(stream.counters.lake.last_error().is_some_and(|(_, error)| error.starts_with("retention: ")));
+    std::fs::remove_dir(&hint).and_then(|()| std::fs::write(&hint, kept)).expect("mended");
+    env.lake.block_on(cleanup::apply_retention(&context, &stream));
+    assert_eq!(stream.counters.lake.last_error(), None);
+}

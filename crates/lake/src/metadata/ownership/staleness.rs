@@ -1,0 +1,204 @@
+//! Detects a stale data root by comparing its metadata with the copy next to the tables. The copy survives the loss of
+//! the data root and records what happened after a backup was taken.
+
+use std::path::Path;
+
+use super::directory_claim::{claimant_copy_dir, metadata_copy_dir};
+use super::relocation::has_table;
+use crate::metadata::error::MetadataError;
+use crate::metadata::files;
+use crate::metadata::model::StreamMetadata;
+use crate::metadata::store::{MetadataStore, MetadataVersion, check_owner};
+
+/// Result of comparing a data root's stream metadata with the copy next to the tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MetadataStaleness {
+    /// The copy shows no change that the data root lacks.
+    UpToDate,
+    /// The copy shows that the data root's live log was migrated or retired.
+    LogEnded,
+    /// The copy records an erasure at this offset, which the data root has not assigned yet.
+    UnknownErasure(i64),
+    /// The copy has a newer retention period, in microseconds (`None` is unlimited).
+    RetentionChanged(Option<i64>),
+}
+
+impl MetadataStore {
+    /// Reads the metadata copy next to the stream's tables, falling back to its plain copy. In a bucket the result may
+    /// belong to another stream. A corrupt local copy counts as absent.
+    ///
+    /// # Errors
+    /// Fails if the bucket is unreachable, or a file is unreadable or corrupt.
+    pub(crate) async fn read_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
+        match metadata.bucket_prefix() {
+            Some(prefix) => self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await,
+            None => self.read_local_copy(metadata).await,
+        }
+    }
+
+    pub(crate) async fn read_local_copy(
+        &self,
+        metadata: &StreamMetadata,
+    ) -> Result<Option<MetadataVersion>, MetadataError> {
+        let Some(directory) = metadata.external_directory() else { return Ok(None) };
+        ignore_corrupt_metadata(
+            self.location_in_dir(&metadata_copy_dir(&directory, &metadata.stream_id))?
+                .current_or_plain(&self.stream)
+                .await,
+        )
+    }
+
+    /// Reads the metadata copy of the stream that has claimed `directory`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt.
+    pub(crate) async fn read_claimant_copy(&self, directory: &Path) -> Result<Option<MetadataVersion>, MetadataError> {
+        let Some(copy) = claimant_copy_dir(directory)? else { return Ok(None) };
+        self.location_in_dir(&copy)?.current(&self.stream).await
+    }
+
+    /// Checks that the table location still belongs to this stream and data root, without relying on a table: a new
+    /// owner may not have created one for this log, or may have deleted the stream. For a local directory the claim
+    /// decides.
+    ///
+    /// # Errors
+    /// [`MetadataError::Fenced`], [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or an object
+    /// store error.
+    pub(crate) async fn check_location_owner(&self, ours: &StreamMetadata) -> Result<(), MetadataError> {
+        match self.own_copy(ours).await {
+            Ok(Some(copy)) => check_owner(&copy.metadata, ours),
+            Ok(None) | Err(MetadataError::Io { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads this stream's metadata copy. Returns `None` if the copy is missing or corrupt.
+    async fn own_copy(&self, ours: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
+        let replaced = || MetadataError::StreamReplaced { location: ours.live_log.table() };
+        // If the claim is unreadable, the UUID in the copy can still reveal a replacement.
+        if matches!(ours.is_claimed_by_other(&self.root), Ok(true)) {
+            return Err(replaced());
+        }
+        match self.read_copy(ours).await {
+            Ok(Some(copy)) if copy.metadata.stream_id != ours.stream_id => Err(replaced()),
+            // This data root may have written the plain copy itself, if it was paused while the new owner deleted the
+            // stream.
+            Ok(Some(copy)) if copy.version.is_none() => self.check_not_deleted(ours).await.map(|()| Some(copy)),
+            Ok(Some(copy)) => Ok(Some(copy)),
+            Err(
+                error @ (MetadataError::Store(_) | MetadataError::Io { .. } | MetadataError::UnsupportedFormat { .. }),
+            ) => Err(error),
+            _ if ours.has_copy(&self.root) => self.check_not_deleted(ours).await.map(|()| None),
+            _ => Ok(None),
+        }
+    }
+
+    /// Compares the data root's metadata with the copy. `end` is the next offset the data root will assign. A corrupt
+    /// copy or a newer owner is not reported here; the next write detects both.
+    ///
+    /// # Errors
+    /// [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or a read error.
+    pub(crate) async fn staleness(&self, ours: &MetadataVersion, end: i64) -> Result<MetadataStaleness, MetadataError> {
+        let Some(copy) = self.own_copy(&ours.metadata).await? else { return Ok(MetadataStaleness::UpToDate) };
+        let (here, there) = (&ours.metadata, &copy.metadata);
+        Ok(if check_owner(there, here).is_err() {
+            MetadataStaleness::UpToDate
+        } else if here.live_log_ended_in(there) {
+            MetadataStaleness::LogEnded
+        } else if let Some(last) = ignore_corrupt_metadata(self.read_holes(&copy).await)?
+            .and_then(|holes| holes.end())
+            .filter(|last| *last > end)
+        {
+            MetadataStaleness::UnknownErasure(last - 1)
+        } else if there.retention != here.retention && self.is_copy_newer(&copy, ours).await? {
+            MetadataStaleness::RetentionChanged(there.retention)
+        } else {
+            MetadataStaleness::UpToDate
+        })
+    }
+
+    /// Whether the data root contains a metadata version in which the live `log` has a successor. Used for streams
+    /// without a metadata copy.
+    ///
+    /// Copying a backup over the data root rewinds the hint but leaves newer versions. A crash before the hint is
+    /// written leaves one too, so the version counts only with evidence written after the hint: the retired mark on the
+    /// table of `log` (`is_marked`), or the table of a later log.
+    ///
+    /// # Errors
+    /// Fails if the data root cannot be read.
+    pub(crate) async fn has_newer_local_version(&self, log: &str, is_marked: bool) -> Result<bool, MetadataError> {
+        let local = self.local_location()?;
+        let Some(ours) = ignore_corrupt_metadata(local.current(&self.stream).await)? else { return Ok(false) };
+        let here = &ours.metadata;
+        if here.retirement.is_some() || here.live_log.name != log {
+            return Ok(false);
+        }
+        let mut later = local.list_files().await?;
+        // Include versions with the same number: startup commits one if the backup lacked the timestamp of the first
+        // row.
+        let lowest = Some(ours.number().unwrap_or(0));
+        later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
+        for name in later {
+            let Some(bytes) = local.read_file(&name).await? else { continue };
+            let Ok(there) = StreamMetadata::parse(&String::from_utf8_lossy(&bytes)) else { continue };
+            if there.stream_id == here.stream_id
+                && there.owner == here.owner
+                && here.is_older_than(&there.live_log.name)
+                && (is_marked || there.tables().any(|(prefix, log)| here.is_older_than(log) && has_table(prefix, log)))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether `copy` was written after the data root's version `own`. Either may have been restored from a backup.
+    ///
+    /// # Errors
+    /// Fails if the versions cannot be listed.
+    pub(crate) async fn is_copy_newer(
+        &self,
+        copy: &MetadataVersion,
+        own: &MetadataVersion,
+    ) -> Result<bool, MetadataError> {
+        let (there, here) = (&copy.metadata, &own.metadata);
+        if here.live_log_ended_in(there) || there.live_log_ended_in(here) {
+            return Ok(here.live_log_ended_in(there));
+        }
+        // Version numbers are not comparable across owners: two restores can continue from the same number, and older
+        // releases restarted at 1.
+        if there.owner != here.owner {
+            return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
+        }
+        let Some(version) = self.version_of(copy).await? else { return Ok(false) };
+        // Compare names, not numbers: the data root has versions that are never written to the copy.
+        let names = files::list_names(Path::new(own.directory()))?;
+        let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
+        Ok(!names.contains(&version) && files::version_number(&version) > oldest)
+    }
+
+    /// Returns the version name of `current`. A plain copy, read when the hint is unusable, is assumed to equal the
+    /// newest version.
+    async fn version_of(&self, current: &MetadataVersion) -> Result<Option<String>, MetadataError> {
+        if current.version.is_some() {
+            return Ok(current.version.clone());
+        }
+        let location = self.location_at_prefix(current.directory())?;
+        let versions = location.list_files().await?.into_iter().filter(|name| files::version_number(name).is_some());
+        Ok(versions.max_by_key(|name| files::version_number(name)))
+    }
+}
+
+/// Maps a corrupt or mismatched metadata file to `None`, for reads of an optional copy.
+///
+/// # Errors
+/// Passes on all other errors of `read`.
+pub(crate) fn ignore_corrupt_metadata<T>(read: Result<Option<T>, MetadataError>) -> Result<Option<T>, MetadataError> {
+    read.or_else(|error| {
+        if matches!(error, MetadataError::Corrupt { .. } | MetadataError::StreamMismatch { .. }) {
+            Ok(None)
+        } else {
+            Err(error)
+        }
+    })
+}

@@ -1,0 +1,646 @@
+//! [`MetadataStore`]: reads and commits versions of a stream's metadata.
+//!
+//! A commit writes, in each location: the statistics manifest if it is new, the version under a unique name, the
+//! version hint, and the plain (unversioned) copies. It then prunes old versions. After a crash the hint always names a
+//! complete version. The locations are the data root and, if the tables are outside it, a copy next to the tables.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::FutureExt as _;
+use streamcast_proto::is_s3_uri;
+use streamcast_sys::{failpoint, may_exist};
+use streamcast_table::{StreamOwner, read_manifest_parquet};
+
+use super::backend::{LocalDiskBackend, MetadataBackend};
+use super::error::MetadataError;
+use super::files::{self, MetadataPaths};
+use super::model::StreamMetadata;
+use super::ownership::staleness::ignore_corrupt_metadata;
+
+/// Number of metadata versions kept in each location.
+const RETAINED_VERSIONS: usize = 10;
+
+/// Order in which a metadata commit writes the data root and the copy next to the tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitOrder {
+    /// Write the data root first, then the copy.
+    DataRootFirst,
+    /// Write the copy first, for changes that take rows away from readers.
+    ///
+    /// A local copy has no readers. If it cannot be written, the commit proceeds and [`MetadataStore::sync_copies`]
+    /// catches up later, because such changes are what frees a full disk.
+    CopyFirst,
+}
+
+/// Effect of a metadata commit on the manifest that holds the statistics of finished logs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ManifestUpdate {
+    /// Reference the same manifest as the current version.
+    Keep,
+    /// Reference no manifest.
+    Clear,
+    /// Write a new manifest with these Parquet bytes.
+    Replace(Vec<u8>),
+}
+
+/// One version of a stream's metadata, with the location it was read from.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MetadataVersion {
+    /// File name of the version, or `None` if the plain (unversioned) copy was read.
+    pub version: Option<String>,
+    /// Parsed contents of the version.
+    pub metadata: StreamMetadata,
+    /// Path or URI of the file that was read.
+    pub source: String,
+}
+
+impl MetadataVersion {
+    /// Returns the directory or bucket prefix that contains `source`.
+    pub(crate) fn directory(&self) -> &str {
+        self.source.rsplit_once('/').map_or("", |(directory, _)| directory)
+    }
+}
+
+/// Reads and commits the metadata of one stream, in the data root and next to its tables.
+#[derive(Debug, Clone)]
+pub struct MetadataStore {
+    pub(crate) stream: String,
+    pub(crate) root: PathBuf,
+    bucket: Option<Arc<dyn MetadataBackend>>,
+}
+
+/// Contents that the version hint must still have for a commit to succeed (compare-and-swap).
+#[derive(Debug, Clone)]
+enum ExpectedVersionHint {
+    /// Unconditional write, for locations that no other data root writes.
+    Any,
+    /// The hint must not exist. Creating the first hint claims the bucket prefix for the stream.
+    Missing,
+    Bytes(Vec<u8>),
+}
+
+/// A directory or bucket prefix that holds a stream's metadata versions.
+#[derive(Debug, Clone)]
+pub(crate) struct MetadataLocation<'a> {
+    pub(crate) backend: &'a dyn MetadataBackend,
+    pub(crate) paths: MetadataPaths,
+    /// Precondition for replacing the version hint.
+    hint: ExpectedVersionHint,
+}
+
+impl MetadataStore {
+    /// Creates a store for `stream` in the data root `root` (an absolute path). `bucket` is required only if the tables
+    /// are in a bucket.
+    #[must_use]
+    pub(crate) fn new(root: &Path, stream: &str, bucket: Option<Arc<dyn MetadataBackend>>) -> Self {
+        Self { stream: stream.to_owned(), root: root.to_owned(), bucket }
+    }
+
+    /// Reads the current metadata version from the data root.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt.
+    pub async fn current(&self) -> Result<Option<MetadataVersion>, MetadataError> {
+        self.local_location()?.current(&self.stream).await
+    }
+
+    /// Synchronously reads the current metadata version of `stream` from the data root `root`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt.
+    pub fn read_local(root: &Path, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        // panics: never, the local backend returns ready futures
+        Self::new(root, stream, None).current().now_or_never().expect("the disk does not wait")
+    }
+
+    /// Reads the current version from the data root, falling back to the plain copy if the hint or the version is
+    /// corrupt. Sufficient for finding the tables and their owner.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the plain copy is unusable too.
+    pub(crate) async fn current_or_plain(&self) -> Result<Option<MetadataVersion>, MetadataError> {
+        self.local_location()?.current_or_plain(&self.stream).await
+    }
+
+    /// Synchronously reads a stream's metadata for an ownership check. Corrupt metadata counts as absent.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn read_local_if_valid(root: &Path, stream: &str) -> Result<Option<StreamMetadata>, MetadataError> {
+        // panics: never, the local backend returns ready futures
+        let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("the disk does not wait");
+        match found {
+            Err(error @ MetadataError::Io { .. }) => Err(error),
+            found => Ok(found.ok().flatten().map(|current| current.metadata)),
+        }
+    }
+
+    /// Reads the current metadata version under an `s3://` or `file://` prefix.
+    ///
+    /// # Errors
+    /// Fails if no object store is configured for a bucket, or a file is unreadable or corrupt.
+    pub(crate) async fn current_at_prefix(&self, prefix: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        self.location_at_prefix(prefix)?.current(&self.stream).await
+    }
+
+    /// Reads the statistics manifest that `current` references, from the same location.
+    ///
+    /// Returns `None` if the manifest is missing or corrupt: a corrupt one must not overwrite a valid copy, and the
+    /// statistics are optional.
+    ///
+    /// # Errors
+    /// Fails on an I/O or object store error.
+    pub(crate) async fn manifest(&self, current: &MetadataVersion) -> Result<Option<Vec<u8>>, MetadataError> {
+        let Some(name) = &current.metadata.manifest else { return Ok(None) };
+        let directory = current.directory();
+        let backend = if directory.contains("://") { self.bucket()? } else { &LocalDiskBackend };
+        let uri = format!("{directory}/{name}");
+        let Some(bytes) = backend.get(&uri).await? else { return Ok(None) };
+        if let Err(error) = read_manifest_parquet(&uri, bytes.clone().into()) {
+            tracing::warn!(stream = self.stream, %error, "the statistics of finished logs are passed over");
+            return Ok(None);
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Returns the update that gives a new version the manifest of `current`, even in a different location.
+    ///
+    /// # Errors
+    /// See [`Self::manifest`].
+    pub(crate) async fn carry_over_manifest(&self, current: &MetadataVersion) -> Result<ManifestUpdate, MetadataError> {
+        Ok(self.manifest(current).await?.map_or(ManifestUpdate::Clear, ManifestUpdate::Replace))
+    }
+
+    /// Commits `metadata` as the next version. If `expected` is given, the commit succeeds only while that version is
+    /// current.
+    ///
+    /// # Errors
+    /// [`MetadataError::Conflict`] if another version is current, or a write error. Partial writes leave each location
+    /// consistent, so the commit can be retried.
+    pub(crate) async fn commit(
+        &self,
+        mut metadata: StreamMetadata,
+        manifest: ManifestUpdate,
+        expected: Option<&MetadataVersion>,
+        order: CommitOrder,
+    ) -> Result<MetadataVersion, MetadataError> {
+        let local = self.local_location()?;
+        let versions = Path::new(&local.paths.versions);
+        let changed = || MetadataError::Conflict { stream: self.stream.clone() };
+        let _lock = match expected {
+            Some(MetadataVersion { version: Some(_), .. }) => {
+                files::lock_if_exists(versions).await?.ok_or_else(changed)?
+            }
+            _ => files::lock(versions).await?,
+        };
+        let current = local.current(&self.stream).await?;
+        if let Some(expected) = expected
+            && current.as_ref().and_then(|current| current.version.as_ref()) != expected.version.as_ref()
+        {
+            return Err(changed());
+        }
+        let may_lag = order == CommitOrder::CopyFirst && metadata.bucket_prefix().is_none();
+        let copy = self.copy_to_replace(current.as_ref().map_or(&metadata, |current| &current.metadata)).await;
+        let (copy, existing) = self.tolerate_copy_failure(may_lag, copy)?.unzip();
+        let (version, manifest_name) = next_names([current.as_ref(), existing.flatten().as_ref()]);
+        let mut bytes = None;
+        match manifest {
+            ManifestUpdate::Clear => metadata.manifest = None,
+            ManifestUpdate::Replace(new) => {
+                metadata.manifest = Some(manifest_name);
+                bytes = Some(new);
+            }
+            ManifestUpdate::Keep => {
+                metadata.manifest = current.as_ref().and_then(|current| current.metadata.manifest.clone());
+                if let Some(current) = &current {
+                    bytes = self.manifest(current).await?;
+                }
+            }
+        }
+        if order == CommitOrder::DataRootFirst {
+            local.write(&version, &metadata, bytes.as_deref()).await?;
+        }
+        if let Some(copy) = copy {
+            self.tolerate_copy_failure(may_lag, copy.write(&version, &metadata, bytes.as_deref()).await)?;
+        }
+        if order == CommitOrder::CopyFirst {
+            local.write(&version, &metadata, bytes.as_deref()).await?;
+        }
+        Ok(MetadataVersion { source: local.paths.in_versions_dir(&version), version: Some(version), metadata })
+    }
+
+    /// If `may_lag` is set, logs and ignores I/O errors on the metadata copy, such as a full or unmounted disk.
+    fn tolerate_copy_failure<T: Default>(
+        &self,
+        may_lag: bool,
+        result: Result<T, MetadataError>,
+    ) -> Result<T, MetadataError> {
+        match result {
+            Err(error @ (MetadataError::Io { .. } | MetadataError::Store(_))) if may_lag => {
+                tracing::warn!(stream = self.stream, %error, "the copy of the documents beside the tables follows later");
+                Ok(T::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the location and current version of the metadata copy, after checking that a data root with the metadata
+    /// `ours` may overwrite it.
+    pub(crate) async fn copy_to_replace(
+        &self,
+        ours: &StreamMetadata,
+    ) -> Result<Option<(MetadataLocation<'_>, Option<MetadataVersion>)>, MetadataError> {
+        let Some(copy) = self.pinned_copy(ours).await? else { return Ok(None) };
+        let existing = copy.current(&self.stream).await;
+        // A corrupt local copy may be overwritten: the directory claim and the tables establish ownership there.
+        let existing = if ours.bucket_prefix().is_some() { existing? } else { ignore_corrupt_metadata(existing)? };
+        if existing.as_ref().is_none_or(|existing| existing.version.is_none()) {
+            self.check_not_deleted(ours).await?;
+        }
+        check_may_replace(existing.as_ref(), ours)?;
+        Ok(Some((copy, existing)))
+    }
+
+    /// Commits a retention period to the data root only, to match a newer metadata copy.
+    ///
+    /// # Errors
+    /// Fails if the data root cannot be read or written.
+    pub(crate) async fn adopt_retention(&self, retention: Option<i64>) -> Result<(), MetadataError> {
+        let local = self.local_location()?;
+        let _lock = files::lock(Path::new(&local.paths.versions)).await?;
+        let Some(current) = local.current(&self.stream).await? else { return Ok(()) };
+        let (version, _) = next_names([Some(&current), None]);
+        let manifest = self.manifest(&current).await?;
+        local.write(&version, &StreamMetadata { retention, ..current.metadata }, manifest.as_deref()).await
+    }
+
+    /// Commits `metadata` to the data root only, without accessing the copy.
+    ///
+    /// The version number also exceeds that of `after`, because versions are pruned by number, possibly by a delayed
+    /// former owner.
+    ///
+    /// # Errors
+    /// Fails if the data root cannot be written.
+    pub(crate) async fn commit_local(
+        &self,
+        mut metadata: StreamMetadata,
+        manifest: ManifestUpdate,
+        after: Option<&MetadataVersion>,
+    ) -> Result<MetadataVersion, MetadataError> {
+        let local = self.local_location()?;
+        let _lock = files::lock(Path::new(&local.paths.versions)).await?;
+        let (version, manifest_name) = next_names([local.current(&self.stream).await?.as_ref(), after]);
+        let bytes = match manifest {
+            ManifestUpdate::Replace(bytes) => Some(bytes),
+            ManifestUpdate::Keep | ManifestUpdate::Clear => None,
+        };
+        metadata.manifest = bytes.as_ref().map(|_| manifest_name);
+        local.write(&version, &metadata, bytes.as_deref()).await?;
+        Ok(MetadataVersion { source: local.paths.in_versions_dir(&version), version: Some(version), metadata })
+    }
+
+    /// Rewrites plain copies in the data root that a crash left out of date.
+    pub(crate) async fn repair_local(&self, current: &MetadataVersion) -> Result<(), MetadataError> {
+        let local = self.local_location()?;
+        let _lock = files::lock(Path::new(&local.paths.versions)).await?;
+        local.write_plain_copies(&current.metadata, self.manifest(current).await?.as_deref()).await
+    }
+
+    /// Brings the plain copies and the metadata copy up to date with the current version in the data root.
+    ///
+    /// # Errors
+    /// Fails if a location cannot be read or written.
+    pub(crate) async fn sync_copies(&self) -> Result<(), MetadataError> {
+        let local = self.local_location()?;
+        let Some(_lock) = files::lock_if_exists(Path::new(&local.paths.versions)).await? else { return Ok(()) };
+        match local.current(&self.stream).await? {
+            Some(current) => self.sync_copies_locked(&local, &current).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Overwrites the metadata copy with `current` regardless of its owner, provided `check` succeeds. In a bucket the
+    /// write is conditional on the hint read before `check`.
+    ///
+    /// # Errors
+    /// The error of `check`, [`MetadataError::Conflict`] after a concurrent commit, or an I/O error.
+    pub(crate) async fn take_over_copy<E: From<MetadataError>>(
+        &self,
+        current: &MetadataVersion,
+        check: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        let copy = self.pinned_copy(&current.metadata).await?;
+        check.await?;
+        let (Some(copy), Some(version)) = (copy, &current.version) else { return Ok(()) };
+        let manifest = self.manifest(current).await?;
+        copy.write(version, &current.metadata, manifest.as_deref()).await?;
+        Ok(self.remove_tombstone(&current.metadata).await?)
+    }
+
+    async fn sync_copies_locked(
+        &self,
+        local: &MetadataLocation<'_>,
+        current: &MetadataVersion,
+    ) -> Result<(), MetadataError> {
+        let manifest = self.manifest(current).await?;
+        local.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
+        let Some((copy, existing)) = self.copy_to_replace(&current.metadata).await? else { return Ok(()) };
+        // The version name must match too: staleness checks recognize an up-to-date copy by its name.
+        if existing.is_some_and(|existing| existing.metadata == current.metadata && existing.version == current.version)
+        {
+            copy.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
+        } else if let Some(version) = &current.version {
+            copy.write(version, &current.metadata, manifest.as_deref()).await?;
+        }
+        match current.metadata.bucket_prefix() {
+            Some(_) => Ok(()),
+            None => local.copy_holes(&copy).await,
+        }
+    }
+
+    /// Returns the location of the metadata copy. In a bucket, reads are pinned to the present hint and writes are
+    /// conditional on it.
+    async fn pinned_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataLocation<'_>>, MetadataError> {
+        let Some(prefix) = metadata.bucket_prefix() else {
+            return metadata.local_copy_dir(&self.root)?.map(|directory| self.location_in_dir(&directory)).transpose();
+        };
+        let location = self.location_at_prefix(prefix)?;
+        let hint = location
+            .backend
+            .get(&location.paths.hint)
+            .await?
+            .map_or(ExpectedVersionHint::Missing, ExpectedVersionHint::Bytes);
+        Ok(Some(MetadataLocation { hint, ..location }))
+    }
+
+    /// Reads a file from the versions directory that `current` came from. Returns its URI and, if it exists, its bytes.
+    pub(crate) async fn read_sidecar(
+        &self,
+        current: &MetadataVersion,
+        name: &str,
+    ) -> Result<(String, Option<Vec<u8>>), MetadataError> {
+        let directory = current.directory();
+        let backend = if directory.contains("://") { self.bucket()? } else { &LocalDiskBackend };
+        let uri = match current.version {
+            Some(_) => format!("{directory}/{name}"),
+            None => MetadataPaths::new(directory, &self.stream).in_versions_dir(name),
+        };
+        let bytes = backend.get(&uri).await?;
+        Ok((uri, bytes))
+    }
+
+    /// Syncs the versions directory, because the process that wrote the current version may have crashed before making
+    /// it durable.
+    ///
+    /// # Errors
+    /// Fails if the fsync fails.
+    pub(crate) fn fsync_local(&self) -> Result<(), MetadataError> {
+        let versions = PathBuf::from(self.local_location()?.paths.versions);
+        if may_exist(&versions) { files::sync_directory(&versions) } else { Ok(()) }
+    }
+
+    pub(crate) fn local_location(&self) -> Result<MetadataLocation<'static>, MetadataError> {
+        self.location_in_dir(&self.root.join(&self.stream))
+    }
+
+    pub(crate) fn location_in_dir(&self, directory: &Path) -> Result<MetadataLocation<'static>, MetadataError> {
+        let text = directory
+            .to_str()
+            .ok_or_else(|| MetadataError::InvalidDataRoot { root: directory.to_owned(), reason: "is not UTF-8" })?;
+        Ok(MetadataLocation {
+            backend: &LocalDiskBackend,
+            paths: MetadataPaths::new(text, &self.stream),
+            hint: ExpectedVersionHint::Any,
+        })
+    }
+
+    pub(crate) fn location_at_prefix(&self, prefix: &str) -> Result<MetadataLocation<'_>, MetadataError> {
+        let (backend, directory) = self.backend_for_prefix(prefix)?;
+        Ok(MetadataLocation {
+            backend,
+            paths: MetadataPaths::new(directory, &self.stream),
+            hint: ExpectedVersionHint::Any,
+        })
+    }
+
+    /// Returns the backend for a prefix, and the prefix in the form that backend expects.
+    pub(crate) fn backend_for_prefix<'a>(
+        &self,
+        prefix: &'a str,
+    ) -> Result<(&dyn MetadataBackend, &'a str), MetadataError> {
+        let prefix = prefix.trim_end_matches('/');
+        if is_s3_uri(prefix) {
+            return Ok((self.bucket()?, prefix));
+        }
+        Ok((&LocalDiskBackend, prefix.strip_prefix("file://").unwrap_or(prefix)))
+    }
+
+    pub(crate) fn bucket(&self) -> Result<&dyn MetadataBackend, MetadataError> {
+        self.bucket.as_deref().ok_or_else(|| MetadataError::NoObjectStore { stream: self.stream.clone() })
+    }
+}
+
+impl MetadataVersion {
+    pub(crate) fn number(&self) -> Option<u64> {
+        files::version_number(self.version.as_deref()?)
+    }
+}
+
+/// Returns the file names of the next version and its manifest, numbered above both versions in `before`.
+fn next_names(before: [Option<&MetadataVersion>; 2]) -> (String, String) {
+    let highest = before.into_iter().flatten().filter_map(MetadataVersion::number).max().unwrap_or(0);
+    files::version_names(highest.saturating_add(1))
+}
+
+/// Checks that `ours` may overwrite the copy: the copy has no newer owner, the same UUID, and no later log or
+/// retirement. Such changes reach the data root first, so finding one only in the copy means the data root is stale.
+fn check_may_replace(existing: Option<&MetadataVersion>, ours: &StreamMetadata) -> Result<(), MetadataError> {
+    let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
+    check_owner(existing, ours)?;
+    if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {
+        return Err(MetadataError::StaleDataRoot { stream: ours.stream.clone(), log: ours.live_log.name.clone() });
+    }
+    Ok(())
+}
+
+/// Fencing check: fails if another data root has restored the stream since `ours` was written.
+pub(crate) fn check_owner(existing: &StreamMetadata, ours: &StreamMetadata) -> Result<(), MetadataError> {
+    if let Some(owner) =
+        existing.owner.as_ref().filter(|owner| !StreamOwner::permits_write(Some(owner), ours.owner.as_ref()))
+    {
+        return Err(MetadataError::Fenced { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
+    }
+    Ok(())
+}
+
+impl MetadataLocation<'_> {
+    /// Checks that the stream described by `metadata` may write to this location.
+    pub(crate) async fn check_owner(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        check_may_replace(self.current(&metadata.stream).await?.as_ref(), metadata)
+    }
+
+    /// Reads a file from the versions directory.
+    pub(crate) async fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.backend.get(&self.paths.in_versions_dir(name)).await
+    }
+
+    /// Lists the file names in the versions directory.
+    pub(crate) async fn list_files(&self) -> Result<Vec<String>, MetadataError> {
+        self.backend.list_names(&self.paths.versions).await
+    }
+
+    /// Deletes a file from the versions directory.
+    pub(crate) async fn delete_file(&self, name: &str) -> Result<(), MetadataError> {
+        self.backend.delete(&self.paths.in_versions_dir(name)).await
+    }
+
+    /// Deletes the plain (unversioned) copies of the metadata and the manifest.
+    pub(crate) async fn delete_plain(&self) -> Result<(), MetadataError> {
+        self.backend.delete(&self.paths.plain_manifest).await?;
+        self.backend.delete(&self.paths.plain).await
+    }
+
+    /// Reads the current version, falling back to the plain copy if the hint or the version is corrupt.
+    pub(crate) async fn current_or_plain(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        match self.current(stream).await {
+            Err(error @ MetadataError::Corrupt { .. }) => {
+                let plain = Self { hint: ExpectedVersionHint::Missing, ..self.clone() };
+                plain.current(stream).await?.ok_or(error).map(Some)
+            }
+            found => found,
+        }
+    }
+
+    pub(crate) async fn current(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        let parse = |source: &str, bytes: Vec<u8>| {
+            let corrupt = |what| MetadataError::Corrupt { path: PathBuf::from(source), reason: what };
+            let text = String::from_utf8(bytes).map_err(|_| corrupt("it is not UTF-8".to_owned()))?;
+            let metadata = StreamMetadata::parse(&text).map_err(|what| {
+                StreamMetadata::FORMAT_FIELD
+                    .newer_format_error(source, text.as_bytes())
+                    .unwrap_or_else(|| corrupt(what))
+            })?;
+            if metadata.stream != stream {
+                let (found, recorded) = (format!("{:?}", metadata.stream), format!("{stream:?}"));
+                return Err(MetadataError::StreamMismatch {
+                    path: PathBuf::from(source),
+                    field: "stream",
+                    found,
+                    recorded,
+                });
+            }
+            Ok(metadata)
+        };
+        let hint = match &self.hint {
+            ExpectedVersionHint::Any => self.backend.get(&self.paths.hint).await?,
+            ExpectedVersionHint::Missing => None,
+            ExpectedVersionHint::Bytes(bytes) => Some(bytes.clone()),
+        };
+        if let Some(hint) = hint {
+            let corrupt = |what| MetadataError::Corrupt { path: PathBuf::from(&self.paths.hint), reason: what };
+            let version = String::from_utf8_lossy(&hint).trim().to_owned();
+            if version.is_empty() || version.contains('/') {
+                return Err(corrupt("it names no version".to_owned()));
+            }
+            let source = self.paths.in_versions_dir(&version);
+            let Some(bytes) = self.backend.get(&source).await? else {
+                return Err(corrupt(format!("the version {version:?} that it names is missing")));
+            };
+            return Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: Some(version), source }));
+        }
+        let Some(bytes) = self.backend.get(&self.paths.plain).await? else { return Ok(None) };
+        let source = self.paths.plain.clone();
+        Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: None, source }))
+    }
+
+    async fn write(
+        &self,
+        version: &str,
+        metadata: &StreamMetadata,
+        manifest: Option<&[u8]>,
+    ) -> Result<(), MetadataError> {
+        if let (Some(name), Some(bytes)) = (&metadata.manifest, manifest) {
+            let uri = self.paths.in_versions_dir(name);
+            if self.backend.get(&uri).await?.is_none() {
+                self.backend.put(&uri, bytes.to_vec()).await?;
+                failpoint("document: manifest written");
+            }
+        }
+        self.backend.put(&self.paths.in_versions_dir(version), metadata.to_json().into_bytes()).await?;
+        failpoint("document: version written");
+        self.write_hint(version, metadata).await?;
+        failpoint("document: hint written");
+        self.write_plain_copies(metadata, manifest).await?;
+        failpoint("document: plain copies written");
+        self.prune(version).await
+    }
+
+    async fn write_hint(&self, version: &str, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        let (previous, conflict) = match &self.hint {
+            ExpectedVersionHint::Any => return self.backend.put(&self.paths.hint, version.into()).await,
+            ExpectedVersionHint::Missing => {
+                (None, MetadataError::StreamReplaced { location: metadata.live_log.table() })
+            }
+            ExpectedVersionHint::Bytes(previous) => {
+                (Some(&previous[..]), MetadataError::Conflict { stream: metadata.stream.clone() })
+            }
+        };
+        if self.backend.compare_and_swap(&self.paths.hint, previous, version.into()).await? {
+            return Ok(());
+        }
+        self.delete_file(version).await?;
+        Err(conflict)
+    }
+
+    /// Writes the plain (unversioned) copies of the metadata and the manifest if they are out of date.
+    async fn write_plain_copies(
+        &self,
+        metadata: &StreamMetadata,
+        manifest: Option<&[u8]>,
+    ) -> Result<(), MetadataError> {
+        if let (Some(_), Some(bytes)) = (&metadata.manifest, manifest)
+            && self.backend.get(&self.paths.plain_manifest).await?.as_deref() != Some(bytes)
+        {
+            self.backend.put(&self.paths.plain_manifest, bytes.to_vec()).await?;
+            failpoint("document: plain manifest written");
+        }
+        let text = metadata.to_plain_json().into_bytes();
+        if self.backend.get(&self.paths.plain).await?.as_deref() != Some(&text) {
+            self.backend.put(&self.paths.plain, text).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes old versions other than `current`, unreferenced manifests and temporary files left by a crash.
+    async fn prune(&self, current: &str) -> Result<(), MetadataError> {
+        let names = self.backend.list_names(&self.paths.versions).await?;
+        for name in names.iter().filter(|name| files::is_temp_file(name)) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        let mut versions: Vec<(u64, &str)> =
+            names.iter().filter_map(|name| Some((files::version_number(name)?, name.as_str()))).collect();
+        versions.sort_unstable();
+        let surplus = versions.len().saturating_sub(RETAINED_VERSIONS);
+        let (old, kept) = versions.split_at(surplus);
+        for (_, name) in old.iter().filter(|(_, name)| *name != current) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        let manifests: Vec<&String> = names.iter().filter(|name| files::manifest_number(name).is_some()).collect();
+        if manifests.is_empty() {
+            return Ok(());
+        }
+        let mut named = Vec::new();
+        for name in kept.iter().map(|(_, name)| *name).chain([current]) {
+            let Some(bytes) = self.backend.get(&self.paths.in_versions_dir(name)).await? else { continue };
+            // A corrupt version may reference any manifest, so keep all of them.
+            let Ok(text) = String::from_utf8(bytes) else { return Ok(()) };
+            let Ok(metadata) = StreamMetadata::parse(&text) else { return Ok(()) };
+            named.extend(metadata.manifest);
+        }
+        for name in manifests.into_iter().filter(|name| !named.contains(name)) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,76 @@
+//! Conflation keys: the columns whose values identify rows that replace each other
+//! (docs/reference/protocol.md#conflation).
+
+use crate::json::push_string;
+use crate::row::index::RowIndex;
+use crate::schema::columns::Schema;
+
+/// The columns that form a conflation key, such as the symbol of a price update.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ConflationKey {
+    /// For each key column, its position in the schema (if any) and its name as canonical JSON.
+    columns: Vec<(Option<usize>, Box<[u8]>)>,
+}
+
+impl ConflationKey {
+    /// Resolves the key column `names` against the stream's schema.
+    ///
+    /// # Errors
+    /// If the stream has a schema and one of the names is not a column of it.
+    pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, String> {
+        let column = |name: &String| {
+            let position = schema.and_then(|schema| schema.find(name));
+            if schema.is_some() && position.is_none() {
+                return Err(format!("conflate: the stream has no column {name:?}"));
+            }
+            let mut text = Vec::new();
+            push_string(&mut text, name);
+            Ok((position, text.into()))
+        };
+        Ok(Self { columns: names.iter().map(column).collect::<Result<_, _>>()? })
+    }
+
+    /// Returns the key column names as canonical JSON.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.columns.iter().map(|(_, name)| &**name)
+    }
+
+    /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
+    /// `index` must have been scanned from `row`.
+    pub fn push(&self, row: &[u8], index: &RowIndex, out: &mut Vec<u8>) {
+        for (position, name) in &self.columns {
+            out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));
+            // Newline is a safe separator, because canonical JSON never contains one.
+            out.push(b'\n');
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(names: &[&str], schema: Option<&Schema>, row: &str) -> String {
+        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        let (mut index, mut out) = (RowIndex::new(), Vec::new());
+        index.scan(schema, row.as_bytes());
+        ConflationKey::new(&names, schema).expect("columns").push(row.as_bytes(), &index, &mut out);
+        String::from_utf8(out).expect("text")
+    }
+
+    #[test]
+    fn values_are_found_by_position_or_name() {
+        let document = serde_json::json!({"type": "object", "properties": {
+            "s": {"type": "string"}, "n": {"type": ["integer", "null"]}}, "required": ["s"]});
+        let schema = Schema::compile(&document, true).expect("a schema");
+        for schema in [Some(&schema), None] {
+            assert_eq!(key(&["n", "s"], schema, r#"{"s":"a\n","n":1}"#), "1\n\"a\\n\"\n");
+            assert_eq!(key(&["n"], schema, r#"{"s":"a","n":null}"#), "null\n");
+        }
+        assert_eq!(key(&["n"], None, r#"{"s":"a"}"#), "null\n");
+        assert_eq!(
+            ConflationKey::new(&["s".into(), "x\"".into()], Some(&schema)),
+            Err(r#"conflate: the stream has no column "x\"""#.to_owned())
+        );
+    }
+}

@@ -1,0 +1,55 @@
+//! Parsing of a subscriber's `where=` filter (docs/reference/protocol.md#filters).
+
+use crate::json::{JsonError, JsonValue, parse};
+
+/// Error returned when a `where=` filter is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FilterError {
+    /// The filter is not valid JSON.
+    #[error("where is {0}")]
+    NotJson(#[from] JsonError),
+    /// The filter is valid JSON but not an object.
+    #[error("where must be a json object, not {0}")]
+    NotAnObject(&'static str),
+    /// The filter exceeds a limit. Holds the limit and a description of the counted items.
+    #[error("where may have {0} {1} at most")]
+    TooMany(usize, &'static str),
+    /// A filter term is invalid for the stream's schema.
+    #[error("where column {column}: {reason}")]
+    Column {
+        /// Name of the column in the invalid term.
+        column: String,
+        /// Description of the violated rule.
+        reason: &'static str,
+    },
+}
+
+/// A parsed `where=` filter, not yet checked against a schema. Terms are in request order; for a duplicate column the
+/// last value wins.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RowFilter {
+    pub(crate) terms: Vec<(String, JsonValue)>,
+    text: String,
+}
+
+impl RowFilter {
+    /// Parses the value of the `where=` query parameter.
+    ///
+    /// # Errors
+    /// [`FilterError::NotJson`] or [`FilterError::NotAnObject`]. The terms are validated later, by
+    /// [`CompiledFilter::compile`](crate::CompiledFilter::compile).
+    pub fn parse(text: &str) -> Result<RowFilter, FilterError> {
+        let value = parse(text.as_bytes())?;
+        let text = value.to_text();
+        match value {
+            JsonValue::Object(terms) => Ok(RowFilter { terms, text }),
+            other => Err(FilterError::NotAnObject(other.kind())),
+        }
+    }
+
+    /// Returns the filter as compact JSON, as echoed in the greeting. Key order and number types are preserved.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}

@@ -1,0 +1,15 @@
+//! JSON parsing and canonical encoding.
+//!
+//! Every value has exactly one canonical text (docs/reference/column-types.md#canonical-encoding), and integers of any
+//! size stay exact. The strict parser here defines which input the broker accepts as JSON
+//! (docs/reference/protocol.md#publishing).
+
+pub(crate) mod de;
+pub(crate) mod encode;
+pub(crate) mod parse;
+pub(crate) mod value;
+
+pub use de::{RESERVED_KEY, deserialize};
+pub use encode::{push_f64, push_i64, push_plain_string, push_string};
+pub use parse::{JsonError, MAX_DEPTH, MAX_INTEGER_DIGITS, parse, parse_unique};
+pub use value::{JsonValue, ObjectBuilder};

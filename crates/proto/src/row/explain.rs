@@ -1,0 +1,270 @@
+//! Produces the error text for an invalid row by applying the validation rules in their specified order
+//! (docs/reference/column-types.md#accepted-values).
+//!
+//! This is the slow reference implementation of the encoder's validation. It runs only on rejected frames, and as the
+//! oracle in tests. It iterates over a row's keys rather than the schema's columns and builds a path only for the
+//! invalid value, so its cost is roughly linear in the frame size.
+
+use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
+use crate::json::JsonValue;
+use crate::schema::columns::{ColumnKind, ColumnSet, Schema};
+use crate::schema::compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
+
+/// The members of a JSON row, with unique keys.
+type RowMembers = [(String, JsonValue)];
+
+/// A value in a row that violates a schema rule.
+struct RuleViolation {
+    /// Path of the value within the row, such as `book[0].price`.
+    path: String,
+    /// Description of the violated rule.
+    reason: String,
+}
+
+impl RuleViolation {
+    fn new(reason: impl Into<String>) -> RuleViolation {
+        RuleViolation { path: String::new(), reason: reason.into() }
+    }
+
+    /// Prepends the object key `key` to the violation's path.
+    fn in_key(mut self, key: &str) -> RuleViolation {
+        let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+        self.path = format!("{key}{dot}{}", self.path);
+        self
+    }
+
+    /// Prepends the list index `index` to the violation's path.
+    fn at_index(self, index: usize) -> RuleViolation {
+        self.in_key(&format!("[{index}]"))
+    }
+}
+
+/// Describes the first schema violation in `rows`, naming the column. Returns `None` if all rows are valid.
+#[must_use]
+pub(crate) fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowMembers>]) -> Option<String> {
+    // The three frame-level rules are checked on all rows before the per-row rules are checked on any.
+    let frame_rules: [fn(&Schema, &RowMembers) -> Option<RuleViolation>; 3] =
+        [check_binary_encoding, check_map_is_object, check_no_timestamp];
+    let frame_violation = frame_rules.iter().find_map(|rule| first_violation(schema, rows, rule));
+    frame_violation.or_else(|| first_violation(schema, rows, &check_row))
+}
+
+fn first_violation(
+    schema: &Schema,
+    rows: &[impl AsRef<RowMembers>],
+    rule: &dyn Fn(&Schema, &RowMembers) -> Option<RuleViolation>,
+) -> Option<String> {
+    rows.iter().enumerate().find_map(|(index, row)| {
+        let RuleViolation { path, reason } = rule(schema, row.as_ref())?;
+        let prefix = if rows.len() == 1 { String::new() } else { format!("row {index}: ") };
+        Some(format!("{prefix}column {path} {reason}"))
+    })
+}
+
+fn get<'a>(row: &'a RowMembers, name: &str) -> Option<&'a JsonValue> {
+    row.iter().find(|(key, _)| key == name).map(|(_, value)| value)
+}
+
+/// Returns the declared type of the column or field `key`.
+fn kind<'c>(columns: &'c ColumnSet, key: &str) -> Option<&'c ColumnKind> {
+    columns.find(key).map(|position| &columns.as_slice()[position].kind)
+}
+
+fn check_binary_encoding(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
+        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
+            match encoding.decode(text, &mut Vec::new()) {
+                Some(()) => None,
+                None => Some(RuleViolation::new(format!("holds text that is not {}", encoding.name()))),
+            }
+        }
+        _ => None,
+    })
+}
+
+fn check_map_is_object(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
+        (ColumnKind::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
+        (ColumnKind::Map(_), other) => Some(RuleViolation::new(format!("takes an object, not {}", other.kind()))),
+        _ => None,
+    })
+}
+
+fn check_no_timestamp(_schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    get(row, TIMESTAMP_COLUMN)
+        .map(|_| RuleViolation::new("is written by the server; leave it out").in_key(TIMESTAMP_COLUMN))
+}
+
+type ValueRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<RuleViolation>;
+
+/// Applies `rule` recursively to every value that has a declared type, and returns the first violation.
+fn check_declared_values(columns: &ColumnSet, row: &RowMembers, rule: ValueRule<'_>) -> Option<RuleViolation> {
+    row.iter().find_map(|(key, value)| {
+        check_recursively(kind(columns, key)?, value, rule).map(|violation| violation.in_key(key))
+    })
+}
+
+fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueRule<'_>) -> Option<RuleViolation> {
+    if let Some(violation) = rule(kind, value) {
+        return Some(violation);
+    }
+    match (kind, value) {
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => check_declared_values(fields, entries, rule),
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            check_entries(entries, |value| check_recursively(&values.kind, value, rule))
+        }
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            check_items(list, |item| check_recursively(&items.kind, item, rule))
+        }
+        _ => None,
+    }
+}
+
+fn check_entries(entries: &RowMembers, rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+    entries.iter().find_map(|(key, value)| rule(value).map(|violation| violation.in_key(key)))
+}
+
+fn check_items(list: &[JsonValue], rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+    list.iter().enumerate().find_map(|(index, item)| rule(item).map(|violation| violation.at_index(index)))
+}
+
+fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+    if get(row, OFFSET_COLUMN).is_some() {
+        return Some(RuleViolation::new("is written by the log; leave it out").in_key(OFFSET_COLUMN));
+    }
+    if let Some((name, _)) = row.iter().find(|(name, _)| schema.find(name).is_none()) {
+        return Some(RuleViolation::new("is not declared").in_key(name));
+    }
+    let nested_column = |(key, value): &(String, JsonValue)| match kind(&schema.columns, key)? {
+        kind if kind.is_nested() && *value != JsonValue::Null => {
+            check_nested(kind, value).map(|violation| violation.in_key(key))
+        }
+        _ => None,
+    };
+    if let Some(violation) = row.iter().find_map(nested_column) {
+        return Some(violation);
+    }
+    let missing = missing(&schema.columns, row);
+    if !missing.is_empty() {
+        return Some(RuleViolation::new("must not be null or absent").in_key(&missing.join(", ")));
+    }
+    row.iter().find_map(|(key, value)| match kind(&schema.columns, key)? {
+        kind if kind.is_nested() => None,
+        kind => check_top_level(kind, value).map(|violation| violation.in_key(key)),
+    })
+}
+
+/// Returns the required columns that are null or absent in `row`, in declaration order.
+fn missing<'a>(columns: &'a ColumnSet, row: &RowMembers) -> Vec<&'a str> {
+    // Fast path for wide schemas: keys are unique, so counting the required keys shows that none is missing.
+    let is_required = |key: &str| columns.find(key).is_some_and(|position| !columns.as_slice()[position].nullable);
+    if row.iter().filter(|(key, value)| *value != JsonValue::Null && is_required(key)).count() == columns.required_count
+    {
+        return Vec::new();
+    }
+    let mut filled = vec![false; columns.as_slice().len()];
+    for (key, value) in row {
+        if let Some(position) = columns.find(key) {
+            filled[position] = *value != JsonValue::Null;
+        }
+    }
+    let unfilled = columns.as_slice().iter().zip(filled).filter(|(column, filled)| !column.nullable && !filled);
+    unfilled.map(|(column, _)| column.name.as_str()).collect()
+}
+
+/// Checks the value of a top-level scalar column, allowing coercion between booleans and numbers.
+fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+    match (kind, value) {
+        (_, JsonValue::Null) => None,
+        (ColumnKind::Bool, JsonValue::Int(0 | 1)) => None,
+        (ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64, JsonValue::Bool(_)) => None,
+        _ => check_type(kind, value),
+    }
+}
+
+/// Checks the type and range of a non-null value, without coercion.
+fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+    let is_valid = match (kind, value) {
+        (ColumnKind::Bool, JsonValue::Bool(_)) | (ColumnKind::Int64, JsonValue::Int(_)) => true,
+        (ColumnKind::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
+        (ColumnKind::Float64, JsonValue::Float(_)) => true,
+        (ColumnKind::Float64, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER,
+        (ColumnKind::Float32, JsonValue::Float(value)) => value.abs() <= FLOAT32_LIMIT,
+        (ColumnKind::Float32, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER,
+        (ColumnKind::String, JsonValue::String(_)) => true,
+        (ColumnKind::Binary { encoding, width_bytes }, JsonValue::String(text)) => {
+            let mut bytes = Vec::new();
+            encoding.decode(text, &mut bytes).is_some()
+                && width_bytes.is_none_or(|width| u32::try_from(bytes.len()) == Ok(width))
+        }
+        (ColumnKind::Struct(_) | ColumnKind::Map(_), JsonValue::Object(_))
+        | (ColumnKind::List(_), JsonValue::Array(_)) => true,
+        _ => false,
+    };
+    if is_valid {
+        return None;
+    }
+    let expected = match kind {
+        ColumnKind::Bool => "a boolean".to_owned(),
+        ColumnKind::Int32 => "an integer of 32 bits".to_owned(),
+        ColumnKind::Int64 => "an integer of 64 bits".to_owned(),
+        ColumnKind::Float32 => "a number within a 32-bit float, or an integer up to 2^24".to_owned(),
+        ColumnKind::Float64 => "a number, or an integer up to 2^53 (send larger ones with an exponent)".to_owned(),
+        ColumnKind::String => "a string".to_owned(),
+        ColumnKind::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),
+        ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
+            format!("{} text of {width} bytes", encoding.name())
+        }
+        ColumnKind::Struct(_) | ColumnKind::Map(_) => "an object".to_owned(),
+        ColumnKind::List(_) => "an array".to_owned(),
+    };
+    let got = match value {
+        JsonValue::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "text of another length",
+        JsonValue::Int(_) | JsonValue::BigInt(_) if !matches!(kind, ColumnKind::Bool) && is_number(kind) => {
+            "an integer beyond that"
+        }
+        JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number beyond that",
+        other => other.kind(),
+    };
+    Some(RuleViolation::new(format!("takes {expected}, not {got}")))
+}
+
+fn is_number(kind: &ColumnKind) -> bool {
+    matches!(kind, ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64)
+}
+
+/// Recursively checks a non-null value of, or within, a struct, map or list column.
+fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+    if let Some(violation) = check_type(kind, value) {
+        return Some(violation);
+    }
+    match (kind, value) {
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => {
+            if let Some((name, _)) = entries.iter().find(|(name, _)| fields.find(name).is_none()) {
+                return Some(RuleViolation::new("is not declared").in_key(name));
+            }
+            if let Some(name) = missing(fields, entries).first() {
+                return Some(RuleViolation::new("must not be null or absent").in_key(name));
+            }
+            entries.iter().find_map(|(key, value)| match value {
+                JsonValue::Null => None,
+                value => check_nested(self::kind(fields, key)?, value).map(|violation| violation.in_key(key)),
+            })
+        }
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            check_entries(entries, |value| check_element(&values.kind, values.nullable, value))
+        }
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            check_items(list, |item| check_element(&items.kind, items.nullable, item))
+        }
+        _ => None,
+    }
+}
+
+fn check_element(kind: &ColumnKind, nullable: bool, value: &JsonValue) -> Option<RuleViolation> {
+    match value {
+        JsonValue::Null if nullable => None,
+        JsonValue::Null => Some(RuleViolation::new("must not be null")),
+        value => check_nested(kind, value),
+    }
+}

@@ -1,0 +1,204 @@
+//! Common interface over simd-json's tape and the strict parser's tree, so that one encoder serves both parsers.
+
+use simd_json::StaticNode;
+
+use crate::json::{JsonValue, ObjectBuilder};
+
+/// A JSON integer outside the `i64` range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BigInteger<'a> {
+    /// An integer above `i64::MAX` that fits in a `u64`.
+    Unsigned(u64),
+    /// An integer as canonical decimal digits, with an optional `-`.
+    Digits(&'a str),
+}
+
+/// Borrowed view of one parsed JSON value, independent of the parser.
+#[derive(Debug)]
+pub enum JsonView<'a, N: JsonNode<'a>> {
+    /// JSON `null`.
+    Null,
+    /// JSON `true` or `false`.
+    Bool(bool),
+    /// An integer that fits in an `i64`.
+    Int(i64),
+    /// An integer outside the `i64` range.
+    BigInt(BigInteger<'a>),
+    /// A finite 64-bit float.
+    Float(f64),
+    /// A JSON string with its escapes decoded.
+    String(&'a str),
+    /// A JSON array, as an iterator over its items.
+    Array(N::Items),
+    /// A JSON object, as an iterator over its entries. Keys may repeat; the last value wins, at the key's first
+    /// position.
+    Object(N::Entries),
+}
+
+impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
+    /// Copies the value into an owned JSON tree.
+    #[must_use]
+    pub(crate) fn to_json(self) -> JsonValue {
+        match self {
+            JsonView::Null => JsonValue::Null,
+            JsonView::Bool(value) => JsonValue::Bool(value),
+            JsonView::Int(value) => JsonValue::Int(value),
+            JsonView::BigInt(BigInteger::Unsigned(value)) => JsonValue::BigInt(value.to_string()),
+            JsonView::BigInt(BigInteger::Digits(digits)) => JsonValue::BigInt(digits.to_owned()),
+            JsonView::Float(value) => JsonValue::Float(value),
+            JsonView::String(text) => JsonValue::String(text.to_owned()),
+            JsonView::Array(items) => JsonValue::Array(items.map(|item| item.view().to_json()).collect()),
+            JsonView::Object(entries) => JsonValue::Object(collect_members::<N>(entries)),
+        }
+    }
+}
+
+/// Collects the entries of a JSON object into owned members with unique keys.
+pub(crate) fn collect_members<'a, N: JsonNode<'a>>(entries: N::Entries) -> Vec<(String, JsonValue)> {
+    let mut members = ObjectBuilder::default();
+    for (key, value) in entries {
+        members.insert(key.to_owned(), value.view().to_json());
+    }
+    members.into_vec()
+}
+
+/// Handle to a value in a parsed JSON document.
+pub trait JsonNode<'a>: Copy + Sized {
+    /// Iterator over the items of an array.
+    type Items: Iterator<Item = Self> + Clone;
+    /// Iterator over the key-value pairs of an object.
+    type Entries: ExactSizeIterator<Item = (&'a str, Self)> + Clone;
+
+    /// Returns the value's type and contents.
+    fn view(self) -> JsonView<'a, Self>;
+}
+
+impl<'a> JsonNode<'a> for &'a JsonValue {
+    type Items = std::slice::Iter<'a, JsonValue>;
+    type Entries = TreeEntries<'a>;
+
+    fn view(self) -> JsonView<'a, Self> {
+        match self {
+            JsonValue::Null => JsonView::Null,
+            JsonValue::Bool(value) => JsonView::Bool(*value),
+            JsonValue::Int(value) => JsonView::Int(*value),
+            JsonValue::BigInt(digits) => JsonView::BigInt(BigInteger::Digits(digits)),
+            JsonValue::Float(value) => JsonView::Float(*value),
+            JsonValue::String(text) => JsonView::String(text),
+            JsonValue::Array(items) => JsonView::Array(items.iter()),
+            JsonValue::Object(entries) => JsonView::Object(TreeEntries(entries.iter())),
+        }
+    }
+}
+
+/// Iterator over the entries of an object in the strict parser's tree.
+#[derive(Debug, Clone)]
+pub struct TreeEntries<'a>(std::slice::Iter<'a, (String, JsonValue)>);
+
+impl<'a> Iterator for TreeEntries<'a> {
+    type Item = (&'a str, &'a JsonValue);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next().map(|(key, value)| (key.as_str(), value))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.0.size_hint()
+    }
+}
+
+impl ExactSizeIterator for TreeEntries<'_> {}
+
+/// A value on a simd-json tape. Tape nodes are in document order, with each container before its contents.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TapeNode<'a> {
+    /// The tape from this value's first node to the end.
+    rest: &'a [simd_json::Node<'a>],
+}
+
+impl<'a> TapeNode<'a> {
+    /// Returns the document's root value, or `None` if the tape is empty.
+    #[must_use]
+    pub(crate) fn root(tape: &'a simd_json::Tape<'a>) -> Option<Self> {
+        if tape.0.is_empty() { None } else { Some(TapeNode { rest: &tape.0 }) }
+    }
+
+    /// Returns the number of tape nodes that the value occupies.
+    #[inline]
+    fn node_count(self) -> usize {
+        match self.rest[0] {
+            simd_json::Node::Object { count, .. } | simd_json::Node::Array { count, .. } => 1 + count,
+            simd_json::Node::String(_) | simd_json::Node::Static(_) => 1,
+        }
+    }
+}
+
+impl<'a> JsonNode<'a> for TapeNode<'a> {
+    type Items = TapeItems<'a>;
+    type Entries = TapeEntries<'a>;
+
+    #[inline]
+    fn view(self) -> JsonView<'a, Self> {
+        match self.rest[0] {
+            simd_json::Node::Static(StaticNode::Null) => JsonView::Null,
+            simd_json::Node::Static(StaticNode::Bool(value)) => JsonView::Bool(value),
+            simd_json::Node::Static(StaticNode::I64(value)) => JsonView::Int(value),
+            simd_json::Node::Static(StaticNode::U64(value)) => match i64::try_from(value) {
+                Ok(value) => JsonView::Int(value),
+                Err(_) => JsonView::BigInt(BigInteger::Unsigned(value)),
+            },
+            simd_json::Node::Static(StaticNode::F64(value)) => JsonView::Float(value),
+            simd_json::Node::String(text) => JsonView::String(text),
+            simd_json::Node::Array { len, .. } => JsonView::Array(TapeItems { rest: &self.rest[1..], remaining: len }),
+            simd_json::Node::Object { len, .. } => {
+                JsonView::Object(TapeEntries { rest: &self.rest[1..], remaining: len })
+            }
+        }
+    }
+}
+
+/// Iterator over the items of an array on a simd-json tape.
+#[derive(Debug, Clone)]
+pub(crate) struct TapeItems<'a> {
+    rest: &'a [simd_json::Node<'a>],
+    remaining: usize,
+}
+
+impl<'a> Iterator for TapeItems<'a> {
+    type Item = TapeNode<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        let item = TapeNode { rest: self.rest };
+        self.rest = &self.rest[item.node_count()..];
+        Some(item)
+    }
+}
+
+/// Iterator over the entries of an object on a simd-json tape.
+#[derive(Debug, Clone)]
+pub(crate) struct TapeEntries<'a> {
+    rest: &'a [simd_json::Node<'a>],
+    remaining: usize,
+}
+
+impl<'a> Iterator for TapeEntries<'a> {
+    type Item = (&'a str, TapeNode<'a>);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        let simd_json::Node::String(key) = self.rest[0] else { return None };
+        let value = TapeNode { rest: &self.rest[1..] };
+        self.rest = &self.rest[1 + value.node_count()..];
+        Some((key, value))
+    }
+
+    #[inline]
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.remaining, Some(self.remaining))
+    }
+}
+
+impl ExactSizeIterator for TapeEntries<'_> {}

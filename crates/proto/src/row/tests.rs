@@ -1,0 +1,233 @@
+//! Tests that compare the row encoder and the fast path with a reference implementation.
+
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+
+use super::encode::{push_canonical_row, push_canonical_value};
+use super::explain::explain_invalid_rows;
+use super::fast_path::CanonicalScanner;
+use crate::json::JsonValue;
+use crate::schema::columns::ColumnSet;
+use crate::schema::{BinaryEncoding, ColumnKind, Schema};
+use crate::{json, strategies};
+
+/// Reference implementation of the canonical JSON of a valid row.
+fn reference_text(columns: &ColumnSet, row: &[(String, JsonValue)]) -> String {
+    let members: Vec<String> = columns
+        .as_slice()
+        .iter()
+        .map(|column| {
+            let value = row.iter().find(|(key, _)| *key == column.name).map_or(&JsonValue::Null, |(_, value)| value);
+            format!("{}:{}", JsonValue::String(column.name.clone()).to_text(), reference_value(&column.kind, value))
+        })
+        .collect();
+    format!("{{{}}}", members.join(","))
+}
+
+fn reference_value(kind: &ColumnKind, value: &JsonValue) -> String {
+    match (kind, value) {
+        (_, JsonValue::Null) => "null".to_owned(),
+        (ColumnKind::Bool, JsonValue::Int(value)) => (*value == 1).to_string(),
+        (ColumnKind::Int32 | ColumnKind::Int64, JsonValue::Bool(value)) => i64::from(*value).to_string(),
+        (ColumnKind::Float32, value) => JsonValue::Float(f64::from(number(value) as f32)).to_text(),
+        (ColumnKind::Float64, value) => JsonValue::Float(number(value)).to_text(),
+        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
+            let mut bytes = Vec::new();
+            encoding.decode(text, &mut bytes).unwrap();
+            match encoding {
+                BinaryEncoding::Base16 => {
+                    format!("\"{}\"", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+                }
+                BinaryEncoding::Base64 => {
+                    let mut out = Vec::new();
+                    encoding.encode(&bytes, &mut out);
+                    format!("\"{}\"", String::from_utf8(out).unwrap())
+                }
+            }
+        }
+        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => reference_text(fields, entries),
+        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+            let entry = |(key, value): &(String, JsonValue)| {
+                format!("{}:{}", JsonValue::String(key.clone()).to_text(), reference_value(&values.kind, value))
+            };
+            format!("{{{}}}", entries.iter().map(entry).collect::<Vec<_>>().join(","))
+        }
+        (ColumnKind::List(items), JsonValue::Array(list)) => {
+            format!("[{}]", list.iter().map(|item| reference_value(&items.kind, item)).collect::<Vec<_>>().join(","))
+        }
+        (_, value) => value.to_text(),
+    }
+}
+
+fn number(value: &JsonValue) -> f64 {
+    match value {
+        JsonValue::Bool(value) => f64::from(*value),
+        JsonValue::Int(value) => *value as f64,
+        JsonValue::Float(value) => *value,
+        other => panic!("{other:?} is no number"),
+    }
+}
+
+/// Asserts that the encoder and the explainer agree on validity, and that the output matches the reference. Returns
+/// whether the row is valid.
+fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
+    let Ok(JsonValue::Object(row)) = json::parse(text.as_bytes()) else { return Ok(false) };
+    let document = JsonValue::Object(row.clone());
+    let super::node::JsonView::Object(entries) = super::node::JsonNode::view(&document) else { unreachable!() };
+    let mut out = Vec::new();
+    let encoded = push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX);
+    match explain_invalid_rows(schema, &[row.as_slice()]) {
+        None => {
+            prop_assert!(encoded.is_ok(), "refused without a reason: {text} for {}", schema.canonical());
+            prop_assert_eq!(String::from_utf8(out).unwrap(), reference_text(&schema.columns, &row));
+        }
+        Some(reason) => prop_assert!(encoded.is_err(), "accepted although {reason}: {text} for {}", schema.canonical()),
+    }
+    Ok(encoded.is_ok())
+}
+
+/// Runs the fast path on `text`. If the row is accepted, asserts that it is valid and matches the reference, and
+/// returns the output.
+fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
+    let (mut reader, mut out) = (CanonicalScanner::new(text), Vec::new());
+    reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
+    let shown = String::from_utf8_lossy(text);
+    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{shown} is no row") };
+    assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{shown}");
+    let out = String::from_utf8(out).unwrap();
+    assert_eq!(out, reference_text(&schema.columns, &row), "{shown}");
+    Some(out)
+}
+
+fn with_row(shuffled: bool) -> impl Strategy<Value = (Schema, String)> {
+    strategies::arb_schema()
+        .prop_flat_map(move |schema| (Just(schema.clone()), strategies::arb_row_for(&schema, shuffled)))
+}
+
+proptest! {
+    #[test]
+    fn fast_path_accepts_only_valid_rows(
+        (schema, row) in with_row(false),
+        bytes in prop::collection::vec((any::<prop::sample::Index>(), prop::sample::select(&b"{}[],: \"\\.e-01n\xc3"[..])), 20),
+    ) {
+        for row in [row.replace(',', ", ").replace(':', ": "), row] {
+            copied(&schema, row.as_bytes());
+            for (position, byte) in &bytes {
+                let (before, rest) = row.as_bytes().split_at(position.index(row.len()));
+                for parts in [[before, &[*byte], rest], [before, &[*byte], &rest[1..]], [before, &[], &rest[1..]]] {
+                    copied(&schema, &parts.concat());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn encoder_matches_reference_on_mostly_valid_rows((schema, row) in with_row(true)) {
+        check(&schema, &row)?;
+    }
+
+    #[test]
+    fn encoder_matches_reference_on_arbitrary_rows(schema in strategies::arb_schema(), row in strategies::arb_row()) {
+        check(&schema, &row)?;
+    }
+
+    #[test]
+    fn schemaless_values_round_trip(text in strategies::arb_value()) {
+        if let Ok(value) = json::parse(text.as_bytes()) {
+            let mut out = Vec::new();
+            push_canonical_value(&mut out, &value, false);
+            prop_assert_eq!(&String::from_utf8(out.clone()).unwrap(), &value.to_text());
+            prop_assert_eq!(json::parse(&out).unwrap(), value);
+        }
+    }
+}
+
+#[test]
+fn generator_yields_valid_and_invalid_rows() {
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let strategy = with_row(true);
+    let accepted = (0..200)
+        .filter(|_| {
+            let (schema, row) = strategy.new_tree(&mut runner).unwrap().current();
+            check(&schema, &row).unwrap()
+        })
+        .count();
+    assert!((40..180).contains(&accepted), "{accepted} of 200 rows fit");
+    let in_order = (0..200).map(|_| with_row(false).new_tree(&mut runner).unwrap().current());
+    let copied = in_order.filter_map(|(schema, row)| copied(&schema, row.as_bytes())).count();
+    assert!((20..180).contains(&copied), "{copied} of 200 rows are copied");
+}
+
+fn schema(columns: &str) -> Schema {
+    Schema::compile_text(columns, true).unwrap()
+}
+
+/// Returns the rejection reason for a frame of `rows`, or `None` if the rows are valid.
+fn rejection_reason(schema: &Schema, rows: &[&str]) -> Option<String> {
+    let rows: Vec<Vec<(String, JsonValue)>> = rows
+        .iter()
+        .map(|row| match json::parse(row.as_bytes()) {
+            Ok(JsonValue::Object(entries)) => entries,
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    explain_invalid_rows(schema, &rows)
+}
+
+#[test]
+fn violations_are_reported_in_rule_order() {
+    let schema = schema(
+        r#"{"properties":{"h":{"type":["string","null"],"contentEncoding":"base16"},"i":{"type":"integer"},"j":{"type":"integer"},
+        "m":{"type":["object","null"],"additionalProperties":{"type":"integer"}},
+        "l":{"type":["array","null"],"items":{"type":"object","properties":{"k":{"type":"integer"}},"required":["k"]}}},
+        "required":["i","j"]}"#,
+    );
+    let ok = r#"{"i":1,"j":2}"#;
+    assert_eq!(rejection_reason(&schema, &[ok, ok]), None);
+    let mut frame_rows = vec![r#"{"i":"x","j":1}"#];
+    let mut check = |row: &'static str, expected: &str| {
+        frame_rows.push(row);
+        assert_eq!(rejection_reason(&schema, &[row]).as_deref(), Some(expected));
+        let rows: Vec<&str> = frame_rows.clone();
+        let reason = rejection_reason(&schema, &rows).unwrap();
+        assert!(reason.starts_with("row "), "{reason}");
+        reason
+    };
+    // Per-row rules: the first invalid row is reported, regardless of later rows.
+    assert!(check(r#"{"i":null}"#, "column i, j must not be null or absent").starts_with("row 0: column i takes"));
+    assert!(
+        check(r#"{"i":1,"l":[{"k":1},{"k":true}]}"#, "column l[1].k takes an integer of 64 bits, not a boolean")
+            .starts_with("row 0")
+    );
+    assert!(check(r#"{"zz":1}"#, "column zz is not declared").starts_with("row 0"));
+    assert!(
+        check(r#"{"litelink_offset":1,"zz":1}"#, "column litelink_offset is written by the log; leave it out")
+            .starts_with("row 0")
+    );
+    // Frame-level rules take precedence over the violation in row 0.
+    assert!(
+        check(
+            r#"{"streamcast_ts":1,"litelink_offset":1}"#,
+            "column streamcast_ts is written by the server; leave it out"
+        )
+        .starts_with("row 5: column streamcast_ts")
+    );
+    assert!(
+        check(r#"{"m":[],"streamcast_ts":1}"#, "column m takes an object, not an array")
+            .starts_with("row 6: column m takes")
+    );
+    assert!(
+        check(r#"{"h":"zz","m":[]}"#, "column h holds text that is not base16").starts_with("row 7: column h holds")
+    );
+}
+
+#[test]
+fn wide_rows_find_their_columns_by_hash() {
+    let names: Vec<String> = (0..100).map(|index| format!("column_{index}")).collect();
+    let members: Vec<String> =
+        names.iter().map(|name| format!("\"{name}\":{{\"type\":[\"integer\",\"null\"]}}")).collect();
+    let schema = schema(&format!("{{\"properties\":{{{}}}}}", members.join(",")));
+    for text in ["{\"column_99\":1,\"column_0\":2,\"column_50\":3}", "{\"column_100\":1}", "{}"] {
+        assert_eq!(check(&schema, text).unwrap(), !text.contains("column_100"), "{text}");
+    }
+}

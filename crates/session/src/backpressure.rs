@@ -1,0 +1,77 @@
+//! Fan-out backpressure on publishers of live-only streams (docs/reference/protocol.md, "Backpressure").
+//!
+//! A row is read once and sent many times, so publishers can fill feeds faster than shards drain them. Subscribers of a
+//! durable stream then fall back to replay; for a live-only stream, the only lossless option is to stop reading from
+//! publishers. Only bytes that sockets would accept count, so a slow subscriber never blocks a publisher. Rows in
+//! transit between shards count too; otherwise one shard could accept unbounded input before another has seen any.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use streamcast_shards::ShardEngine;
+
+use super::app::{ConnectionSession, SessionApp};
+use super::hub::StreamHub;
+use crate::message::SessionMessage;
+use crate::stream_table::ServedStream;
+
+/// Sendable backlog per subscriber at which publishers are paused: a few full sends, and less than the backlog limit
+/// for small rows.
+const BACKPRESSURE_BYTES: usize = 256 << 10;
+
+/// Number of subscriber scans per `BACKPRESSURE_BYTES` appended.
+const CHECKS_PER_THRESHOLD: usize = 4;
+
+impl ServedStream {
+    /// Whether publishers of this live-only stream must wait.
+    pub(super) fn is_backpressured(&self) -> bool {
+        self.fanout_bytes.load(SeqCst) >= BACKPRESSURE_BYTES
+    }
+
+    /// Counts bytes towards backpressure until they are [released](SessionApp::release_fanout_bytes).
+    pub(super) fn add_fanout_bytes(&self, bytes: usize) {
+        self.fanout_bytes.fetch_add(bytes, SeqCst);
+    }
+}
+
+impl StreamHub {
+    fn has_send_backlog(&self, engine: &ShardEngine<ConnectionSession>) -> bool {
+        self.feeds().any(|feed| engine.has_sendable_over(feed, BACKPRESSURE_BYTES as u64))
+    }
+}
+
+impl SessionApp {
+    /// Records that `bytes` were appended to a live-only stream's feeds, and applies backpressure if the shard is
+    /// behind.
+    pub(super) fn check_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>, stream: u32, bytes: usize) {
+        let hub = &mut self.hubs[stream as usize];
+        hub.unchecked_bytes += bytes;
+        if hub.unchecked_bytes < BACKPRESSURE_BYTES / CHECKS_PER_THRESHOLD {
+            return;
+        }
+        hub.unchecked_bytes = 0;
+        if !self.backpressured_streams.contains(&stream) && hub.has_send_backlog(engine) {
+            hub.stream.add_fanout_bytes(BACKPRESSURE_BYTES);
+            self.backpressured_streams.push(stream);
+        }
+    }
+
+    /// Lifts this shard's backpressure from the streams that it has caught up with.
+    pub(super) fn relieve_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>) {
+        let mut backpressured = std::mem::take(&mut self.backpressured_streams);
+        for stream in backpressured.extract_if(.., |stream| !self.hubs[*stream as usize].has_send_backlog(engine)) {
+            self.release_fanout_bytes(stream, BACKPRESSURE_BYTES);
+        }
+        self.backpressured_streams = backpressured;
+    }
+
+    /// Subtracts `bytes` from a stream's fan-out backlog, and wakes waiting publishers if it is below the threshold.
+    pub(super) fn release_fanout_bytes(&self, stream: u32, bytes: usize) {
+        let served = &self.hubs[stream as usize].stream;
+        if served.fanout_bytes.fetch_sub(bytes, SeqCst) - bytes < BACKPRESSURE_BYTES {
+            served
+                .waiting_shards
+                .take()
+                .for_each(|shard| self.send_to_shard(shard, SessionMessage::CapacityAvailable { stream }, 0));
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Conflation: sends only the latest row per key, at most once per interval (docs/reference/protocol.md, "Conflation").
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use streamcast_journal::RowMatcher;
+use streamcast_proto::{CompiledFilter, ConflationKey, RowIndex, Schema, iter_frames, row_of_frame};
+use streamcast_sys::throttle;
+
+/// Pending bytes per feed above which conflated rows are flushed early.
+const MAX_PENDING_BYTES: usize = 2 << 20;
+
+/// The buffer is compacted when superseded rows exceed the live rows by this many bytes.
+const COMPACTION_SLACK_BYTES: usize = 16 * 1024;
+
+/// Estimated overhead per key: one allocation and a slot in a half-full hash table.
+const ENTRY_BYTES: usize = 80;
+
+/// Capacity of the key scratch buffer that is retained between rows.
+const MAX_KEY_BUFFER_BYTES: usize = 1024;
+
+/// Rows processed between two calls of the background throttle.
+const THROTTLE_INTERVAL_ROWS: usize = 64;
+
+/// A subscriber's conflation parameters: key columns and minimum interval between sends.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct ConflationSpec {
+    pub(super) key: ConflationKey,
+    pub(super) interval: Duration,
+}
+
+/// Row filter for a conflated replay, which also passes the key columns to the reader.
+pub(super) struct ConflatingRowFilter(pub(super) Arc<CompiledFilter>, pub(super) Arc<ConflationSpec>);
+
+impl RowMatcher for ConflatingRowFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self.0.matches(row)
+    }
+
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        Some(&self.0)
+    }
+
+    fn latest_by(&self) -> Option<&ConflationKey> {
+        Some(&self.1.key)
+    }
+}
+
+/// The latest unsent row of each key, in arrival order.
+pub(super) struct ConflationBuffer {
+    conflation: Arc<ConflationSpec>,
+    frames: Vec<u8>,
+    /// Range of each frame in `frames`, in arrival order; empty if the row was superseded.
+    spans: Vec<Range<usize>>,
+    /// Index in `spans` of each key's latest frame.
+    span_by_key: HashMap<Vec<u8>, usize>,
+    /// Estimated memory of the entries in `span_by_key`.
+    key_bytes: usize,
+    live_bytes: usize,
+    key: Vec<u8>,
+    last_flush: Option<Instant>,
+}
+
+impl ConflationBuffer {
+    pub(super) fn new(conflation: Arc<ConflationSpec>) -> Self {
+        Self {
+            conflation,
+            frames: Vec::new(),
+            spans: Vec::new(),
+            span_by_key: HashMap::new(),
+            key_bytes: 0,
+            live_bytes: 0,
+            key: Vec::new(),
+            last_flush: None,
+        }
+    }
+
+    /// Estimated memory use in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.frames.len() + self.spans.len() * size_of::<Range<usize>>() + self.key_bytes
+    }
+
+    /// Adds a frame, superseding the previous row with the same key. `index` must be the scan of `row`.
+    pub(super) fn insert(&mut self, frame: &[u8], row: &[u8], index: &RowIndex) {
+        self.conflation.key.push(row, index, &mut self.key);
+        let span_index = self.spans.len();
+        if let Some(before) = self.span_by_key.get_mut(&self.key) {
+            let before = std::mem::replace(before, span_index);
+            self.live_bytes -= std::mem::take(&mut self.spans[before]).len();
+        } else {
+            self.span_by_key.insert(self.key.clone(), span_index);
+            self.key_bytes += self.key.len() + ENTRY_BYTES;
+        }
+        self.key.clear();
+        self.key.shrink_to(MAX_KEY_BUFFER_BYTES);
+        self.spans.push(self.frames.len()..self.frames.len() + frame.len());
+        self.frames.extend_from_slice(frame);
+        self.live_bytes += frame.len();
+        if self.frames.len() > 2 * self.live_bytes + COMPACTION_SLACK_BYTES {
+            self.compact();
+        }
+    }
+
+    /// Removes superseded rows from the buffer.
+    fn compact(&mut self) {
+        let (mut frames, mut spans) = (Vec::with_capacity(self.live_bytes), Vec::new());
+        let mut moved = vec![0; self.spans.len()];
+        for (span_index, span) in self.spans.iter().enumerate().filter(|(_, span)| !span.is_empty()) {
+            moved[span_index] = spans.len();
+            spans.push(frames.len()..frames.len() + span.len());
+            frames.extend_from_slice(&self.frames[span.clone()]);
+        }
+        self.span_by_key.values_mut().for_each(|span_index| *span_index = moved[*span_index]);
+        (self.frames, self.spans) = (frames, spans);
+    }
+
+    /// Returns when the pending rows are due, or `None` if there are none.
+    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
+        if self.spans.is_empty() {
+            return None;
+        }
+        let is_full = self.live_bytes > MAX_PENDING_BYTES;
+        Some(self.last_flush.filter(|_| !is_full).map_or(now, |sent| sent + self.conflation.interval))
+    }
+
+    /// Removes and returns the pending frames in arrival order, with their end positions.
+    pub(super) fn flush(&mut self, now: Instant) -> (Vec<u8>, Vec<u32>) {
+        self.compact();
+        let ends = std::mem::take(&mut self.spans).into_iter().map(|span| span.end as u32).collect();
+        self.span_by_key.clear();
+        // Release the memory of a burst of distinct keys.
+        self.span_by_key.shrink_to(1024);
+        (self.key_bytes, self.live_bytes) = (0, 0);
+        self.last_flush = Some(now);
+        (std::mem::take(&mut self.frames), ends)
+    }
+}
+
+/// Reduces a replay page to the latest row of each key.
+pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<ConflationSpec>) -> Vec<u8> {
+    let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowIndex::new());
+    for (number, frame) in iter_frames(frames).enumerate() {
+        let row = row_of_frame(frame);
+        index.scan(schema, row);
+        latest.insert(frame, row, &index);
+        if number.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
+            throttle();
+        }
+    }
+    latest.flush(Instant::now()).0
+}
+
+#[cfg(test)]
+mod tests {
+    use streamcast_proto::RowFramer;
+
+    use super::*;
+
+    fn by_symbol(interval: Duration) -> Arc<ConflationSpec> {
+        let key = ConflationKey::new(&["s".to_owned()], None).expect("columns");
+        Arc::new(ConflationSpec { key, interval })
+    }
+
+    fn frame_of(offset: i64, symbol: usize) -> Vec<u8> {
+        let mut frame = Vec::new();
+        RowFramer::default().push(
+            &mut frame,
+            Some(offset),
+            1,
+            format!("{{\"s\":\"{symbol}\",\"p\":{offset}}}").as_bytes(),
+        );
+        frame
+    }
+
+    fn offsets(frames: &[u8]) -> Vec<i64> {
+        let offset = |frame| {
+            let text = std::str::from_utf8(streamcast_proto::frame_payload(frame)).expect("text");
+            text[1..text.find(',').expect("a row")].parse().expect("an offset")
+        };
+        streamcast_proto::iter_frames(frames).map(offset).collect()
+    }
+
+    fn take(latest: &mut ConflationBuffer, frame: &[u8]) {
+        let mut index = RowIndex::new();
+        index.scan(None, row_of_frame(frame));
+        latest.insert(frame, row_of_frame(frame), &index);
+    }
+
+    #[test]
+    fn latest_row_per_key_is_flushed_in_order_at_interval() {
+        let (begun, interval) = (Instant::now(), Duration::from_millis(250));
+        let mut latest = ConflationBuffer::new(by_symbol(interval));
+        assert_eq!(latest.due(begun), None);
+        for (offset, symbol) in [(1, 1), (2, 2), (3, 1), (4, 3), (5, 1)] {
+            take(&mut latest, &frame_of(offset, symbol));
+        }
+        assert_eq!(latest.due(begun), Some(begun), "the first need not wait");
+        let (frames, ends) = latest.flush(begun);
+        assert_eq!((offsets(&frames), ends.len()), (vec![2, 4, 5], 3));
+        assert_eq!(latest.due(begun), None);
+        take(&mut latest, &frame_of(6, 2));
+        assert_eq!(latest.due(begun), Some(begun + interval));
+        assert_eq!(offsets(&latest.flush(begun + interval).0), [6]);
+    }
+
+    #[test]
+    fn updates_use_bounded_memory_and_many_keys_flush_early() {
+        let begun = Instant::now();
+        let mut latest = ConflationBuffer::new(by_symbol(Duration::from_secs(60)));
+        latest.flush(begun);
+        for offset in 0..300_000 {
+            take(&mut latest, &frame_of(offset, offset as usize % 100));
+            assert!(latest.memory_bytes() <= 64 * 1024, "{}", latest.memory_bytes());
+        }
+        assert!(latest.due(begun) > Some(begun));
+        assert_eq!(offsets(&latest.flush(begun).0), (299_900..300_000).collect::<Vec<_>>());
+        let mut offset = 0;
+        while latest.due(begun) != Some(begun) {
+            take(&mut latest, &frame_of(offset, offset as usize));
+            offset += 1;
+        }
+        assert!(latest.live_bytes <= MAX_PENDING_BYTES + 100);
+        assert_eq!(offsets(&latest.flush(begun).0), (0..offset).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn key_buffer_shrinks_after_long_key() {
+        let mut frame = Vec::new();
+        RowFramer::default().push(&mut frame, Some(1), 1, format!("{{\"s\":\"{}\"}}", "x".repeat(1 << 20)).as_bytes());
+        let mut latest = ConflationBuffer::new(by_symbol(Duration::ZERO));
+        take(&mut latest, &frame);
+        assert_eq!(latest.flush(Instant::now()).0, frame);
+        assert!(latest.key.capacity() <= MAX_KEY_BUFFER_BYTES);
+    }
+
+    #[test]
+    fn a_page_keeps_the_latest_of_each_key() {
+        let page: Vec<u8> = (1..=1_000).flat_map(|offset| frame_of(offset, offset as usize % 3)).collect();
+        assert_eq!(offsets(&conflate_page(&page, None, &by_symbol(Duration::ZERO))), [998, 999, 1_000]);
+        assert!(conflate_page(&[], None, &by_symbol(Duration::ZERO)).is_empty());
+    }
+}

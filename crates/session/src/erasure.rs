@@ -1,0 +1,86 @@
+//! Erasures and skipped blocks on a shard that lags behind the writer.
+//!
+//! The writer never waits for shards, so a shard's inbox may hold seconds of blocks. An erasure can be acknowledged in
+//! the meantime, so it is announced through atomics that overtake the inbox.
+
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use streamcast_proto::FrameBlock;
+use streamcast_shards::ShardEngine;
+
+use super::app::{ConnectionSession, SessionApp};
+use crate::stream_table::{ServedStream, SharedStreamTable};
+
+/// Summary of a stream's erasures in this process. Both fields are 0 before the first erasure.
+#[derive(Debug, Default)]
+pub struct ErasureWatermark {
+    /// Highest offset erased so far.
+    highest: AtomicI64,
+    /// End offset of the stream after the latest erasure.
+    end: AtomicI64,
+}
+
+impl SharedStreamTable {
+    /// If `block` is an erasure, makes it visible to all shards immediately, ahead of their inboxes.
+    pub fn announce_erasure(&self, stream: &ServedStream, block: &FrameBlock) {
+        if let Some((&highest, end)) = block.erased_offsets.last().zip(block.end_offset) {
+            stream.erased.highest.fetch_max(highest, Relaxed);
+            stream.erased.end.store(end, Relaxed);
+            self.erasures.fetch_add(1, Release);
+        }
+    }
+}
+
+impl SessionApp {
+    /// Retracts unsent rows of streams with an announced erasure whose block this shard has not processed yet.
+    pub(super) fn apply_announced_erasures(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let erasures = self.context.streams.erasures.load(Acquire);
+        if std::mem::replace(&mut self.erasures_seen, erasures) == erasures {
+            return;
+        }
+        for stream in 0..self.hubs.len() {
+            let hub = &self.hubs[stream];
+            let ErasureWatermark { highest, end } = &*hub.stream.erased;
+            if !hub.subscribers.is_empty() && hub.frontier.is_some_and(|frontier| frontier < end.load(Relaxed)) {
+                let highest = highest.load(Relaxed);
+                self.retract_erased(engine, stream as u32, &[highest]);
+            }
+        }
+    }
+
+    /// Appends a block of a durable stream and retracts any rows that have been erased.
+    pub(super) fn append_durable(
+        &mut self,
+        engine: &mut ShardEngine<ConnectionSession>,
+        stream: u32,
+        block: &FrameBlock,
+    ) {
+        if self.skips_blocks {
+            return;
+        }
+        self.append(engine, stream, block);
+        let erased = self.hubs[stream as usize].stream.erased.highest.load(Relaxed);
+        if !block.erased_offsets.is_empty() {
+            self.retract_erased(engine, stream, &block.erased_offsets);
+        } else if erased > 0 && block.end_offset.is_some_and(|end| erased >= end - block.count() as i64) {
+            // The block may contain rows of an acknowledged erasure that is still queued behind it.
+            self.retract_erased(engine, stream, &[erased]);
+        }
+    }
+
+    /// Handles a skipped block, after which the stream ends at `end_offset`.
+    pub(super) fn skip_block(
+        &mut self,
+        engine: &mut ShardEngine<ConnectionSession>,
+        stream: u32,
+        end_offset: Option<i64>,
+    ) {
+        self.counters().skipped_blocks_total.fetch_add(1, Relaxed);
+        self.send_conflated(engine, stream);
+        // Handle the subscribers first, so that their replays start at the frontier before the gap.
+        let lagging = self.hubs[stream as usize].overrun(engine);
+        self.handle_lagging(engine, lagging);
+        self.hubs[stream as usize].frontier = end_offset;
+    }
+}

@@ -1,0 +1,47 @@
+//! Memory limit for the subscriber filters of one shard. A compiled list of thousands of values takes about 70 times
+//! the size of its text.
+
+use std::rc::Rc;
+
+use streamcast_proto::{CloseReason, CompiledFilter, RowFilter};
+use streamcast_shards::{MemoryCharge, MemoryMeter};
+
+/// Tracks the memory of a shard's subscriber filters against its limit.
+pub(super) struct FilterMemoryBudget {
+    max_bytes: u64,
+    used: MemoryMeter,
+}
+
+impl FilterMemoryBudget {
+    pub(super) fn new(max_bytes: u64) -> Self {
+        Self { max_bytes, used: MemoryMeter::default() }
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.used.bytes()
+    }
+
+    /// Reserves memory for a filter, or returns the close reason. A reconnecting subscriber can take over the
+    /// `reusable` reservation of its previous feed.
+    pub(super) fn reserve(
+        &self,
+        filter: &RowFilter,
+        predicate: &CompiledFilter,
+        reusable: Option<&Rc<MemoryCharge>>,
+    ) -> Result<Rc<MemoryCharge>, CloseReason> {
+        // Count the text too: a filter that repeats one value is long but compiles to little.
+        let bytes = filter.text().len() + predicate.memory_bytes();
+        if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
+            return Ok(Rc::clone(reusable));
+        }
+        if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && self.used_bytes() + bytes as u64 > self.max_bytes {
+            // Clients do not retry after close code 4400, so use it only for a filter that can never fit.
+            return Err(if bytes as u64 > self.max_bytes {
+                CloseReason::BadRequest { detail: "no room for so long a where; name fewer values".to_owned() }
+            } else {
+                CloseReason::FilterMemoryExhausted
+            });
+        }
+        Ok(Rc::new(self.used.charge(bytes)))
+    }
+}

@@ -1,0 +1,231 @@
+//! Authorizes WebSocket upgrades on a shard, and closes connections whose credentials expire or are revoked.
+
+use std::any::Any;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use streamcast_auth::{
+    AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult, SessionGrant, without_ticket,
+};
+use streamcast_proto::{CloseReason, target_access};
+use streamcast_shards::{
+    ConnId, ShardCommand, ShardEngine, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest,
+};
+
+use super::app::{ConnectionSession, SessionApp};
+use crate::message::SessionMessage;
+
+/// Access grants of a shard's open connections. Empty if no policy is configured.
+#[derive(Default)]
+pub(super) struct ConnectionGrants {
+    by_conn: HashMap<ConnId, TrackedGrant>,
+    /// Connections added since the last check. The policy may have changed between authorization and the upgrade.
+    unchecked: Vec<ConnId>,
+    /// Connections whose asynchronous credential check has finished and whose admission is being retried.
+    pub(super) checked: HashSet<ConnId>,
+    /// Grants with an expiry time, ordered by that time.
+    expiring: BTreeMap<(SystemTime, u64), ConnId>,
+    /// Policy generation against which all grants were last validated.
+    generation: u64,
+}
+
+struct TrackedGrant {
+    grant: Arc<SessionGrant>,
+    /// Expiry time under which the grant is stored in `expiring`.
+    expires_at: Option<SystemTime>,
+}
+
+impl ConnectionGrants {
+    /// Stores the grant attached to an upgrade request.
+    pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
+        let attached = head.auth.as_ref().and_then(|grant| Arc::clone(&grant.0).downcast::<SessionGrant>().ok());
+        let Some(grant) = attached else { return };
+        self.by_conn.insert(id, TrackedGrant { grant, expires_at: None });
+        self.unchecked.push(id);
+    }
+
+    /// Whether the connection's principal may also access `stream`, and so may be shown its name.
+    pub(super) fn allows_stream(&self, id: ConnId, stream: &str) -> bool {
+        self.by_conn
+            .get(&id)
+            .is_none_or(|TrackedGrant { grant, .. }| grant.principal.allows(grant.action, AuthResource::Stream(stream)))
+    }
+
+    /// Removes the grant of a closed connection.
+    pub(super) fn remove(&mut self, id: ConnId) {
+        if let Some(expires_at) = self.by_conn.remove(&id).and_then(|tracked| tracked.expires_at) {
+            self.expiring.remove(&(expires_at, id.to_word()));
+        }
+    }
+
+    /// Returns the connections whose grants have expired or were revoked by a policy reload.
+    pub(super) fn take_expired(&mut self, authenticator: &Authenticator, now: SystemTime) -> Vec<ConnId> {
+        let generation = authenticator.generation();
+        let mut to_check = std::mem::take(&mut self.unchecked);
+        if generation != self.generation {
+            self.generation = generation;
+            to_check = self.by_conn.keys().copied().collect();
+        }
+        for id in to_check {
+            self.revalidate(authenticator, id);
+        }
+        let mut expired = Vec::new();
+        while let Some(entry) = self.expiring.first_entry() {
+            if entry.key().0 > now {
+                break;
+            }
+            expired.push(entry.remove());
+        }
+        expired
+    }
+
+    /// Recomputes a grant's expiry under the current policy. A revoked grant expires immediately.
+    fn revalidate(&mut self, authenticator: &Authenticator, id: ConnId) {
+        let Some(tracked) = self.by_conn.get_mut(&id) else { return };
+        let expires_at = authenticator
+            .revalidate(&tracked.grant)
+            .map_or(Some(SystemTime::UNIX_EPOCH), |principal| principal.expires());
+        if expires_at == tracked.expires_at {
+            return;
+        }
+        if let Some(before) = std::mem::replace(&mut tracked.expires_at, expires_at) {
+            self.expiring.remove(&(before, id.to_word()));
+        }
+        if let Some(expires_at) = expires_at {
+            self.expiring.insert((expires_at, id.to_word()), id);
+        }
+    }
+}
+
+/// Wraps a grant so that it can be attached to an upgrade request.
+#[must_use]
+pub fn attach_grant(grant: SessionGrant) -> Attached {
+    let grant: Arc<dyn Any + Send + Sync> = Arc::new(grant);
+    Attached(grant)
+}
+
+impl SessionApp {
+    /// Decides on an upgrade without blocking. Expensive credential checks run on another thread, and admission is then
+    /// retried.
+    pub(super) fn authorize_upgrade(
+        &mut self,
+        engine: &ShardEngine<ConnectionSession>,
+        id: ConnId,
+        head: &mut UpgradeRequest,
+    ) -> UpgradeDecision {
+        let authenticator = &self.context.authenticator;
+        if !authenticator.has_policy() {
+            return UpgradeDecision::Accept;
+        }
+        let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
+        // A reset connection has no peer address, so a failed attempt could not be rate-limited.
+        let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else {
+            return UpgradeDecision::HandOff;
+        };
+        let has_waited = self.grants.checked.remove(&id);
+        match authenticator.try_authenticate(&AuthRequestHead {
+            is_reattempt: has_waited,
+            ..AuthRequestHead::new("GET", &head.target, fields, peer)
+        }) {
+            FastAuthResult::Authenticated(principal) => {
+                let (stream, publish) = target_access(&head.target);
+                let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
+                if !principal.allows(action, AuthResource::Stream(&stream)) {
+                    return UpgradeDecision::HandOff;
+                }
+                head.target = without_ticket(&head.target);
+                head.auth = Some(attach_grant(SessionGrant { principal, action, stream }));
+                UpgradeDecision::Accept
+            }
+            FastAuthResult::NeedsVerification(check) => {
+                let inbox = self.context.inboxes[self.context.shard].clone();
+                let on_done = move || inbox.send(ShardCommand::App(SessionMessage::CredentialChecked { conn: id }), 0);
+                if authenticator.verify(check, on_done) { UpgradeDecision::Wait } else { UpgradeDecision::HandOff }
+            }
+            FastAuthResult::NeedsSlowPath => UpgradeDecision::HandOff,
+        }
+    }
+
+    /// Closes the connections whose grants have expired.
+    pub(super) fn close_expired_sessions(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        // Remaining entries belong to closed connections; at worst a credential is checked again.
+        self.grants.checked.clear();
+        for id in self.grants.take_expired(&self.context.authenticator, SystemTime::now()) {
+            match engine.session(id) {
+                Some(ConnectionSession::Publisher(_)) => {
+                    self.end_publisher(engine, id, CloseReason::CredentialsExpired)
+                }
+                _ => self.close(engine, id, &CloseReason::CredentialsExpired),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use streamcast_auth::{GrantSet, PolicySources, Principal};
+
+    use super::*;
+
+    fn head(expires: Option<SystemTime>) -> UpgradeRequest {
+        let principal = Principal::new("p", GrantSet::all(), expires);
+        let grant = attach_grant(SessionGrant { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
+        UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None }
+    }
+
+    #[test]
+    fn grants_expire_on_time_unless_removed() {
+        let (mut grants, authenticator, now) =
+            (ConnectionGrants::default(), Authenticator::public(), SystemTime::now());
+        let id = |index| ConnId { index, generation: 1 };
+        let later = now + Duration::from_secs(5);
+        grants.insert(id(0), &head(None));
+        grants.insert(id(1), &head(Some(later)));
+        grants.insert(id(2), &head(Some(later)));
+        grants.insert(id(3), &UpgradeRequest { auth: None, ..head(None) });
+        grants.remove(id(2));
+        assert_eq!(grants.by_conn.len(), 2);
+        assert!(grants.take_expired(&authenticator, later - Duration::from_secs(1)).is_empty());
+        assert_eq!(grants.take_expired(&authenticator, later), [id(1)]);
+        assert!(grants.take_expired(&authenticator, later).is_empty());
+        grants.remove(id(1));
+        grants.remove(id(0));
+        assert!(grants.by_conn.is_empty() && grants.expiring.is_empty());
+    }
+
+    #[test]
+    fn grant_issued_before_policy_reload_is_revalidated() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("policy.toml");
+        std::fs::write(&path, "[anonymous.grants]\n\"data.read\" = \"r\"\n").expect("written");
+        let authenticator = Authenticator::open(
+            &PolicySources { policy: Some(path.clone()), keys: None },
+            || (),
+            &streamcast_sys::PanicMonitor::default(),
+        )
+        .expect("a policy");
+        let FastAuthResult::Authenticated(principal) =
+            authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", [].into_iter(), None))
+        else {
+            panic!("nobody is let in")
+        };
+        let given = || {
+            let grant =
+                SessionGrant { principal: principal.clone(), action: AuthAction::DataRead, stream: "r".to_owned() };
+            UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
+        };
+        let (mut grants, now) = (ConnectionGrants::default(), SystemTime::now());
+        let id = |index| ConnId { index, generation: 1 };
+        grants.insert(id(0), &given());
+        assert!(grants.take_expired(&authenticator, now).is_empty());
+        std::fs::write(&path, "").expect("written");
+        authenticator.reload().expect("another policy");
+        assert_eq!(grants.take_expired(&authenticator, now), [id(0)]);
+        grants.insert(id(1), &given());
+        assert_eq!(grants.take_expired(&authenticator, now), [id(1)]);
+        assert!(grants.take_expired(&authenticator, now).is_empty());
+    }
+}

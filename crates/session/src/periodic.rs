@@ -1,0 +1,83 @@
+//! Timer-driven work of a shard: conflation deadlines, cleanup of unused feeds and filters, and lag sampling.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use streamcast_journal::WriterJob;
+use streamcast_shards::ShardEngine;
+
+use super::app::{ConnectionSession, SessionApp};
+use super::hub::BlockSubscriptionState;
+use crate::message::SessionMessage;
+
+/// Time budget for removing unused filters in one loop iteration.
+const FILTER_CLEANUP_BUDGET: Duration = Duration::from_micros(200);
+
+impl SessionApp {
+    /// Adds a stream to the set that alarms visit, if it has timed work. Alarms can fire every millisecond, so they
+    /// must not scan thousands of streams.
+    pub(super) fn track_timed_work(&mut self, stream: u32) {
+        if self.hubs[stream as usize].has_timed_work() {
+            self.timed_streams.insert(stream);
+        }
+    }
+
+    /// Sends the conflated rows that are due.
+    pub(super) fn send_due(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let (now, mut lagging) = (Instant::now(), Vec::new());
+        self.timed_streams.retain(|&stream| {
+            let hub = &mut self.hubs[stream as usize];
+            lagging.append(&mut hub.send_due(engine, now));
+            hub.has_timed_work()
+        });
+        self.handle_lagging(engine, lagging);
+    }
+
+    /// Removes unused feeds and cancels block delivery for idle streams. Runs once per second.
+    pub(super) fn clean_up_streams(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let shard = self.context.shard;
+        for index in 0..self.hubs.len() {
+            let lagging = self.hubs[index].send_conflated(engine, false);
+            self.handle_lagging(engine, lagging);
+            let is_idle = self.hubs[index].remove_unused_feeds(engine);
+            self.track_timed_work(index as u32);
+            if !is_idle {
+                continue;
+            }
+            let hub = &mut self.hubs[index];
+            hub.interest = BlockSubscriptionState::Off;
+            let stream = index as u32;
+            if hub.stream.durable() {
+                self.submit_job(engine, WriterJob::SetInterest(u64::from(stream), shard as u64, 0));
+            } else if hub.stream.home_shard != shard {
+                let home = hub.stream.home_shard;
+                self.send_to_shard(home, SessionMessage::Interest { stream, shard, on: false }, 0);
+            }
+        }
+    }
+
+    /// Samples subscriber lag once per second, so that it is reported even when no rows arrive.
+    pub(super) fn measure_lag(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let mut worst = 0;
+        for hub in &mut self.hubs {
+            let lag = hub.measure_lag(engine);
+            if lag > 0 {
+                hub.stream.counters.note_lag(lag);
+                worst = worst.max(lag);
+            }
+        }
+        self.counters().max_lag_frames.store(worst, Relaxed);
+    }
+
+    /// Removes unused filters for a bounded time, and sets an alarm to continue if any remain.
+    pub(super) fn remove_unused_filters(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+        let until = Instant::now() + FILTER_CLEANUP_BUDGET;
+        for &stream in &self.timed_streams {
+            while self.hubs[stream as usize].remove_unused_filter() {
+                if Instant::now() >= until {
+                    return engine.wake_at(until);
+                }
+            }
+        }
+    }
+}

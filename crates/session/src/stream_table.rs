@@ -1,0 +1,473 @@
+//! The table of served streams, shared by all shards, and admission to the writer's queue.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender};
+use streamcast_proto::Schema;
+use streamcast_sys::StreamCounters;
+
+use crate::erasure::ErasureWatermark;
+
+/// A frame that has waited this long for capacity may overshoot the queue limit. Smaller frames could otherwise starve
+/// it indefinitely.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One part in this many of the writer's queue is reserved for streams with no queued rows.
+const IDLE_STREAM_RESERVE_DIVISOR: u64 = 8;
+
+/// Per-stream publishing, replay and backpressure settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamSettings {
+    /// Whether publishers may use a publisher id (docs/reference/protocol.md, "Exactly once").
+    pub exactly_once: bool,
+    /// Whether publish frames may share a transaction (docs/reference/protocol.md, "Ordering and durability").
+    pub group_commit: bool,
+    /// Maximum number of rows that a replay may reach back; `None` for unlimited.
+    pub max_replay: Option<u64>,
+    /// Whether a lagging subscriber is switched to replay instead of being dropped.
+    pub replay_when_slow: bool,
+    /// Maximum subscriber backlog in frames.
+    pub max_backlog_frames: u32,
+    /// Maximum subscriber backlog in bytes.
+    pub max_backlog_bytes: u64,
+    /// Maximum rows of this stream in the writer's queue, across all publishers.
+    pub max_inbound_rows: u32,
+    /// Maximum unanswered frames per publisher.
+    pub max_in_flight_frames: u32,
+    /// Maximum size of a publish frame in bytes.
+    pub max_message_bytes: u32,
+    /// Whether HTTP inserts are acknowledged only once their rows are in the Iceberg table.
+    pub inserts_wait: bool,
+}
+
+/// Configuration and shared runtime state of a stream that the broker serves.
+pub struct ServedStream {
+    /// Index in the [`StreamTable`].
+    pub index: u32,
+    /// Name under which the stream is served.
+    pub name: String,
+    /// Row schema; `None` for a stream that accepts any JSON object.
+    pub schema: Option<Schema>,
+    /// Numeric id of the stream in the journal; `None` for a live-only stream.
+    pub journal_id: Option<u32>,
+    /// UUID of a durable stream.
+    pub stream_id: Option<String>,
+    /// Offset of the stream's first row, past or future.
+    pub first_offset: i64,
+    /// Creation time of a durable stream, in microseconds since the Unix epoch.
+    pub created_us: i64,
+    /// First offset of the current log, if the stream has been migrated.
+    pub floor: Option<i64>,
+    /// URIs of the stream metadata: the plain copy and the version hint.
+    pub metadata: Option<(String, String)>,
+    /// Publishing, replay and backpressure settings.
+    pub settings: StreamSettings,
+    /// For a retired stream, which accepts no rows: the retirement time in microseconds and the end offset.
+    pub retired: Option<(i64, i64)>,
+    /// Shard that sequences the rows of a live-only stream.
+    pub home_shard: usize,
+    /// Metrics of the stream.
+    pub counters: Arc<StreamCounters>,
+    /// Shards to notify when queue capacity becomes available.
+    pub waiting_shards: CapacityWaiters,
+    /// Fan-out backlog of a live-only stream: bytes in transit between shards, plus a fixed amount for each shard that
+    /// is behind.
+    pub fanout_bytes: AtomicUsize,
+    /// Number of long-poll requests waiting for a new row. Commit notifications are skipped while it is zero.
+    pub long_polls: AtomicUsize,
+    /// Erasures announced ahead of the shards' inboxes. Shared by all table entries that the stream has had.
+    pub erased: Arc<ErasureWatermark>,
+    /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
+    /// is recorded, so that woken requests see it.
+    pub is_stopped: AtomicBool,
+}
+
+impl ServedStream {
+    /// Returns whether the stream is durable, as opposed to live-only.
+    #[must_use]
+    pub fn durable(&self) -> bool {
+        self.journal_id.is_some()
+    }
+
+    /// Records that a frame has been waiting for capacity since `since`.
+    pub(super) fn record_waiter(&self, since: Instant) {
+        let since_us = self.clock_us(since);
+        let older = |oldest_us| (oldest_us == 0 || since_us < oldest_us).then_some(since_us);
+        _ = self.waiting_shards.oldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
+    }
+
+    /// Records that the frame waiting since `since` no longer waits.
+    pub(super) fn clear_waiter(&self, since: Instant) {
+        let oldest_us = &self.waiting_shards.oldest_us;
+        _ = oldest_us.compare_exchange(self.clock_us(since), 0, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Whether another frame has waited at least [`STARVATION_TIMEOUT`] longer than `waited`.
+    fn has_starving_waiter(&self, waited: Duration) -> bool {
+        let oldest_us = self.waiting_shards.oldest_us.load(Ordering::Relaxed);
+        oldest_us != 0 && self.clock_us(Instant::now()) > oldest_us + (waited + STARVATION_TIMEOUT).as_micros() as u64
+    }
+
+    fn clock_us(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.counters.started.1).as_micros() as u64 + 1
+    }
+}
+
+/// The set of shards with publishers waiting for queue capacity on one stream.
+#[derive(Default)]
+pub struct CapacityWaiters {
+    /// Bitset of shard indexes.
+    words: [AtomicU64; 4],
+    /// Counter that rotates the wakeup order.
+    rounds: AtomicUsize,
+    /// Start of the longest current wait, in microseconds since the stream started plus one; 0 if unknown. After that
+    /// frame leaves, the next refused frame sets it.
+    oldest_us: AtomicU64,
+}
+
+impl CapacityWaiters {
+    /// Adds a shard. Returns `false` if it was already in the set.
+    fn add(&self, shard: usize) -> bool {
+        let bit = 1 << (shard % 64);
+        self.words[shard / 64 % 4].fetch_or(bit, Ordering::SeqCst) & bit == 0
+    }
+
+    /// Removes and returns the waiting shards. The order rotates, because the shard woken first gets the capacity.
+    pub fn take(&self) -> impl Iterator<Item = usize> + use<> {
+        let mut words = [0; 4];
+        for (word, waiting) in words.iter_mut().zip(&self.words) {
+            if waiting.load(Ordering::SeqCst) != 0 {
+                *word = waiting.swap(0, Ordering::SeqCst);
+            }
+        }
+        let count = words.iter().map(|word| word.count_ones() as usize).sum();
+        let first = if count > 1 { self.rounds.fetch_add(1, Ordering::Relaxed) % count } else { 0 };
+        (0..256).filter(move |shard| words[shard / 64] >> (shard % 64) & 1 == 1).cycle().skip(first).take(count)
+    }
+}
+
+/// Broker-wide limits and queue state, shared by all versions of the [`StreamTable`].
+pub struct StreamTableLimits {
+    /// Maximum size of any WebSocket message, in bytes.
+    pub transport_max_bytes: u32,
+    /// Capacity of the writer's queue across all streams, in bytes of rows.
+    pub max_inbound_bytes: u64,
+    /// Returns the bytes of rows currently in the writer's queue.
+    pub queued_bytes: Box<dyn Fn() -> i64 + Send + Sync>,
+    /// Returns whether a served stream's name is omitted from listings.
+    pub hidden: fn(&str) -> bool,
+    /// Whether close code 4404 lists the served streams. `false` if a registry may know further streams.
+    pub lists_names: bool,
+    /// Indexes of the streams waiting for writer queue capacity. A shard sends one request until it is notified.
+    capacity_requests: (Sender<u32>, Receiver<u32>),
+    /// Index after that of the stream which most recently obtained capacity after waiting.
+    next_stream: AtomicU32,
+}
+
+impl StreamTableLimits {
+    /// Creates the limits, with name listing enabled and no waiting streams.
+    #[must_use]
+    pub fn new(
+        transport_max_bytes: u32,
+        max_inbound_bytes: u64,
+        queued_bytes: Box<dyn Fn() -> i64 + Send + Sync>,
+        hidden: fn(&str) -> bool,
+    ) -> Self {
+        Self {
+            transport_max_bytes,
+            max_inbound_bytes,
+            queued_bytes,
+            hidden,
+            lists_names: true,
+            capacity_requests: crossbeam_channel::unbounded(),
+            next_stream: AtomicU32::new(0),
+        }
+    }
+}
+
+/// Immutable snapshot of the served streams. Each change creates a new table, published through [`SharedStreamTable`].
+#[derive(Clone)]
+pub struct StreamTable {
+    /// Streams by index. A removed stream keeps its entry, so that in-flight messages can still resolve it.
+    streams: Vec<Arc<ServedStream>>,
+    by_name: HashMap<String, u32>,
+    by_journal_id: HashMap<u32, u32>,
+    /// Names of streams that are starting or stopping. Clients that request one are asked to retry.
+    reserved_names: HashSet<String>,
+    /// Sorted stream names listed in a 4404 close reason.
+    pub listed_names: Vec<String>,
+    /// Broker-wide limits, shared by all versions of the table.
+    pub limits: Arc<StreamTableLimits>,
+}
+
+impl StreamTable {
+    /// Creates an empty table.
+    #[must_use]
+    pub fn new(limits: StreamTableLimits) -> Self {
+        Self {
+            streams: Vec::new(),
+            by_name: HashMap::new(),
+            by_journal_id: HashMap::new(),
+            reserved_names: HashSet::new(),
+            listed_names: Vec::new(),
+            limits: Arc::new(limits),
+        }
+    }
+
+    /// Returns the index for the next stream to be added.
+    #[must_use]
+    pub fn next_index(&self) -> u32 {
+        self.streams.len() as u32
+    }
+
+    /// Returns a copy with `streams` added, each replacing any stream of the same name. Their indexes must be
+    /// consecutive from [`StreamTable::next_index`].
+    #[must_use]
+    pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
+        let mut next = self.clone();
+        for stream in streams {
+            debug_assert_eq!(stream.index, next.next_index(), "a stream is at its index");
+            next.reserved_names.remove(&stream.name);
+            next.by_name.insert(stream.name.clone(), stream.index);
+            if let Some(journal_id) = stream.journal_id {
+                next.by_journal_id.insert(journal_id, stream.index);
+            }
+            next.streams.push(stream);
+        }
+        next.rebuild_listed_names();
+        next
+    }
+
+    /// Returns a copy in which `name` no longer resolves to a stream.
+    #[must_use]
+    pub fn without(&self, name: &str) -> Self {
+        let mut next = self.clone();
+        next.by_name.remove(name);
+        next.rebuild_listed_names();
+        next
+    }
+
+    /// Returns a copy in which a stopped durable stream's entry has no schema or metadata. Entries are never removed,
+    /// and a schema can take hundreds of kilobytes.
+    #[must_use]
+    pub fn with_tombstone(&self, stopped: &ServedStream) -> Self {
+        let mut next = self.clone();
+        next.streams[stopped.index as usize] = Arc::new(ServedStream {
+            name: stopped.name.clone(),
+            schema: None,
+            stream_id: stopped.stream_id.clone(),
+            metadata: None,
+            settings: stopped.settings.clone(),
+            counters: Arc::clone(&stopped.counters),
+            waiting_shards: Default::default(),
+            fanout_bytes: AtomicUsize::new(0),
+            long_polls: AtomicUsize::new(0),
+            // A lagging shard may still have blocks of this stream in its inbox.
+            erased: Arc::clone(&stopped.erased),
+            is_stopped: AtomicBool::new(true),
+            ..*stopped
+        });
+        next
+    }
+
+    /// Returns a copy with `names` reserved for streams that are starting or stopping.
+    #[must_use]
+    pub fn with_reserved(&self, names: &[String]) -> Self {
+        let mut next = self.clone();
+        next.reserved_names.extend(names.iter().cloned());
+        next
+    }
+
+    /// Returns a copy in which `name` is no longer reserved.
+    #[must_use]
+    pub fn without_reserved(&self, name: &str) -> Self {
+        let mut next = self.clone();
+        next.reserved_names.remove(name);
+        next
+    }
+
+    /// Returns whether `name` is reserved for a stream that is starting or stopping.
+    #[must_use]
+    pub fn is_reserved(&self, name: &str) -> bool {
+        self.reserved_names.contains(name)
+    }
+
+    fn rebuild_listed_names(&mut self) {
+        self.listed_names = self.by_name.keys().filter(|name| !(self.limits.hidden)(name)).cloned().collect();
+        self.listed_names.sort();
+    }
+
+    /// Returns the stream served under `name`.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<&Arc<ServedStream>> {
+        self.by_name.get(name).map(|index| &self.streams[*index as usize])
+    }
+
+    /// Returns the stream at `index`, even if it is no longer served.
+    #[must_use]
+    pub(crate) fn get(&self, index: u32) -> Option<&Arc<ServedStream>> {
+        self.streams.get(index as usize)
+    }
+
+    /// Returns the most recently added stream with the given journal id.
+    #[must_use]
+    pub fn find_by_journal_id(&self, journal_id: u32) -> Option<&Arc<ServedStream>> {
+        self.by_journal_id.get(&journal_id).and_then(|index| self.get(*index))
+    }
+
+    /// Returns all entries by index, including streams that are no longer served.
+    #[must_use]
+    pub fn entries(&self) -> &[Arc<ServedStream>] {
+        &self.streams
+    }
+
+    /// Iterates over the currently served streams in index order.
+    pub fn served(&self) -> impl Iterator<Item = &Arc<ServedStream>> {
+        self.streams.iter().filter(|stream| self.by_name.get(&stream.name) == Some(&stream.index))
+    }
+
+    /// Requests a [`CapacityAvailable`](crate::SessionMessage::CapacityAvailable) message on `shard` when the writer's
+    /// queue drains or fan-out backpressure lifts.
+    pub(crate) fn request_capacity(&self, stream: &ServedStream, shard: usize) {
+        if stream.waiting_shards.add(shard) && stream.durable() {
+            // panics: never, because the limits own both ends of the channel.
+            self.limits.capacity_requests.0.send(stream.index).expect("the receiver is there");
+        }
+        // Pairs with the writer's fence before `take_capacity_requests`: either the caller's next check sees the
+        // capacity, or the writer sees this request.
+        fence(Ordering::SeqCst);
+    }
+
+    /// Removes and returns the indexes of the streams waiting for writer queue capacity. An index may exist only in a
+    /// newer table.
+    ///
+    /// The order is round-robin, because the stream notified first may take all the capacity.
+    #[must_use]
+    pub fn take_capacity_requests(&self) -> Vec<u32> {
+        let mut indexes: Vec<u32> = self.limits.capacity_requests.1.try_iter().collect();
+        let first = self.limits.next_stream.load(Ordering::Relaxed);
+        indexes.sort_unstable_by_key(|index| index.wrapping_sub(first));
+        indexes.dedup();
+        indexes
+    }
+
+    /// Returns whether more than `max_requests` capacity requests are pending while the writer's queue is over half
+    /// full.
+    #[must_use]
+    pub fn is_congested(&self, max_requests: usize) -> bool {
+        self.limits.capacity_requests.1.len() > max_requests
+            && (self.limits.queued_bytes)() > (self.limits.max_inbound_bytes / 2) as i64
+    }
+
+    /// Records that a stream obtained capacity after waiting, which moves it to the end of the round-robin order.
+    pub(crate) fn record_served(&self, stream: &ServedStream) {
+        self.limits.next_stream.store(stream.index + 1, Ordering::Relaxed);
+    }
+
+    /// Reserves `rows` in the writer's queue if both the row and byte limits allow it. The caller accounts for `bytes`.
+    ///
+    /// An empty queue admits any frame (docs/reference/protocol.md, "Publishing"). A frame that has `waited` for a
+    /// second is admitted whenever the queue is within its limits, even if it then overshoots. Streams with queued rows
+    /// leave part of the byte capacity to idle streams.
+    #[must_use]
+    pub fn reserve(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        self.reserve_fraction(1, stream, rows, bytes, waited)
+    }
+
+    /// Like [`StreamTable::reserve`], but leaves half of the capacity to a frame of the stream that has waited a second
+    /// longer. A faster shard would otherwise always win.
+    pub(super) fn reserve_fairly(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        self.reserve_fraction(if stream.has_starving_waiter(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
+    }
+
+    /// Reserves against the limits divided by `parts`.
+    fn reserve_fraction(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        let fits = |queued: i64, more: u64, limit: u64| {
+            queued <= 0 || queued as u64 + if waited < STARVATION_TIMEOUT { more } else { 0 } <= limit / parts
+        };
+        let max_rows = u64::from(stream.settings.max_inbound_rows);
+        let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
+        let (queued_rows, all) = (&stream.counters.queued_rows, self.limits.max_inbound_bytes);
+        let max_bytes =
+            if queued_rows.load(Ordering::Acquire) > 0 { all - all / IDLE_STREAM_RESERVE_DIVISOR } else { all };
+        fits((self.limits.queued_bytes)(), bytes as u64, max_bytes)
+            && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
+    }
+}
+
+/// Publishes the current [`StreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
+/// lock is taken only after a change.
+pub struct SharedStreamTable {
+    version: AtomicU64,
+    current: Mutex<Arc<StreamTable>>,
+    /// Number of erasures across all streams.
+    pub(super) erasures: AtomicU64,
+}
+
+impl SharedStreamTable {
+    /// Creates the shared table with its initial contents.
+    #[must_use]
+    pub fn new(table: StreamTable) -> Self {
+        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(table)), erasures: AtomicU64::new(0) }
+    }
+
+    /// Returns the current snapshot.
+    #[must_use]
+    pub fn current(&self) -> Arc<StreamTable> {
+        Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Replaces the table with the result of `change` and returns it. A thread that later receives a message about a
+    /// new stream finds it after [`SharedStreamTable::refresh`].
+    pub fn change(&self, change: impl FnOnce(&StreamTable) -> StreamTable) -> Arc<StreamTable> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        *current = Arc::new(change(&current));
+        self.version.fetch_add(1, Ordering::Release);
+        Arc::clone(&current)
+    }
+
+    /// Updates the cached snapshot `seen` and its `version` if the table has changed. Returns whether it had.
+    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<StreamTable>) -> bool {
+        let latest = self.version.load(Ordering::Acquire);
+        if latest == *version {
+            return false;
+        }
+        *seen = self.current();
+        *version = latest;
+        true
+    }
+}
+
+/// Loads a stream's end offset; `None` for a live-only stream.
+#[must_use]
+pub fn load_end_offset(counter: &AtomicI64) -> Option<i64> {
+    Some(counter.load(Ordering::Acquire)).filter(|end| *end >= 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn congestion_needs_many_requests_and_half_full_queue() {
+        for (queued_bytes, max_requests, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
+            let table = StreamTable::new(StreamTableLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
+            (0..3).for_each(|index| table.limits.capacity_requests.0.send(index).unwrap());
+            assert_eq!(table.is_congested(max_requests), is_crowded);
+        }
+    }
+
+    #[test]
+    fn waiting_shards_are_woken_in_rotating_order() {
+        let waiting = CapacityWaiters::default();
+        let round = |shards: &[usize]| {
+            shards.iter().for_each(|shard| _ = waiting.add(*shard));
+            waiting.take().collect::<Vec<_>>()
+        };
+        assert_eq!([(); 3].map(|()| round(&[0, 6, 255])), [[0, 6, 255], [6, 255, 0], [255, 0, 6]]);
+        assert_eq!((round(&[]), round(&[64, 64])), (vec![], vec![64]));
+    }
+}

@@ -1,0 +1,274 @@
+//! Loads the server certificate, private key and client CAs from PEM files, and reloads them at run time.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
+use streamcast_sys::{
+    TlsConfigError, invalid_pem_error, load_certificates, parse_certificates, read_pem_file, tls_file_error,
+};
+use webpki::{BorrowedCertRevocationList, CertRevocationList};
+
+/// Maximum total size of the CA names sent in a certificate request. TLS allows 64 KiB, but Java rejects handshake
+/// messages above 32 KiB.
+const MAX_CA_HINT_BYTES: usize = 30 << 10;
+
+/// Paths of the PEM files that configure TLS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// Certificate chain, with the server's certificate first.
+    pub cert: PathBuf,
+    /// Private key of the server's certificate.
+    pub key: PathBuf,
+    /// CA certificates and optional CRLs for client authentication. If set, clients must present a certificate.
+    pub client_ca: Option<PathBuf>,
+}
+
+/// The server's current TLS configuration, reloadable from its files. Clones share the state.
+#[derive(Clone)]
+pub struct ReloadableTlsConfig(Arc<TlsConfigState>);
+
+struct TlsConfigState {
+    files: TlsFiles,
+    allow_ktls: bool,
+    config: RwLock<Arc<ServerConfig>>,
+}
+
+impl ReloadableTlsConfig {
+    /// Loads the configuration. `allow_ktls` enables the secret extraction that kTLS needs.
+    ///
+    /// # Errors
+    /// If a file is unreadable or invalid, or the key does not match the certificate.
+    pub fn load(files: &TlsFiles, allow_ktls: bool) -> Result<Self, TlsConfigError> {
+        let config = RwLock::new(config(files, allow_ktls)?);
+        Ok(Self(Arc::new(TlsConfigState { files: files.clone(), allow_ktls, config })))
+    }
+
+    /// Reloads the files. Existing connections are unaffected.
+    ///
+    /// # Errors
+    /// As for [`Self::load`]. The previous configuration stays in effect.
+    pub fn reload(&self) -> Result<(), TlsConfigError> {
+        let config = config(&self.0.files, self.0.allow_ktls)?;
+        *self.0.config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        Ok(())
+    }
+
+    /// Returns the configuration for new connections.
+    #[must_use]
+    pub fn current(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.0.config.read().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsConfigError> {
+    let mut provider = rustls::crypto::ring::default_provider();
+    // Prefer AES-128-GCM: all offered suites are secure enough, and it is the fastest.
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    let provider = Arc::new(provider);
+    let pair = |error| TlsConfigError::Pair {
+        cert: files.cert.clone(),
+        key: files.key.clone(),
+        detail: describe_key_error(&error),
+    };
+    let chain = load_certificates(&files.cert)?;
+    check_chain(&files.cert, &chain, &provider)?;
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .map_err(pair)?;
+    let builder = match &files.client_ca {
+        None => builder.with_no_client_auth(),
+        Some(path) => {
+            let mut roots = RootCertStore::empty();
+            // Read the file once, so that CAs and CRLs are consistent even if it is being replaced.
+            let text = read_pem_file(path)?;
+            for certificate in parse_certificates(path, &text)? {
+                roots.add(certificate).map_err(|error| tls_file_error(path, error))?;
+            }
+            // Each name has a two-byte length prefix.
+            let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .with_crls(parse_crls(path, &text)?)
+                // A CA without a CRL is treated as having revoked nothing.
+                .allow_unknown_revocation_status();
+            if names_bytes > MAX_CA_HINT_BYTES {
+                verifier = verifier.clear_root_hint_subjects();
+            }
+            builder.with_client_cert_verifier(verifier.build().map_err(|error| tls_file_error(path, error))?)
+        }
+    };
+    let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;
+    config.ignore_client_order = true;
+    config.enable_secret_extraction = allow_ktls;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    if files.client_ca.is_some() {
+        // Disable resumption: a resumed session presents no certificate, so it could outlive the certificate's expiry
+        // indefinitely.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
+    Ok(Arc::new(config))
+}
+
+/// Describes why a certificate and key are unusable, for the operator.
+fn describe_key_error(error: &rustls::Error) -> String {
+    let reason = match error {
+        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            "the key belongs to another certificate; the server's own has to be the first of its chain"
+        }
+        rustls::Error::InvalidCertificate(_) => {
+            "the first certificate is damaged or not of X.509 version 3, which one with a subjectAltName is"
+        }
+        rustls::Error::General(_) => {
+            "the key is damaged or not of a kind that is known: RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, \
+             Ed25519"
+        }
+        error => return error.to_string(),
+    };
+    reason.to_owned()
+}
+
+/// Rejects a chain with an unparsable certificate. Only warns about the validity period, since the local clock may be
+/// wrong.
+fn check_chain(path: &Path, chain: &[CertificateDer<'_>], provider: &CryptoProvider) -> Result<(), TlsConfigError> {
+    // Parse as trust anchors, because CA certificates may use versions or extensions that are invalid in a leaf.
+    let is_invalid = |certificate| RootCertStore::empty().add(CertificateDer::clone(certificate)).is_err();
+    if let Some(at) = chain.iter().position(is_invalid) {
+        return Err(tls_file_error(path, format_args!("certificate {} in it is damaged", at + 1)));
+    }
+    if let Some(reason) = chain.first().and_then(|leaf| validity_problem(leaf, UnixTime::now(), provider)) {
+        tracing::warn!(path = %path.display(), "the certificate {reason}, and clients will refuse it");
+    }
+    Ok(())
+}
+
+fn validity_problem(leaf: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvider) -> Option<&'static str> {
+    let (leaf, algorithms) = (ParsedCertificate::try_from(leaf).ok()?, provider.signature_verification_algorithms.all);
+    // Verification checks the validity period before the issuer, so an empty root store suffices.
+    match verify_server_cert_signed_by_trust_anchor(&leaf, &RootCertStore::empty(), &[], now, algorithms) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => Some("has expired"),
+        Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Some("is not valid yet"),
+        _ => None,
+    }
+}
+
+/// Parses the CRLs, which are stored in the CA file as with OpenSSL-based servers.
+fn parse_crls(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsConfigError> {
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(text).collect();
+    let lists = lists.map_err(|error| invalid_pem_error(path, &error))?;
+    let mut issuers = HashSet::new();
+    for list in &lists {
+        let list = BorrowedCertRevocationList::from_der(list.as_ref()).map_err(|error| {
+            let reason = "a list of revoked certificates has to be a complete one of version 2, which `openssl ca` writes \
+                       if its configuration has `crlnumber`";
+            tls_file_error(path, format_args!("{error}; {reason}"))
+        })?;
+        // Only the first matching CRL is consulted, and CRLs of different distribution points can match the same
+        // certificate.
+        if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
+            return Err(tls_file_error(
+                path,
+                "it has two lists of revoked certificates by one authority; keep only the latest",
+            ));
+        }
+    }
+    Ok(lists)
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsConfigError> {
+    let text = read_pem_file(path)?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+        // PKCS#8 marks encryption in the PEM label; the legacy format uses a `Proc-Type` header.
+        _ if memchr::memmem::find(&text, b"ENCRYPTED").is_some() => tls_file_error(
+            path,
+            "the key is encrypted, and nobody is there to give its password; `openssl pkey -in FILE -out NEW` writes one \
+             that is not",
+        ),
+        pem::Error::NoItemsFound => tls_file_error(path, "there is no private key in it; it has to be PEM"),
+        error => invalid_pem_error(path, &error),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CERT: &str = include_str!("../../../../tests/fixtures/tls/cert.pem");
+    const KEY: &str = include_str!("../../../../tests/fixtures/tls/key.pem");
+    const OTHER_KEY: &str = include_str!("../../../../tests/fixtures/jwt/ec.pem");
+
+    #[test]
+    fn invalid_pem_files_have_specific_errors() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: None };
+        let damaged = |text: &str| text.replacen("\nM", "\n-", 1);
+        let section = |name| format!("-----BEGIN {name}-----\nAAAA\n-----END {name}-----\n");
+        let old =
+            KEY.replace("-----BEGIN PRIVATE KEY-----", "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n");
+        for (cert, key, expected) in [
+            (KEY, KEY, "cert.pem: there is no certificate in it"),
+            (&damaged(CERT), KEY, "cert.pem: it is damaged"),
+            (&CERT[..200], KEY, "cert.pem: it is cut off"),
+            (&format!("{CERT}{}", section("CERTIFICATE")), KEY, "cert.pem: certificate 2 in it is damaged"),
+            (&format!("\u{feff}{CERT}"), &section("PRIVATE KEY"), "key.pem: the key is damaged or not of a kind"),
+            (CERT, CERT, "key.pem: there is no private key in it"),
+            (CERT, &damaged(KEY), "key.pem: it is damaged"),
+            (CERT, &KEY.replace("PRIVATE", "ENCRYPTED PRIVATE"), "key.pem: the key is encrypted"),
+            (CERT, &old.replace("END PRIVATE", "END EC PRIVATE"), "key.pem: the key is encrypted"),
+            (CERT, OTHER_KEY, "key.pem: the key belongs to another certificate"),
+        ] {
+            std::fs::write(&files.cert, cert).unwrap();
+            std::fs::write(&files.key, key).unwrap();
+            let message =
+                ReloadableTlsConfig::load(&files, false).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(message.contains(expected), "{expected:?} is not in {message:?}");
+        }
+    }
+
+    #[test]
+    fn failed_reload_keeps_previous_certificates() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: Some(path("cert.pem")) };
+        let refused = |expected: &str| {
+            let message =
+                ReloadableTlsConfig::load(&files, false).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(message.contains(expected), "{message}");
+        };
+        refused("cert.pem: ");
+        std::os::unix::fs::symlink("/dev/null", &files.cert).unwrap();
+        refused("not a regular file");
+        std::fs::remove_file(&files.cert).unwrap();
+        std::fs::write(&files.cert, KEY).unwrap();
+        std::fs::write(&files.key, CERT).unwrap();
+        refused("no certificate");
+        std::fs::write(&files.cert, CERT).unwrap();
+        refused("key.pem: ");
+        std::fs::write(&files.key, KEY).unwrap();
+        let certificates = ReloadableTlsConfig::load(&files, false).unwrap();
+        let first = certificates.current();
+        std::fs::write(&files.cert, "").unwrap();
+        assert!(certificates.reload().is_err() && Arc::ptr_eq(&first, &certificates.current()));
+        std::fs::write(&files.cert, CERT).unwrap();
+        certificates.reload().unwrap();
+        assert!(!Arc::ptr_eq(&first, &certificates.current()));
+        assert_eq!(first.alpn_protocols, [b"http/1.1".to_vec()]);
+    }
+
+    #[test]
+    fn validity_period_is_checked() {
+        let (leaf, provider) =
+            (CertificateDer::from_pem_slice(CERT.as_bytes()).unwrap(), rustls::crypto::ring::default_provider());
+        let in_year =
+            |year: u64| UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 31_557_600));
+        let found = [2000, 2100, 2200].map(|year| validity_problem(&leaf, in_year(year), &provider));
+        assert_eq!(found, [Some("is not valid yet"), None, Some("has expired")]);
+    }
+}

@@ -1,0 +1,3 @@
+pub(crate) mod checksum;
+pub(crate) mod footer;
+pub(crate) mod thrift;

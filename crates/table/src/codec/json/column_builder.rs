@@ -1,0 +1,318 @@
+//! Builds Arrow arrays from canonical JSON, one value at a time.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    ArrayRef, BinaryArray, BooleanArray, BooleanBufferBuilder, FixedSizeBinaryArray, ListArray, MapArray,
+    NullBufferBuilder, PrimitiveArray, StringArray, StructArray,
+};
+use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
+use arrow::datatypes::{ArrowPrimitiveType, DataType, Field, Float32Type, Float64Type, Int32Type, Int64Type};
+use arrow::error::ArrowError;
+use streamcast_proto::{BinaryEncoding, Column, ColumnKind};
+
+use super::scanner::{JsonCursor, JsonScanError};
+
+/// Parses the JSON values of one column into an Arrow array.
+#[derive(Debug)]
+pub(crate) struct ColumnBuilder {
+    nullable: bool,
+    slot_bits: u64,
+    nulls: NullBufferBuilder,
+    values: ValueBuffer,
+}
+
+#[derive(Debug)]
+enum ValueBuffer {
+    Bool(BooleanBufferBuilder),
+    Int32(Vec<i32>),
+    Int64(Vec<i64>),
+    Float32(Vec<f32>),
+    Float64(Vec<f64>),
+    String(ByteStringBuffer),
+    Binary { encoding: BinaryEncoding, strings: ByteStringBuffer },
+    Fixed { encoding: BinaryEncoding, width: usize, bytes: Vec<u8> },
+    Struct { key_prefixes: Vec<Box<[u8]>>, fields: Vec<ColumnBuilder> },
+    Map { ends: Vec<i32>, keys: ByteStringBuffer, values: Box<ColumnBuilder> },
+    List { ends: Vec<i32>, items: Box<ColumnBuilder> },
+}
+
+/// Concatenated byte strings with their end offsets, as in an Arrow string or binary array.
+#[derive(Debug)]
+struct ByteStringBuffer {
+    ends: Vec<i32>,
+    bytes: Vec<u8>,
+}
+
+const OFFSET_OVERFLOW: &str = "the value before this is too large for one file";
+
+impl ByteStringBuffer {
+    fn new() -> Self {
+        Self { ends: vec![0], bytes: Vec::new() }
+    }
+
+    /// Records the end of the current byte string and returns its length in bytes.
+    #[inline]
+    fn end_string(&mut self, cursor: &JsonCursor<'_>) -> Result<u64, JsonScanError> {
+        let before = self.ends[self.ends.len() - 1];
+        let Ok(end) = i32::try_from(self.bytes.len()) else { return cursor.fail(OFFSET_OVERFLOW) };
+        self.ends.push(end);
+        Ok((end - before) as u64)
+    }
+
+    fn take(&mut self) -> (OffsetBuffer<i32>, Buffer) {
+        (offsets(&mut self.ends), Buffer::from_vec(take_keeping_capacity(&mut self.bytes)))
+    }
+}
+
+/// Moves the collected offsets into an Arrow buffer and resets `ends` to `[0]`.
+fn offsets(ends: &mut Vec<i32>) -> OffsetBuffer<i32> {
+    let taken = take_keeping_capacity(ends);
+    ends.push(0);
+    OffsetBuffer::new(ScalarBuffer::from(taken))
+}
+
+/// Takes the vector's contents and preallocates as much again, because consecutive batches have similar sizes.
+pub(crate) fn take_keeping_capacity<T>(values: &mut Vec<T>) -> Vec<T> {
+    let empty = Vec::with_capacity(values.len());
+    std::mem::replace(values, empty)
+}
+
+impl ColumnBuilder {
+    pub(crate) fn for_column(column: &Column) -> Self {
+        Self::new(&column.kind, column.nullable)
+    }
+
+    fn new(kind: &ColumnKind, nullable: bool) -> Self {
+        let values = match kind {
+            ColumnKind::Bool => ValueBuffer::Bool(BooleanBufferBuilder::new(0)),
+            ColumnKind::Int32 => ValueBuffer::Int32(Vec::new()),
+            ColumnKind::Int64 => ValueBuffer::Int64(Vec::new()),
+            ColumnKind::Float32 => ValueBuffer::Float32(Vec::new()),
+            ColumnKind::Float64 => ValueBuffer::Float64(Vec::new()),
+            ColumnKind::String => ValueBuffer::String(ByteStringBuffer::new()),
+            ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
+                ValueBuffer::Binary { encoding: *encoding, strings: ByteStringBuffer::new() }
+            }
+            ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
+                ValueBuffer::Fixed { encoding: *encoding, width: *width as usize, bytes: Vec::new() }
+            }
+            ColumnKind::Struct(fields) => ValueBuffer::Struct {
+                key_prefixes: fields.as_slice().iter().map(|field| field.key_prefix().into()).collect(),
+                fields: fields.as_slice().iter().map(Self::for_column).collect(),
+            },
+            ColumnKind::Map(element) => ValueBuffer::Map {
+                ends: vec![0],
+                keys: ByteStringBuffer::new(),
+                values: Box::new(Self::new(&element.kind, element.nullable)),
+            },
+            ColumnKind::List(element) => {
+                ValueBuffer::List { ends: vec![0], items: Box::new(Self::new(&element.kind, element.nullable)) }
+            }
+        };
+        Self { nullable, slot_bits: kind.slot_bits(), nulls: NullBufferBuilder::new(0), values }
+    }
+
+    /// Parses the JSON value at the cursor and appends it. Adds the value's variable-size Arrow footprint to `bits`.
+    ///
+    /// After an error the builder is inconsistent and must be discarded.
+    #[inline]
+    pub(crate) fn parse_value(&mut self, cursor: &mut JsonCursor<'_>, bits: &mut u64) -> Result<(), JsonScanError> {
+        if cursor.peek() == Some(b'n') {
+            return self.parse_null(cursor);
+        }
+        match &mut self.values {
+            ValueBuffer::Int64(values) => values.push(cursor.int()?),
+            ValueBuffer::Float64(values) => values.push(cursor.float()?),
+            ValueBuffer::String(strings) => {
+                cursor.string(&mut strings.bytes)?;
+                *bits += 8 * strings.end_string(cursor)?;
+            }
+            ValueBuffer::Int32(values) => {
+                let Ok(value) = i32::try_from(cursor.int()?) else {
+                    return cursor.fail("an integer of 32 bits must be before this");
+                };
+                values.push(value);
+            }
+            ValueBuffer::Float32(values) => values.push(parse_f32(cursor)?),
+            ValueBuffer::Bool(values) => values.append(cursor.bool()?),
+            ValueBuffer::Binary { encoding, strings } => {
+                parse_binary(*encoding, cursor, &mut strings.bytes)?;
+                *bits += 8 * strings.end_string(cursor)?;
+            }
+            ValueBuffer::Fixed { encoding, width, bytes } => {
+                let before = bytes.len();
+                parse_binary(*encoding, cursor, bytes)?;
+                if bytes.len() - before != *width {
+                    return cursor.fail("a value of another length must be before this");
+                }
+            }
+            ValueBuffer::Struct { key_prefixes, fields } => {
+                for (key_prefix, field) in key_prefixes.iter().zip(fields) {
+                    cursor.expect_bytes(key_prefix, "the next field of an object must be here")?;
+                    field.parse_value(cursor, bits)?;
+                }
+                cursor.expect_bytes(b"}", "the end of an object must be here")?;
+            }
+            ValueBuffer::Map { ends, keys, values } => {
+                let before = keys.ends.len();
+                cursor.expect_bytes(b"{", "an object must be here")?;
+                if !cursor.eat_byte(b'}') {
+                    loop {
+                        cursor.string(&mut keys.bytes)?;
+                        *bits += 8 * keys.end_string(cursor)?;
+                        cursor.expect_bytes(b":", "a colon must be here")?;
+                        values.parse_value(cursor, bits)?;
+                        *bits += values.slot_bits + 34;
+                        if !cursor.eat_byte(b',') {
+                            break;
+                        }
+                    }
+                    cursor.expect_bytes(b"}", "the end of an object must be here")?;
+                }
+                end_list(ends, keys.ends.len() - before, cursor)?;
+            }
+            ValueBuffer::List { ends, items } => {
+                let mut count = 0;
+                cursor.expect_bytes(b"[", "an array must be here")?;
+                if !cursor.eat_byte(b']') {
+                    loop {
+                        items.parse_value(cursor, bits)?;
+                        *bits += items.slot_bits;
+                        count += 1;
+                        if !cursor.eat_byte(b',') {
+                            break;
+                        }
+                    }
+                    cursor.expect_bytes(b"]", "the end of an array must be here")?;
+                }
+                end_list(ends, count, cursor)?;
+            }
+        }
+        self.nulls.append_non_null();
+        Ok(())
+    }
+
+    /// Appends `text` verbatim to a string column and adds its size to `bits`.
+    pub(crate) fn push_text(&mut self, text: &[u8], bits: &mut u64) -> Result<(), JsonScanError> {
+        let cursor = JsonCursor::new(text);
+        let ValueBuffer::String(strings) = &mut self.values else {
+            return cursor.fail("a column of strings must take this");
+        };
+        strings.bytes.extend_from_slice(text);
+        *bits += 8 * strings.end_string(&cursor)?;
+        self.nulls.append_non_null();
+        Ok(())
+    }
+
+    #[cold]
+    fn parse_null(&mut self, cursor: &mut JsonCursor<'_>) -> Result<(), JsonScanError> {
+        if !self.nullable {
+            return cursor.fail("a value that is not null must be here");
+        }
+        cursor.expect_bytes(b"null", "null must be here")?;
+        self.push_null();
+        Ok(())
+    }
+
+    /// Appends a null; for a struct column, also to each of its fields.
+    fn push_null(&mut self) {
+        match &mut self.values {
+            ValueBuffer::Bool(values) => values.append(false),
+            ValueBuffer::Int32(values) => values.push(0),
+            ValueBuffer::Int64(values) => values.push(0),
+            ValueBuffer::Float32(values) => values.push(0.0),
+            ValueBuffer::Float64(values) => values.push(0.0),
+            ValueBuffer::String(ByteStringBuffer { ends, .. })
+            | ValueBuffer::Binary { strings: ByteStringBuffer { ends, .. }, .. }
+            | ValueBuffer::Map { ends, .. }
+            | ValueBuffer::List { ends, .. } => ends.push(ends[ends.len() - 1]),
+            ValueBuffer::Fixed { width, bytes, .. } => bytes.resize(bytes.len() + *width, 0),
+            ValueBuffer::Struct { fields, .. } => {
+                // Required fields get a null too: Arrow masks the children of a null struct.
+                fields.iter_mut().for_each(Self::push_null);
+            }
+        }
+        self.nulls.append_null();
+    }
+}
+
+impl ColumnBuilder {
+    /// Returns the buffered values as an array of `field`'s type and resets the builder.
+    ///
+    /// # Errors
+    /// If a string is not valid UTF-8 or `field` has a different type.
+    pub(crate) fn finish(&mut self, field: &Field) -> Result<ArrayRef, ArrowError> {
+        let nulls = self.nulls.finish();
+        Ok(match &mut self.values {
+            ValueBuffer::Bool(values) => Arc::new(BooleanArray::new(values.finish(), nulls)),
+            ValueBuffer::Int32(values) => primitive::<Int32Type>(values, nulls),
+            ValueBuffer::Int64(values) => primitive::<Int64Type>(values, nulls),
+            ValueBuffer::Float32(values) => primitive::<Float32Type>(values, nulls),
+            ValueBuffer::Float64(values) => primitive::<Float64Type>(values, nulls),
+            ValueBuffer::String(strings) => {
+                let (offsets, bytes) = strings.take();
+                Arc::new(StringArray::try_new(offsets, bytes, nulls)?)
+            }
+            ValueBuffer::Binary { strings, .. } => {
+                let (offsets, bytes) = strings.take();
+                Arc::new(BinaryArray::try_new(offsets, bytes, nulls)?)
+            }
+            ValueBuffer::Fixed { width, bytes, .. } => {
+                let bytes = Buffer::from_vec(take_keeping_capacity(bytes));
+                Arc::new(FixedSizeBinaryArray::try_new(*width as i32, bytes, nulls)?)
+            }
+            ValueBuffer::Struct { fields, .. } => {
+                let DataType::Struct(types) = field.data_type() else { return Err(type_mismatch(field)) };
+                let arrays = fields.iter_mut().zip(types).map(|(builder, field)| builder.finish(field));
+                Arc::new(StructArray::try_new(types.clone(), arrays.collect::<Result<_, _>>()?, nulls)?)
+            }
+            ValueBuffer::Map { ends, keys, values } => {
+                let DataType::Map(entries, _) = field.data_type() else { return Err(type_mismatch(field)) };
+                let DataType::Struct(parts) = entries.data_type() else { return Err(type_mismatch(field)) };
+                let (key_offsets, bytes) = keys.take();
+                let keys: ArrayRef = Arc::new(StringArray::try_new(key_offsets, bytes, None)?);
+                let entries_array = StructArray::try_new(parts.clone(), vec![keys, values.finish(&parts[1])?], None)?;
+                Arc::new(MapArray::try_new(entries.clone(), offsets(ends), entries_array, nulls, false)?)
+            }
+            ValueBuffer::List { ends, items } => {
+                let DataType::List(item) = field.data_type() else { return Err(type_mismatch(field)) };
+                Arc::new(ListArray::try_new(item.clone(), offsets(ends), items.finish(item)?, nulls)?)
+            }
+        })
+    }
+}
+
+fn type_mismatch(field: &Field) -> ArrowError {
+    ArrowError::SchemaError(format!("the column {:?} is not built as {}", field.name(), field.data_type()))
+}
+
+fn primitive<T: ArrowPrimitiveType>(values: &mut Vec<T::Native>, nulls: Option<NullBuffer>) -> ArrayRef {
+    Arc::new(PrimitiveArray::<T>::new(ScalarBuffer::from(take_keeping_capacity(values)), nulls))
+}
+
+/// Appends the end offset of a list or map with `count` items.
+fn end_list(ends: &mut Vec<i32>, count: usize, cursor: &JsonCursor<'_>) -> Result<(), JsonScanError> {
+    let end = i32::try_from(count).ok().and_then(|count| ends[ends.len() - 1].checked_add(count));
+    let Some(end) = end else { return cursor.fail(OFFSET_OVERFLOW) };
+    ends.push(end);
+    Ok(())
+}
+
+/// Parses an `f32`, which canonical JSON prints as the `f64` it widens to.
+fn parse_f32(cursor: &mut JsonCursor<'_>) -> Result<f32, JsonScanError> {
+    let value = cursor.float()?;
+    if f64::from(value as f32).to_bits() != value.to_bits() {
+        return cursor.fail("a 32-bit float must be before this");
+    }
+    Ok(value as f32)
+}
+
+fn parse_binary(encoding: BinaryEncoding, cursor: &mut JsonCursor<'_>, out: &mut Vec<u8>) -> Result<(), JsonScanError> {
+    let text = cursor.plain_string()?;
+    let decoded = std::str::from_utf8(text).ok().and_then(|text| encoding.decode(text, out));
+    match decoded {
+        Some(()) => Ok(()),
+        None => cursor.fail("encoded bytes must be before this"),
+    }
+}

@@ -1,0 +1,4 @@
+pub(crate) mod batch_builder;
+pub(crate) mod column_builder;
+pub(crate) mod printer;
+pub(crate) mod scanner;

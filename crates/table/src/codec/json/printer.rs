@@ -1,0 +1,154 @@
+//! Prints Arrow arrays as canonical JSON, identical to the bytes sent to live subscribers
+//! (docs/reference/column-types.md, "Canonical encoding").
+
+use arrow::array::{
+    Array, ArrayRef, AsArray as _, BinaryArray, BooleanArray, FixedSizeBinaryArray, Float32Array, Float64Array,
+    Int32Array, Int64Array, StringArray,
+};
+use arrow::buffer::{NullBuffer, OffsetBuffer};
+use arrow::datatypes::{Float32Type, Float64Type, Int32Type, Int64Type};
+use streamcast_proto::json::{push_f64, push_i64, push_string};
+use streamcast_proto::{BinaryEncoding, Column, ColumnKind};
+
+/// Prints the values of one Arrow column as canonical JSON.
+#[derive(Debug)]
+pub(crate) struct ColumnPrinter {
+    nulls: Option<NullBuffer>,
+    values: TypedArray,
+}
+
+#[derive(Debug)]
+enum TypedArray {
+    Bool(BooleanArray),
+    Int32(Int32Array),
+    Int64(Int64Array),
+    Float32(Float32Array),
+    Float64(Float64Array),
+    String(StringArray),
+    Binary(BinaryArray, BinaryEncoding),
+    Fixed(FixedSizeBinaryArray, BinaryEncoding),
+    Struct(Vec<(Box<[u8]>, ColumnPrinter)>),
+    Map { offsets: OffsetBuffer<i32>, keys: StringArray, values: Box<ColumnPrinter> },
+    List { offsets: OffsetBuffer<i32>, items: Box<ColumnPrinter> },
+}
+
+impl ColumnPrinter {
+    /// Creates a printer for `array`, which must have the layout's Arrow type for `column`.
+    ///
+    /// # Errors
+    /// If the array has a different type.
+    pub(crate) fn for_column(column: &Column, array: &ArrayRef) -> Result<Self, String> {
+        Self::new(&column.kind, column.nullable, array)
+            .ok_or_else(|| format!("the column {:?} has the type {}", column.name, array.data_type()))
+    }
+
+    fn new(kind: &ColumnKind, nullable: bool, array: &ArrayRef) -> Option<Self> {
+        let values = match kind {
+            ColumnKind::Bool => TypedArray::Bool(array.as_boolean_opt()?.clone()),
+            ColumnKind::Int32 => TypedArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
+            ColumnKind::Int64 => TypedArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
+            ColumnKind::Float32 => TypedArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
+            ColumnKind::Float64 => TypedArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
+            ColumnKind::String => TypedArray::String(array.as_string_opt::<i32>()?.clone()),
+            ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
+                TypedArray::Binary(array.as_binary_opt::<i32>()?.clone(), *encoding)
+            }
+            ColumnKind::Binary { encoding, .. } => {
+                TypedArray::Fixed(array.as_fixed_size_binary_opt()?.clone(), *encoding)
+            }
+            ColumnKind::Struct(fields) => {
+                let arrays = array.as_struct_opt()?.columns();
+                let printers = fields.as_slice().iter().zip(arrays).map(|(field, array)| {
+                    Some((field.key_prefix().into(), Self::new(&field.kind, field.nullable, array)?))
+                });
+                TypedArray::Struct(printers.collect::<Option<_>>()?)
+            }
+            ColumnKind::Map(element) => {
+                let map = array.as_map_opt()?;
+                TypedArray::Map {
+                    offsets: map.offsets().clone(),
+                    keys: map.keys().as_string_opt::<i32>()?.clone(),
+                    values: Box::new(Self::new(&element.kind, element.nullable, map.values())?),
+                }
+            }
+            ColumnKind::List(element) => {
+                let list = array.as_list_opt::<i32>()?;
+                TypedArray::List {
+                    offsets: list.offsets().clone(),
+                    items: Box::new(Self::new(&element.kind, element.nullable, list.values())?),
+                }
+            }
+        };
+        // Nulls in a required field only occur under a null parent, which is never descended into.
+        let nulls = array.nulls().filter(|nulls| nullable && nulls.null_count() > 0).cloned();
+        Some(Self { nulls, values })
+    }
+
+    /// Appends the JSON value of row `row` to `out`.
+    #[inline]
+    pub(crate) fn push(&self, row: usize, out: &mut Vec<u8>) {
+        if self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {
+            out.extend_from_slice(b"null");
+            return;
+        }
+        match &self.values {
+            TypedArray::Int64(values) => push_i64(out, values.value(row)),
+            TypedArray::Float64(values) => push_finite(out, values.value(row)),
+            TypedArray::String(values) => push_string(out, values.value(row)),
+            TypedArray::Int32(values) => push_i64(out, i64::from(values.value(row))),
+            TypedArray::Float32(values) => push_finite(out, f64::from(values.value(row))),
+            TypedArray::Bool(values) => {
+                out.extend_from_slice(if values.value(row) { b"true" } else { b"false" });
+            }
+            TypedArray::Binary(values, encoding) => push_bytes(out, values.value(row), *encoding),
+            TypedArray::Fixed(values, encoding) => push_bytes(out, values.value(row), *encoding),
+            TypedArray::Struct(fields) => {
+                for (key_prefix, printer) in fields {
+                    out.extend_from_slice(key_prefix);
+                    printer.push(row, out);
+                }
+                out.push(b'}');
+            }
+            TypedArray::Map { offsets, keys, values } => {
+                out.push(b'{');
+                let (start, end) = (offsets[row] as usize, offsets[row + 1] as usize);
+                for index in start..end {
+                    if index > start {
+                        out.push(b',');
+                    }
+                    push_string(out, keys.value(index));
+                    out.push(b':');
+                    values.push(index, out);
+                }
+                out.push(b'}');
+            }
+            TypedArray::List { offsets, items } => {
+                out.push(b'[');
+                let (start, end) = (offsets[row] as usize, offsets[row + 1] as usize);
+                for index in start..end {
+                    if index > start {
+                        out.push(b',');
+                    }
+                    items.push(index, out);
+                }
+                out.push(b']');
+            }
+        }
+    }
+}
+
+/// Prints NaN and infinity, which only files of other writers can contain, as `null`.
+#[inline]
+fn push_finite(out: &mut Vec<u8>, value: f64) {
+    if value.is_finite() {
+        push_f64(out, value);
+    } else {
+        out.extend_from_slice(b"null");
+    }
+}
+
+fn push_bytes(out: &mut Vec<u8>, bytes: &[u8], encoding: BinaryEncoding) {
+    out.push(b'"');
+    encoding.encode(bytes, out);
+    out.push(b'"');
+}

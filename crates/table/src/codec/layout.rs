@@ -1,0 +1,308 @@
+//! The columns, Arrow types and Iceberg field ids of a log's files and table (docs/internals/storage-format.md,
+//! "Parquet files").
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef};
+use streamcast_proto::{Column, ColumnKind, Schema};
+
+use super::error::ParquetCodecError;
+
+/// Name of the first column of every file, which holds the row's offset.
+pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
+
+/// Name of the last column of every file, which holds the time the broker accepted the row, in microseconds.
+pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
+
+/// Arrow field metadata key for a binary column's JSON encoding (`base16` or `base64`).
+pub(crate) const ENCODING_KEY: &str = "streamcast.encoding";
+
+/// Maximum nesting depth of a column. Each level takes three levels in Iceberg's metadata JSON, whose parsers stop at
+/// 128.
+pub(crate) const MAX_TABLE_NESTING: usize = 36;
+
+/// Maximum width of a fixed-size binary column in bytes. Null values take the full width in memory.
+const MAX_WIDTH_BYTES: u32 = 1 << 20;
+
+/// Maximum total fixed-size memory of one row in bytes, which even an all-null row takes.
+const MAX_SLOT_BYTES: u64 = 64 << 20;
+
+/// Maximum total length in bytes of all field paths. The table metadata and every row group repeat them.
+const MAX_PATH_BYTES: usize = 4 << 20;
+
+const FIELD_ID_KEY: &str = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+
+/// The physical columns of a log: the offset, the declared columns and the timestamp, with Iceberg field ids.
+///
+/// All fields of a struct are numbered before their children, so the top-level columns have ids 1 to n.
+#[derive(Debug, Clone)]
+pub struct TableLayout {
+    schema: Arc<Schema>,
+    arrow: SchemaRef,
+}
+
+impl TableLayout {
+    /// Derives the layout for a stream schema.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::InvalidLayout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved
+    /// name, has an oversized fixed width, or is named like another field's path (`a.b` beside a struct `a` with a
+    /// field `b`).
+    pub fn new(schema: &Schema) -> Result<Self, ParquetCodecError> {
+        for column in schema.columns() {
+            if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&column.name.as_str()) {
+                return Err(ParquetCodecError::InvalidLayout(format!(
+                    "the column name {:?} is taken by the log",
+                    column.name
+                )));
+            }
+            if depth(&column.kind) > MAX_TABLE_NESTING {
+                return Err(ParquetCodecError::InvalidLayout(format!(
+                    "the column {:?} is nested more than {MAX_TABLE_NESTING} levels deep",
+                    column.name
+                )));
+            }
+            if let Some(width) = oversized_width(&column.kind) {
+                return Err(ParquetCodecError::InvalidLayout(format!(
+                    "the column {:?} has values of {width} bytes; up to {MAX_WIDTH_BYTES} are possible",
+                    column.name
+                )));
+            }
+        }
+        let mut fields = vec![Field::new(OFFSET_COLUMN, DataType::Int64, false)];
+        fields.extend(schema.columns().iter().map(plain_field));
+        fields.push(Field::new(TIMESTAMP_COLUMN, DataType::Int64, false));
+        let mut last_id = 0;
+        let fields = assign_field_ids(&fields.into_iter().map(Arc::new).collect(), &mut last_id);
+        let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
+        let layout = Self { schema: Arc::new(schema.clone()), arrow };
+        // Reject schemas that Iceberg cannot represent now, rather than at the first seal.
+        layout.iceberg_schema()?;
+        Ok(layout)
+    }
+
+    /// Derives the layout for a new log, applying extra size limits from which existing logs are exempt.
+    ///
+    /// # Errors
+    /// As for [`TableLayout::new`], or if the total column width or path length is too large, or a field name contains
+    /// NUL.
+    pub fn for_new_log(schema: &Schema) -> Result<Self, ParquetCodecError> {
+        if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
+            return Err(ParquetCodecError::InvalidLayout(format!(
+                "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
+            )));
+        }
+        if total_path_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
+            return Err(ParquetCodecError::InvalidLayout(format!(
+                "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
+            )));
+        }
+        if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
+            return Err(ParquetCodecError::InvalidLayout(format!(
+                "readers end the name {name:?} at its NUL; choose another"
+            )));
+        }
+        Self::new(schema)
+    }
+
+    /// Returns the stream schema, which has the declared columns only.
+    #[must_use]
+    pub fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
+    /// Returns the Arrow schema of all columns, with `PARQUET:field_id` metadata on every field.
+    #[must_use]
+    pub fn arrow(&self) -> &SchemaRef {
+        &self.arrow
+    }
+
+    /// Returns the index of the column `name` among all columns; the offset column has index 0.
+    #[must_use]
+    pub(crate) fn column_index(&self, name: &str) -> Option<usize> {
+        match name {
+            OFFSET_COLUMN => Some(0),
+            TIMESTAMP_COLUMN => Some(self.timestamp_index()),
+            _ => self.schema.find(name).map(|index| index + 1),
+        }
+    }
+
+    /// Returns the index of the timestamp column, which is the last.
+    #[must_use]
+    pub(crate) fn timestamp_index(&self) -> usize {
+        self.arrow.fields().len() - 1
+    }
+
+    /// Returns the Iceberg field id of the top-level column at `index`.
+    #[must_use]
+    pub(crate) fn field_id(index: usize) -> i32 {
+        index as i32 + 1
+    }
+
+    /// Resolves the column names in `sort_by` to column indices.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::InvalidLayout`] if a column is unknown or nested.
+    pub fn sort_indices(&self, sort_by: &[String]) -> Result<Vec<usize>, ParquetCodecError> {
+        sort_by
+            .iter()
+            .map(|name| match self.column_index(name) {
+                Some(index) if !self.arrow.field(index).data_type().is_nested() => Ok(index),
+                Some(_) => {
+                    Err(ParquetCodecError::InvalidLayout(format!("it cannot be sorted by {name:?}, which is nested")))
+                }
+                None => Err(ParquetCodecError::InvalidLayout(format!(
+                    "it cannot be sorted by {name:?}, which is no column"
+                ))),
+            })
+            .collect()
+    }
+
+    /// Returns the declared columns and the timestamp column without field ids, as stored in `litelink.arrow_schema`.
+    #[must_use]
+    pub(crate) fn application_fields(&self) -> Vec<Field> {
+        let mut fields: Vec<Field> = self.schema.columns().iter().map(plain_field).collect();
+        fields.push(Field::new(TIMESTAMP_COLUMN, DataType::Int64, false));
+        fields
+    }
+}
+
+/// Two layouts are equal if their columns have the same names, order, types, nullability and encodings.
+impl PartialEq for TableLayout {
+    fn eq(&self, other: &Self) -> bool {
+        self.arrow == other.arrow
+    }
+}
+
+fn depth(kind: &ColumnKind) -> usize {
+    match kind {
+        ColumnKind::Struct(fields) => 1 + fields.as_slice().iter().map(|column| depth(&column.kind)).max().unwrap_or(0),
+        ColumnKind::Map(element) | ColumnKind::List(element) => 1 + depth(&element.kind),
+        _ => 0,
+    }
+}
+
+/// Sums the path lengths of `columns` and all their nested fields, under a parent path of `above` bytes.
+fn total_path_bytes(columns: &[Column], above: usize) -> usize {
+    fn nested_path_bytes(kind: &ColumnKind, path: usize) -> usize {
+        path + match kind {
+            ColumnKind::Struct(fields) => total_path_bytes(fields.as_slice(), path),
+            ColumnKind::Map(element) | ColumnKind::List(element) => nested_path_bytes(&element.kind, path),
+            _ => 0,
+        }
+    }
+    columns.iter().map(|column| nested_path_bytes(&column.kind, above + column.name.len())).sum()
+}
+
+/// Returns the first nested field name that contains a NUL character.
+fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
+    match kind {
+        ColumnKind::Struct(fields) => fields
+            .as_slice()
+            .iter()
+            .find_map(|field| if field.name.contains('\0') { Some(&*field.name) } else { name_with_nul(&field.kind) }),
+        ColumnKind::Map(element) | ColumnKind::List(element) => name_with_nul(&element.kind),
+        _ => None,
+    }
+}
+
+/// Returns the index of the field `name`. Tries `expected` first, which avoids a linear search in wide files that we
+/// wrote.
+pub(crate) fn find_field(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
+    if fields.get(expected).is_some_and(|field| field.name() == name) {
+        return Some(expected);
+    }
+    fields.find(name).map(|(index, _)| index)
+}
+
+/// Returns the first fixed binary width in a column that exceeds [`MAX_WIDTH_BYTES`].
+fn oversized_width(kind: &ColumnKind) -> Option<u32> {
+    match kind {
+        ColumnKind::Binary { width_bytes, .. } => width_bytes.filter(|width| *width > MAX_WIDTH_BYTES),
+        ColumnKind::Struct(fields) => fields.as_slice().iter().find_map(|column| oversized_width(&column.kind)),
+        ColumnKind::Map(element) | ColumnKind::List(element) => oversized_width(&element.kind),
+        _ => None,
+    }
+}
+
+/// Converts a declared column to an Arrow field without field ids.
+fn plain_field(column: &Column) -> Field {
+    element_field(&column.name, &column.kind, column.nullable)
+}
+
+fn element_field(name: &str, kind: &ColumnKind, nullable: bool) -> Field {
+    let field = Field::new(name, data_type(kind), nullable);
+    match kind {
+        ColumnKind::Binary { encoding, .. } => {
+            field.with_metadata(HashMap::from([(ENCODING_KEY.to_owned(), encoding.name().to_owned())]))
+        }
+        _ => field,
+    }
+}
+
+fn data_type(kind: &ColumnKind) -> DataType {
+    match kind {
+        ColumnKind::Bool => DataType::Boolean,
+        ColumnKind::Int32 => DataType::Int32,
+        ColumnKind::Int64 => DataType::Int64,
+        ColumnKind::Float32 => DataType::Float32,
+        ColumnKind::Float64 => DataType::Float64,
+        ColumnKind::String => DataType::Utf8,
+        // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
+        ColumnKind::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
+        // Schema validation limits widths to the `i32` range.
+        ColumnKind::Binary { width_bytes: Some(width), .. } => DataType::FixedSizeBinary(*width as i32),
+        ColumnKind::Struct(fields) => DataType::Struct(fields.as_slice().iter().map(plain_field).collect()),
+        ColumnKind::Map(values) => {
+            let key = Field::new("key", DataType::Utf8, false);
+            let value = element_field("value", &values.kind, values.nullable);
+            let entries = DataType::Struct(Fields::from(vec![key, value]));
+            DataType::Map(Arc::new(Field::new("entries", entries, false)), false)
+        }
+        ColumnKind::List(items) => DataType::List(Arc::new(element_field("item", &items.kind, items.nullable))),
+    }
+}
+
+/// Assigns consecutive field ids to `fields`, then to their children.
+fn assign_field_ids(fields: &Fields, last_id: &mut i32) -> Fields {
+    let first = *last_id + 1;
+    *last_id += fields.len() as i32;
+    fields
+        .iter()
+        .zip(first..)
+        .map(|(field, id)| with_field_id(field, assign_nested_field_ids(field.data_type(), last_id), id))
+        .collect()
+}
+
+fn assign_nested_field_ids(parent_type: &DataType, last_id: &mut i32) -> DataType {
+    match parent_type {
+        DataType::Struct(fields) => DataType::Struct(assign_field_ids(fields, last_id)),
+        DataType::List(item) => {
+            *last_id += 1;
+            let id = *last_id;
+            DataType::List(with_field_id(item, assign_nested_field_ids(item.data_type(), last_id), id))
+        }
+        DataType::Map(entries, sorted) => match entries.data_type() {
+            DataType::Struct(fields) => {
+                let entries =
+                    entries.as_ref().clone().with_data_type(DataType::Struct(assign_field_ids(fields, last_id)));
+                DataType::Map(Arc::new(entries), *sorted)
+            }
+            _ => parent_type.clone(),
+        },
+        other => other.clone(),
+    }
+}
+
+fn with_field_id(field: &FieldRef, data_type: DataType, id: i32) -> FieldRef {
+    let mut metadata = field.metadata().clone();
+    metadata.insert(FIELD_ID_KEY.to_owned(), id.to_string());
+    Arc::new(field.as_ref().clone().with_data_type(data_type).with_metadata(metadata))
+}
+
+/// Returns the Iceberg field id stored in an Arrow field's metadata.
+#[must_use]
+pub(crate) fn field_id(field: &Field) -> Option<i32> {
+    field.metadata().get(FIELD_ID_KEY)?.parse().ok()
+}

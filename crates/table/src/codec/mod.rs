@@ -1,0 +1,35 @@
+//! Parquet codec: converts the journal's canonical JSON rows to Parquet files and back, byte for byte.
+//!
+//! The codec is synchronous and uses bounded memory. A [`TableLayout`] defines the columns of a log's files,
+//! [`SealWriter`] writes rows in that layout, and [`ParquetRowReader`] reads them back, also from files of other
+//! writers.
+
+pub(crate) mod bands;
+pub(crate) mod conform;
+pub(crate) mod error;
+pub(crate) mod integrity;
+pub(crate) mod ipc_encoder;
+pub(crate) mod json;
+pub(crate) mod layout;
+pub(crate) mod layout_metadata;
+pub(crate) mod merge;
+pub(crate) mod reader;
+pub(crate) mod rewrite;
+pub(crate) mod sort;
+pub(crate) mod stats;
+#[cfg(test)]
+mod tests;
+pub(crate) mod writer;
+
+pub use error::ParquetCodecError;
+pub use ipc_encoder::ArrowStreamEncoder;
+pub use layout::TableLayout;
+pub use merge::merge_files;
+pub use reader::row_reader::{ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
+pub use reader::source::{ParquetSource, RangeReader};
+pub use rewrite::rewrite_without_rows;
+pub use stats::log_stats::{LogStatistics, log_statistics};
+pub use stats::manifest::{read_manifest_parquet, write_manifest_parquet};
+pub use writer::file_writer::{FileNameFormat, ParquetWriteOptions, TEMP_FILE_SUFFIX};
+pub use writer::seal::SealWriter;
+pub use writer::staged_file::StagedFile;

@@ -1,0 +1,5 @@
+pub(crate) mod ordered;
+pub(crate) mod parquet_file;
+pub(crate) mod plan;
+pub(crate) mod row_reader;
+pub(crate) mod source;

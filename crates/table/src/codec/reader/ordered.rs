@@ -1,0 +1,102 @@
+//! Reads a Parquet file as record batches in offset order.
+
+use std::collections::VecDeque;
+
+use arrow::array::RecordBatch;
+use arrow::compute::concat_batches;
+use streamcast_sys::throttle;
+
+use super::parquet_file::{ParquetFile, RowGroupBatches};
+use super::plan::{self, RowGroupCluster};
+use super::source::ParquetSource;
+use crate::codec::layout::{OFFSET_COLUMN, TableLayout};
+use crate::codec::sort;
+
+/// Yields a file's record batches in offset order. Any method may panic on a corrupt file; discard the reader after a
+/// panic or an error.
+#[derive(Debug)]
+pub(crate) struct OrderedBatchReader {
+    file: ParquetFile,
+    clusters: VecDeque<RowGroupCluster>,
+    from: i64,
+    /// Remaining batches of the current row group.
+    reader: Option<RowGroupBatches>,
+}
+
+/// A record batch with the permutation that sorts it by offset. May include rows outside the requested range.
+#[derive(Debug)]
+pub(crate) struct OrderedBatch {
+    /// The rows, with all columns of the layout.
+    pub rows: RecordBatch,
+    /// Row indices in offset order; `None` if the rows are already sorted.
+    pub order: Option<Vec<u32>>,
+}
+
+/// Maximum decoded size in bytes of the row groups that are sorted in memory together.
+const MAX_SORTED_BYTES: u64 = 1 << 30;
+
+impl OrderedBatchReader {
+    /// Opens a file to read the row groups that overlap the offsets `from..until`.
+    pub(crate) fn open(source: ParquetSource, layout: &TableLayout, from: i64, until: i64) -> Result<Self, String> {
+        let file = ParquetFile::open(source, layout)?;
+        let clusters = plan::clusters(&file.extents(OFFSET_COLUMN)?, from, until).into();
+        Ok(Self { file, clusters, from, reader: None })
+    }
+
+    pub(crate) fn file(&self) -> &ParquetFile {
+        &self.file
+    }
+
+    /// Returns the number of column decoders currently allocated.
+    pub(crate) fn decoder_count(&self) -> usize {
+        let columns = self.file.metadata().file_metadata().schema_descr().num_columns();
+        if matches!(self.reader, Some(RowGroupBatches::Streamed(_))) { columns } else { 0 }
+    }
+
+    /// Returns the next batch, or `None` at the end of the range.
+    pub(crate) fn next(&mut self) -> Result<Option<OrderedBatch>, String> {
+        loop {
+            if let Some(reader) = &mut self.reader {
+                if let Some(rows) = reader.next() {
+                    let rows = self.file.conform(&rows.map_err(|error| error.to_string())?)?;
+                    return Ok(Some(OrderedBatch { rows, order: None }));
+                }
+                self.reader = None;
+            }
+            let Some(cluster) = self.clusters.pop_front() else { return Ok(None) };
+            if let [group] = cluster.groups[..] {
+                self.file.fetch(group)?;
+                let probe = self.file.probe_offsets(group, self.from)?;
+                if probe.is_ascending {
+                    self.reader = Some(self.file.read_row_group(group, Some(probe))?);
+                    continue;
+                }
+            }
+            return self.read_and_sort(&cluster).map(Some);
+        }
+    }
+
+    /// Loads a cluster of unsorted or overlapping row groups and computes its offset order.
+    fn read_and_sort(&self, cluster: &RowGroupCluster) -> Result<OrderedBatch, String> {
+        let sizes = cluster.groups.iter().map(|group| plan::decoded_bytes(self.file.metadata().row_group(*group)));
+        if sizes.sum::<u64>() > MAX_SORTED_BYTES {
+            return Err(format!(
+                "its rows from offset {} to {} are out of order and too many to sort",
+                cluster.extent.0, cluster.extent.1
+            ));
+        }
+        let mut batches = Vec::new();
+        for group in &cluster.groups {
+            // A cluster's only row group was already fetched to probe its offsets.
+            if cluster.groups.len() > 1 {
+                self.file.fetch(*group)?;
+            }
+            for rows in self.file.read_row_group(*group, None)? {
+                batches.push(self.file.conform(&rows.map_err(|error| error.to_string())?)?);
+                throttle();
+            }
+        }
+        let rows = concat_batches(self.file.layout().arrow(), &batches).map_err(|error| error.to_string())?;
+        Ok(OrderedBatch { order: sort::offset_order(&rows), rows })
+    }
+}

@@ -1,0 +1,317 @@
+//! Reads a Parquet file as canonical JSON rows in offset order.
+
+use arrow::array::{AsArray as _, RecordBatch, StringArray};
+use arrow::datatypes::Int64Type;
+use streamcast_sys::throttle;
+
+use super::ordered::{OrderedBatch, OrderedBatchReader};
+use super::parquet_file::ParquetFile;
+use super::plan::DECODER_BYTES;
+use super::source::ParquetSource;
+use crate::DataFile;
+use crate::codec::error::ParquetCodecError;
+use crate::codec::json::printer::ColumnPrinter;
+use crate::codec::layout::TableLayout;
+use crate::panic_guard::catch_decode_panic;
+
+/// Reads the rows of one Parquet file as canonical JSON, in offset order.
+///
+/// Accepts files of other writers: without field ids, with other list and map field names, with narrower integers, or
+/// without nullable columns. Holds a few pages in memory, or a whole row group if the file is sorted by other columns
+/// or is very wide.
+#[derive(Debug)]
+pub struct ParquetRowReader {
+    name: String,
+    /// `None` after [`ParquetRowReader::release_file`].
+    batches: Option<OrderedBatchReader>,
+    from: i64,
+    until: i64,
+    batch: Option<DecodedBatch>,
+    lines: JsonRowBuffer,
+    last_offset: Option<i64>,
+    failed: bool,
+}
+
+/// One row read from a Parquet file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ParquetRow<'a> {
+    /// Offset of the row in its stream.
+    pub offset: i64,
+    /// Time at which the broker accepted the row, in microseconds since the Unix epoch.
+    pub ts_us: i64,
+    /// The row's canonical JSON, without a line feed.
+    pub line: &'a [u8],
+}
+
+/// A decoded record batch with its column printers and read position.
+#[derive(Debug)]
+struct DecodedBatch {
+    rows: RecordBatch,
+    /// The rows' JSON text, for a schemaless stream.
+    raw_json: Option<StringArray>,
+    key_prefixes: Vec<Box<[u8]>>,
+    printers: Vec<ColumnPrinter>,
+    /// Row indices in offset order; `None` if the rows are already sorted.
+    order: Option<Vec<u32>>,
+    next: usize,
+}
+
+/// Queue of rows already printed as JSON. Each entry is (offset, timestamp, end position in `text`).
+#[derive(Debug, Default)]
+struct JsonRowBuffer {
+    rows: Vec<(i64, i64, usize)>,
+    text: Vec<u8>,
+    next: usize,
+}
+
+/// Limits on the rows and bytes printed per refill, which keep the time between throttle points to tens of
+/// microseconds.
+const PRINT_STEP_ROWS: usize = 64;
+const PRINT_STEP_BYTES: usize = 16 << 10;
+
+/// Builds a file's [`DataFile`] entry from its footer. Scans the offset and timestamp columns if they have no
+/// statistics.
+///
+/// # Errors
+/// [`ParquetCodecError::Unreadable`] if the file is corrupt, is empty, or lacks either column.
+pub fn read_data_file(source: ParquetSource, layout: &TableLayout, uri: &str) -> Result<DataFile, ParquetCodecError> {
+    let name = source.name().to_owned();
+    catch_decode_panic(|| ParquetFile::open(source, layout)?.describe(uri))
+        .map_err(|reason| ParquetCodecError::file(&name, reason))
+}
+
+/// Returns the lowest offset of a row newer than `ts_us` (microseconds), if any. Reads only the row groups that
+/// straddle that time; all rows of a group that fails its checksum count as newer.
+///
+/// # Errors
+/// [`ParquetCodecError::Unreadable`] if the file cannot be read.
+pub fn first_offset_after(
+    source: ParquetSource,
+    layout: &TableLayout,
+    ts_us: i64,
+) -> Result<Option<i64>, ParquetCodecError> {
+    let name = source.name().to_owned();
+    let found = catch_decode_panic(|| ParquetFile::open(source, layout)?.first_offset_after(ts_us));
+    found.map_err(|reason| ParquetCodecError::file(&name, reason))
+}
+
+/// Returns a file's offsets as sorted, contiguous `[start, end)` ranges, reading only the offset column. With
+/// `verify_checksums`, a row group that fails its checksum counts as one range, taken from the footer.
+///
+/// # Errors
+/// [`ParquetCodecError::Unreadable`] if the file cannot be read.
+pub fn read_offset_ranges(
+    source: ParquetSource,
+    layout: &TableLayout,
+    verify_checksums: bool,
+) -> Result<Vec<(i64, i64)>, ParquetCodecError> {
+    let name = source.name().to_owned();
+    catch_decode_panic(|| ParquetFile::open(source, layout)?.offset_runs(verify_checksums))
+        .map_err(|reason| ParquetCodecError::file(&name, reason))
+}
+
+impl ParquetRowReader {
+    /// Returns the file's path or URI, as shown in errors.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Opens a file to read the rows with offsets in `from..until`.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt or does not match `layout`.
+    pub fn open(source: ParquetSource, layout: &TableLayout, from: i64, until: i64) -> Result<Self, ParquetCodecError> {
+        let name = source.name().to_owned();
+        let batches = catch_decode_panic(|| OrderedBatchReader::open(source, layout, from, until));
+        let batches = Some(batches.map_err(|reason| ParquetCodecError::file(&name, reason))?);
+        Ok(Self {
+            name,
+            batches,
+            from,
+            until,
+            batch: None,
+            lines: JsonRowBuffer::default(),
+            last_offset: None,
+            failed: false,
+        })
+    }
+
+    /// Checks that the footer's row count equals `expected`, the count recorded when the file was written.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::Unreadable`] on a mismatch, which means that the file was replaced.
+    pub fn expect_row_count(self, expected: u64) -> Result<Self, ParquetCodecError> {
+        let Some(footer) = self.batches.as_ref().map(|batches| batches.file().metadata()) else { return Ok(self) };
+        let footer_rows = footer.file_metadata().num_rows();
+        // Accept either the file's count or the row groups' sum: if only one is corrupt, the rows are intact.
+        let in_groups = footer.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
+        if [footer_rows, in_groups].map(u64::try_from).contains(&Ok(expected)) {
+            return Ok(self);
+        }
+        Err(ParquetCodecError::file(&self.name, format!("it has {footer_rows} rows and was written with {expected}")))
+    }
+
+    /// Returns the current row without consuming it, or `None` at the end. See [`ParquetRowReader::advance`].
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
+    #[inline]
+    pub fn peek(&mut self) -> Result<Option<ParquetRow<'_>>, ParquetCodecError> {
+        if self.lines.is_empty() {
+            self.fill()?;
+        }
+        Ok(self.lines.first())
+    }
+
+    /// Consumes the row returned by [`ParquetRowReader::peek`].
+    #[inline]
+    pub fn advance(&mut self) {
+        self.lines.next += 1;
+    }
+
+    /// Returns the bytes held in decoded batches and decoders; `None` after the file was released.
+    #[must_use]
+    pub fn decoded_bytes(&self) -> Option<usize> {
+        let decoders = self.batches.as_ref()?.decoder_count();
+        Some(decoders * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
+    }
+
+    /// Returns the bytes held in buffered JSON rows.
+    #[must_use]
+    pub fn printed_bytes(&self) -> usize {
+        self.lines.bytes()
+    }
+
+    /// Buffers about `bytes` of upcoming rows, then closes the file and frees the decoders. Returns the offset of the
+    /// first row that was not buffered, if any.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
+    pub fn release_file(&mut self, bytes: usize) -> Result<Option<i64>, ParquetCodecError> {
+        let mut kept = JsonRowBuffer::default();
+        let rest = loop {
+            let Some(row) = self.peek()? else { break None };
+            if kept.bytes() >= bytes {
+                break Some(row.offset);
+            }
+            kept.text.extend_from_slice(row.line);
+            kept.rows.push((row.offset, row.ts_us, kept.text.len()));
+            self.advance();
+            if self.lines.is_empty() {
+                throttle();
+            }
+        };
+        kept.text.shrink_to_fit();
+        (self.batches, self.batch, self.lines) = (None, None, kept);
+        Ok(rest)
+    }
+
+    /// Refills the JSON row buffer, which stays empty at the end of the file.
+    fn fill(&mut self) -> Result<(), ParquetCodecError> {
+        if self.failed {
+            return Err(ParquetCodecError::file(&self.name, "it could not be read before"));
+        }
+        // Poison the reader first, so that it is not reused after an error or a panic.
+        self.failed = true;
+        catch_decode_panic(|| self.fill_lines()).map_err(|reason| ParquetCodecError::file(&self.name, reason))?;
+        self.failed = false;
+        Ok(())
+    }
+
+    fn fill_lines(&mut self) -> Result<(), String> {
+        self.lines.clear();
+        let Some(batches) = &mut self.batches else { return Ok(()) };
+        while self.lines.is_empty() {
+            match &mut self.batch {
+                Some(batch) => {
+                    if !batch.print(&mut self.lines, self.from..self.until, &mut self.last_offset)? {
+                        self.batch = None;
+                    }
+                }
+                None => match batches.next()? {
+                    Some(next) => self.batch = Some(DecodedBatch::new(next, batches.file().layout())?),
+                    None => return Ok(()),
+                },
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DecodedBatch {
+    fn new(batch: OrderedBatch, layout: &TableLayout) -> Result<Self, String> {
+        let columns = layout.schema().columns();
+        let arrays = &batch.rows.columns()[1..];
+        let printers = columns.iter().zip(arrays).map(|(column, array)| ColumnPrinter::for_column(column, array));
+        let raw_json = layout.schema().is_any_object().then(|| arrays[0].as_string_opt::<i32>().cloned()).flatten();
+        Ok(Self {
+            raw_json,
+            printers: printers.collect::<Result<_, _>>()?,
+            key_prefixes: columns.iter().map(|column| column.key_prefix().into()).collect(),
+            order: batch.order,
+            rows: batch.rows,
+            next: 0,
+        })
+    }
+
+    /// Prints the next rows whose offsets are in `range`. Returns false once the batch is exhausted.
+    fn print(
+        &mut self,
+        lines: &mut JsonRowBuffer,
+        range: std::ops::Range<i64>,
+        last_offset: &mut Option<i64>,
+    ) -> Result<bool, String> {
+        let count = self.rows.num_rows();
+        let offsets = self.rows.column(0).as_primitive::<Int64Type>().values();
+        let timestamps_us = self.rows.column(self.rows.num_columns() - 1).as_primitive::<Int64Type>().values();
+        let end = count.min(self.next + PRINT_STEP_ROWS);
+        while self.next < end && lines.text.len() < PRINT_STEP_BYTES {
+            let row = self.order.as_ref().map_or(self.next, |order| order[self.next] as usize);
+            self.next += 1;
+            let offset = offsets[row];
+            if !range.contains(&offset) {
+                continue;
+            }
+            if let Some(last) = last_offset.filter(|last| offset <= *last) {
+                return Err(format!("its offset {offset} comes after {last}"));
+            }
+            *last_offset = Some(offset);
+            if let Some(texts) = &self.raw_json {
+                lines.text.extend_from_slice(texts.value(row).as_bytes());
+            } else {
+                for (key_prefix, printer) in self.key_prefixes.iter().zip(&self.printers) {
+                    lines.text.extend_from_slice(key_prefix);
+                    printer.push(row, &mut lines.text);
+                }
+                lines.text.push(b'}');
+            }
+            lines.rows.push((offset, timestamps_us[row], lines.text.len()));
+        }
+        Ok(self.next < count || !lines.rows.is_empty())
+    }
+}
+
+impl JsonRowBuffer {
+    fn bytes(&self) -> usize {
+        self.text.len() + size_of_val(self.rows.as_slice())
+    }
+
+    fn clear(&mut self) {
+        self.rows.clear();
+        self.text.clear();
+        self.next = 0;
+    }
+
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.next >= self.rows.len()
+    }
+
+    #[inline]
+    fn first(&self) -> Option<ParquetRow<'_>> {
+        let (offset, ts_us, end) = *self.rows.get(self.next)?;
+        let start = self.next.checked_sub(1).map_or(0, |before| self.rows[before].2);
+        Some(ParquetRow { offset, ts_us, line: &self.text[start..end] })
+    }
+}

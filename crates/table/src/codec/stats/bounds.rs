@@ -1,0 +1,224 @@
+//! Lower and upper column bounds for Iceberg manifests (docs/internals/storage-format.md, "Parquet files").
+
+use std::cmp::Ordering;
+
+use arrow::datatypes::DataType;
+use parquet::file::statistics::Statistics;
+
+/// String bounds are truncated to this many characters, binary bounds to this many bytes.
+const MAX_BOUND_LENGTH: usize = 16;
+
+/// The lower or upper bound of a column.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum BoundValue {
+    Bool(bool),
+    Int(i32),
+    Long(i64),
+    Float(f32),
+    Double(f64),
+    Bytes(Vec<u8>),
+}
+
+impl BoundValue {
+    /// Encodes the bound in Iceberg's binary single-value serialization.
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        match self {
+            Self::Bool(value) => vec![u8::from(value)],
+            Self::Int(value) => value.to_le_bytes().to_vec(),
+            Self::Long(value) => value.to_le_bytes().to_vec(),
+            Self::Float(value) => value.to_le_bytes().to_vec(),
+            Self::Double(value) => value.to_le_bytes().to_vec(),
+            Self::Bytes(value) => value,
+        }
+    }
+
+    fn compare(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
+            (Self::Int(a), Self::Int(b)) => a.cmp(b),
+            (Self::Long(a), Self::Long(b)) => a.cmp(b),
+            (Self::Float(a), Self::Float(b)) => a.total_cmp(b),
+            (Self::Double(a), Self::Double(b)) => a.total_cmp(b),
+            (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
+            _ => Ordering::Equal,
+        }
+    }
+}
+
+/// The value type of a column's bounds; `None` for columns that have no bounds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BoundType {
+    Bool,
+    Int,
+    Long,
+    Float,
+    Double,
+    Text,
+    Bytes,
+    Fixed,
+    None,
+}
+
+/// Accumulates the minimum and maximum of one column over the row groups of a file.
+#[derive(Debug)]
+pub(crate) struct ColumnBounds {
+    kind: BoundType,
+    min_max: Option<(BoundValue, BoundValue)>,
+    /// Set when a row group had no usable statistics; the column then gets no bounds.
+    unknown: bool,
+}
+
+impl ColumnBounds {
+    pub(crate) fn for_type(data_type: &DataType) -> Self {
+        let kind = match data_type {
+            DataType::Boolean => BoundType::Bool,
+            DataType::Int32 => BoundType::Int,
+            DataType::Int64 => BoundType::Long,
+            DataType::Float32 => BoundType::Float,
+            DataType::Float64 => BoundType::Double,
+            DataType::Utf8 => BoundType::Text,
+            DataType::Binary => BoundType::Bytes,
+            DataType::FixedSizeBinary(_) => BoundType::Fixed,
+            _ => BoundType::None,
+        };
+        Self { kind, min_max: None, unknown: kind == BoundType::None }
+    }
+
+    /// Extends the bounds by the statistics of a row group that has non-null values.
+    pub(crate) fn widen(&mut self, statistics: Option<&Statistics>) {
+        match statistics.and_then(|statistics| min_max_of(self.kind, statistics)) {
+            None => self.unknown = true,
+            Some((lower, upper)) => {
+                self.min_max = Some(match self.min_max.take() {
+                    None => (lower, upper),
+                    Some((before_lower, before_upper)) => (
+                        if lower.compare(&before_lower).is_lt() { lower } else { before_lower },
+                        if upper.compare(&before_upper).is_gt() { upper } else { before_upper },
+                    ),
+                });
+            }
+        }
+    }
+
+    pub(crate) fn lower(&self) -> Option<BoundValue> {
+        let (lower, _) = self.min_max.as_ref().filter(|_| !self.unknown)?;
+        Some(match (self.kind, lower) {
+            (BoundType::Text, BoundValue::Bytes(text)) => BoundValue::Bytes(text_prefix(text)?.to_vec()),
+            (BoundType::Bytes, BoundValue::Bytes(bytes)) => {
+                BoundValue::Bytes(bytes[..bytes.len().min(MAX_BOUND_LENGTH)].to_vec())
+            }
+            // Iceberg orders -0.0 below 0.0, so a zero lower bound must be negative to cover both.
+            (_, BoundValue::Float(0.0)) => BoundValue::Float(-0.0),
+            (_, BoundValue::Double(0.0)) => BoundValue::Double(-0.0),
+            _ => lower.clone(),
+        })
+    }
+
+    pub(crate) fn upper(&self) -> Option<BoundValue> {
+        let (_, upper) = self.min_max.as_ref().filter(|_| !self.unknown)?;
+        match (self.kind, upper) {
+            (BoundType::Text, BoundValue::Bytes(text)) => {
+                let prefix = text_prefix(text)?;
+                let above = if prefix.len() == text.len() { prefix.to_vec() } else { increment_text(prefix)? };
+                Some(BoundValue::Bytes(above))
+            }
+            (BoundType::Bytes, BoundValue::Bytes(bytes)) if bytes.len() > MAX_BOUND_LENGTH => {
+                increment_bytes(&bytes[..MAX_BOUND_LENGTH]).map(BoundValue::Bytes)
+            }
+            _ => Some(upper.clone()),
+        }
+    }
+}
+
+fn min_max_of(kind: BoundType, statistics: &Statistics) -> Option<(BoundValue, BoundValue)> {
+    match (kind, statistics) {
+        (BoundType::Bool, Statistics::Boolean(values)) => {
+            Some((BoundValue::Bool(*values.min_opt()?), BoundValue::Bool(*values.max_opt()?)))
+        }
+        (BoundType::Int, Statistics::Int32(values)) => {
+            Some((BoundValue::Int(*values.min_opt()?), BoundValue::Int(*values.max_opt()?)))
+        }
+        (BoundType::Long, Statistics::Int64(values)) => {
+            Some((BoundValue::Long(*values.min_opt()?), BoundValue::Long(*values.max_opt()?)))
+        }
+        (BoundType::Long, Statistics::Int32(values)) => {
+            Some((BoundValue::Long(i64::from(*values.min_opt()?)), BoundValue::Long(i64::from(*values.max_opt()?))))
+        }
+        (BoundType::Float, Statistics::Float(values)) => {
+            Some((BoundValue::Float(*values.min_opt()?), BoundValue::Float(*values.max_opt()?)))
+        }
+        (BoundType::Double, Statistics::Double(values)) => {
+            Some((BoundValue::Double(*values.min_opt()?), BoundValue::Double(*values.max_opt()?)))
+        }
+        (BoundType::Text | BoundType::Bytes, Statistics::ByteArray(values)) => {
+            // The deprecated min/max fields were computed with signed byte comparison and are unusable.
+            (!statistics.is_min_max_deprecated()).then_some(())?;
+            Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
+        }
+        (BoundType::Fixed, Statistics::FixedLenByteArray(values)) => {
+            // The bound of a fixed-width column must have the full width, so truncated statistics are unusable.
+            (values.min_is_exact() && values.max_is_exact() && !statistics.is_min_max_deprecated()).then_some(())?;
+            Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
+        }
+        _ => None,
+    }
+}
+
+fn bytes(value: &[u8]) -> BoundValue {
+    BoundValue::Bytes(value.to_vec())
+}
+
+/// Returns the first [`MAX_BOUND_LENGTH`] characters of `text`, ignoring a trailing partial UTF-8 sequence.
+fn text_prefix(text: &[u8]) -> Option<&[u8]> {
+    let text = match std::str::from_utf8(text) {
+        Ok(text) => text,
+        Err(error) => std::str::from_utf8(&text[..error.valid_up_to()]).ok()?,
+    };
+    let end = text.char_indices().nth(MAX_BOUND_LENGTH).map_or(text.len(), |(at, _)| at);
+    Some(&text.as_bytes()[..end])
+}
+
+/// Returns a string greater than every string that starts with `prefix`, by incrementing the last character that can be
+/// incremented. `None` if all characters are `char::MAX`.
+fn increment_text(prefix: &[u8]) -> Option<Vec<u8>> {
+    let mut chars: Vec<char> = std::str::from_utf8(prefix).ok()?.chars().collect();
+    while let Some(last) = chars.pop() {
+        let raised = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32);
+        if let Some(raised) = raised {
+            chars.push(raised);
+            return Some(chars.into_iter().collect::<String>().into_bytes());
+        }
+    }
+    None
+}
+
+/// Returns a byte string greater than every one that starts with `prefix`. `None` if all bytes are 0xff.
+fn increment_bytes(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
+    let mut above = prefix[..=last].to_vec();
+    above[last] += 1;
+    Some(above)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_upper_bounds_are_incremented() {
+        let table = [
+            ("abcdefghijklmnop", Some("abcdefghijklmnop")),
+            ("abcdefghijklmnopq", Some("abcdefghijklmnoq")),
+            ("aaaaaaaaaaaaaaa\u{10ffff}z", Some("aaaaaaaaaaaaaab")),
+            ("aaaaaaaaaaaaaaa\u{d7ff}z", Some("aaaaaaaaaaaaaaa\u{e000}")),
+        ];
+        for (text, expected) in table {
+            let min_max = Some((BoundValue::Bytes(Vec::new()), BoundValue::Bytes(text.as_bytes().to_vec())));
+            let bounds = ColumnBounds { kind: BoundType::Text, min_max, unknown: false };
+            assert_eq!(bounds.upper(), expected.map(|text| BoundValue::Bytes(text.as_bytes().to_vec())), "{text}");
+        }
+        assert_eq!(increment_text("\u{10ffff}".repeat(16).as_bytes()), None);
+        assert_eq!(increment_bytes(&[1, 0xff, 0xff]), Some(vec![2]));
+        assert_eq!(increment_bytes(&[0xff; 16]), None);
+    }
+}

@@ -1,0 +1,4 @@
+pub(crate) mod bounds;
+pub(crate) mod file_stats;
+pub(crate) mod log_stats;
+pub(crate) mod manifest;

@@ -1,0 +1,200 @@
+//! Validates an Avro file before the apache-avro crate decodes it.
+//!
+//! The decoder follows recursive types, preallocates for any declared count and decompresses blocks of any size. Stack
+//! overflow and allocation failure are not catchable panics: they abort the process. So this pass bounds depth and
+//! memory first.
+
+use std::fmt::Display;
+
+use serde::de::IgnoredAny;
+use serde_json::Value;
+use streamcast_proto::json;
+
+use super::avro_compression::decompress;
+
+/// Size limit of the Avro schema. An Iceberg manifest's schema is about 4 KiB and five levels deep.
+const MAX_SCHEMA_BYTES: usize = 64 << 10;
+const MAX_DEPTH: usize = 16;
+
+/// Memory budget for a file's decoded values: this base plus an allowance per file byte. No uncompressed manifest
+/// exceeds it.
+const BASE_BUDGET_BYTES: usize = 512 << 20;
+const BUDGET_PER_FILE_BYTE: usize = 256;
+
+/// Approximate decoder memory per value, excluding its payload and field name.
+const VALUE_OVERHEAD_BYTES: usize = 64;
+
+const MAGIC: &[u8] = b"Obj\x01";
+const MARKER_BYTES: usize = 16;
+
+const TRUNCATED: &str = "it has less than it announces";
+const UNEXPECTED_SCHEMA: &str = "its schema is not like that of a manifest";
+
+type CheckResult<T = ()> = Result<T, &'static str>;
+
+/// Validates `file`, then decodes it with `parse`.
+pub(crate) fn read<T, E: Display>(file: &[u8], parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, String> {
+    check(file).map_err(str::to_owned)?;
+    parse(file).map_err(|error| error.to_string())
+}
+
+fn check(file: &[u8]) -> CheckResult {
+    let mut budget = file.len().saturating_mul(BUDGET_PER_FILE_BYTE).saturating_add(BASE_BUDGET_BYTES);
+    let mut input = AvroCursor(file.strip_prefix(MAGIC).ok_or("it is no Avro file")?);
+    let (mut schema, mut codec) = ("".as_bytes(), "null".as_bytes());
+    input.for_each_item(|input| {
+        match (input.bytes()?, input.bytes()?) {
+            (b"avro.schema", value) => schema = value,
+            (b"avro.codec", value) => codec = value,
+            // Pre-parse the embedded JSON with our parser, which rejects the serde_json raw-value key that bypasses the
+            // recursion limit.
+            (b"schema" | b"partition-spec", value) if json::deserialize::<IgnoredAny>(value).is_err() => {
+                return Err("what it says of its table cannot be read");
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    if schema.len() > MAX_SCHEMA_BYTES {
+        return Err(UNEXPECTED_SCHEMA);
+    }
+    let encoding = AvroEncoding::from_schema(&json::deserialize::<Value>(schema).map_err(|_| UNEXPECTED_SCHEMA)?, 0)
+        .ok_or(UNEXPECTED_SCHEMA)?;
+    input.take(MARKER_BYTES)?;
+    while !input.0.is_empty() {
+        let count = input.length()?;
+        let block = decompress(codec, input.bytes()?)?;
+        input.take(MARKER_BYTES)?;
+        charge(&mut budget, block.len())?;
+        let mut values = AvroCursor(&block);
+        (0..count).try_for_each(|_| encoding.skip_value(&mut values, &mut budget))?;
+    }
+    Ok(())
+}
+
+fn charge(budget: &mut usize, bytes: usize) -> CheckResult {
+    *budget = budget.checked_sub(bytes).ok_or("it would take too much memory")?;
+    Ok(())
+}
+
+/// The binary encoding of an Avro type, in enough detail to skip its values.
+enum AvroEncoding {
+    Fixed(usize),
+    Varint,
+    Bytes,
+    Array(Box<AvroEncoding>),
+    Union(Vec<AvroEncoding>),
+    /// A record's fields as (name length, encoding).
+    Record(Vec<(usize, AvroEncoding)>),
+}
+
+impl AvroEncoding {
+    /// Parses an Avro schema. Returns `None` for features that manifests do not use, notably references to named types.
+    fn from_schema(schema: &Value, depth: usize) -> Option<Self> {
+        let inner = |schema: &Value| if depth < MAX_DEPTH { Self::from_schema(schema, depth + 1) } else { None };
+        let kind = match schema {
+            Value::String(name) => return Self::primitive(name),
+            Value::Array(variants) => return variants.iter().map(inner).collect::<Option<_>>().map(Self::Union),
+            _ if changes_width(schema) => return None,
+            _ => schema.get("type")?,
+        };
+        // With other logical types the decoder resolves even `array` as a type name, and it clones a type for each
+        // alias.
+        let is_plain = schema.get("logicalType").is_none_or(|it| it == "map") && schema.get("aliases").is_none();
+        match kind.as_str().filter(|_| is_plain) {
+            Some("array") => Some(Self::Array(Box::new(inner(schema.get("items")?)?))),
+            Some("fixed") => usize::try_from(schema.get("size")?.as_u64()?).ok().map(Self::Fixed),
+            Some("map") => {
+                let entry = vec![(0, Self::Bytes), (0, inner(schema.get("values")?)?)];
+                Some(Self::Array(Box::new(Self::Record(entry))))
+            }
+            Some("record") => {
+                let field = |field: &Value| match field.get("default") {
+                    // Reject compound defaults: the decoder expands nested defaults, which grows exponentially.
+                    Some(Value::Array(parts)) if !parts.is_empty() => None,
+                    Some(Value::Object(parts)) if !parts.is_empty() => None,
+                    _ if changes_width(field) => None,
+                    _ => Some((field.get("name")?.as_str()?.len(), inner(field.get("type")?)?)),
+                };
+                schema.get("fields")?.as_array()?.iter().map(field).collect::<Option<_>>().map(Self::Record)
+            }
+            _ => inner(kind),
+        }
+    }
+
+    fn primitive(name: &str) -> Option<Self> {
+        match name {
+            "null" => Some(Self::Fixed(0)),
+            "boolean" => Some(Self::Fixed(1)),
+            "float" => Some(Self::Fixed(4)),
+            "double" => Some(Self::Fixed(8)),
+            "int" | "long" => Some(Self::Varint),
+            "bytes" | "string" => Some(Self::Bytes),
+            _ => None,
+        }
+    }
+
+    /// Skips one value and charges the decoder's memory for it to `budget`.
+    fn skip_value(&self, input: &mut AvroCursor<'_>, budget: &mut usize) -> CheckResult {
+        charge(budget, VALUE_OVERHEAD_BYTES)?;
+        match self {
+            Self::Fixed(bytes) => input.take(*bytes).map(drop),
+            Self::Varint => input.varint().map(drop),
+            Self::Bytes => input.bytes().map(drop),
+            Self::Array(item) => input.for_each_item(|input| item.skip_value(input, budget)),
+            Self::Union(variants) => {
+                variants.get(input.length()?).ok_or("a value is of none of its types")?.skip_value(input, budget)
+            }
+            Self::Record(fields) => fields.iter().try_for_each(|(name_bytes, field)| {
+                charge(budget, *name_bytes)?;
+                field.skip_value(input, budget)
+            }),
+        }
+    }
+}
+
+/// Whether the logical type makes the decoder read a different number of bytes than the underlying `fixed` declares.
+fn changes_width(schema: &Value) -> bool {
+    schema.get("logicalType").is_some_and(|it| it == "uuid" || it == "duration")
+}
+
+/// The unread bytes of an Avro file or block.
+struct AvroCursor<'a>(&'a [u8]);
+
+impl<'a> AvroCursor<'a> {
+    fn take(&mut self, count: usize) -> CheckResult<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(TRUNCATED)?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    fn varint(&mut self) -> CheckResult<i64> {
+        let last = self.0.iter().take(10).position(|byte| *byte < 0x80).ok_or(TRUNCATED)?;
+        let zigzag = self.take(last + 1)?.iter().rfold(0_u64, |high, byte| (high << 7) | u64::from(byte & 0x7f));
+        Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
+    }
+
+    fn length(&mut self) -> CheckResult<usize> {
+        usize::try_from(self.varint()?).map_err(|_| "it has a length below zero")
+    }
+
+    fn bytes(&mut self) -> CheckResult<&'a [u8]> {
+        let length = self.length()?;
+        self.take(length)
+    }
+
+    /// Calls `item` to consume each item of an Avro array or map.
+    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> CheckResult) -> CheckResult {
+        loop {
+            let count = self.varint()?;
+            if count == 0 {
+                return Ok(());
+            }
+            // A negative count is followed by the block's size in bytes.
+            if count < 0 {
+                self.varint()?;
+            }
+            (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
+        }
+    }
+}

@@ -1,0 +1,7 @@
+pub(crate) mod avro;
+pub(crate) mod avro_compression;
+pub(crate) mod manifests;
+pub(crate) mod metadata_json;
+pub(crate) mod parse;
+pub(crate) mod paths;
+pub(crate) mod version;

@@ -1,0 +1,204 @@
+//! Finds and commits Iceberg metadata versions.
+//!
+//! Versions form a chain in which each name is derived from the previous one ([`next_stem`](crate::iceberg_table::paths::next_stem)).
+//! A put-if-absent of the next version is the commit point, so exactly one concurrent writer wins. `version-hint.text`
+//! is updated afterwards; if a crash leaves it stale, the next writer follows the chain and repairs it.
+
+use bytes::Bytes;
+use iceberg::spec::{FormatVersion, TableMetadata};
+use streamcast_proto::json;
+use uuid::Uuid;
+
+use super::parse::parse_blocking;
+use super::paths;
+use crate::iceberg_table::error::TableError;
+use crate::iceberg_table::spec::OFFSET_COLUMN;
+use crate::store::{ObjectInfo, ObjectStoreClient, PutOutcome};
+
+/// Maximum number of versions followed past the hint, which normally lags by at most one.
+const MAX_CHAIN_LENGTH: usize = 1000;
+
+/// First bytes of a metadata file written with `write.metadata.compression-codec = gzip`.
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+
+/// One Iceberg metadata file: its name stem and parsed content.
+#[derive(Debug, Clone)]
+pub(crate) struct MetadataVersion {
+    pub stem: String,
+    pub metadata: TableMetadata,
+}
+
+/// The latest metadata version of a table and the version that its hint names.
+pub(crate) struct CurrentVersion {
+    pub version: MetadataVersion,
+    /// The stem stored in `version-hint.text`.
+    pub hinted_stem: String,
+}
+
+/// Finds the latest metadata version by following the chain from the hint; `None` if there is no hint.
+pub(crate) async fn find_current(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<CurrentVersion>, TableError> {
+    let Some(hinted_stem) = read_hint(store, location).await? else { return Ok(None) };
+    let uri = paths::metadata(location, &hinted_stem);
+    let Some(bytes) = store.get(&uri).await? else {
+        // If an equal or higher version exists, the hint is stale or truncated. Otherwise the newest metadata file is
+        // lost.
+        let newest = highest_stem(store, location, |_| true).await.ok().flatten();
+        if newest.is_some_and(|newest| paths::version_number(&newest) >= paths::version_number(&hinted_stem)) {
+            let reason = format!("it names {hinted_stem}, which does not exist");
+            return Err(TableError::Corrupt { uri: paths::hint(location), reason });
+        }
+        let reason = "it does not exist, although version-hint.text names it".to_owned();
+        return Err(TableError::Corrupt { uri, reason });
+    };
+    let version = MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: hinted_stem.clone() };
+    let later = follow_chain(store, location, version.metadata.uuid(), &hinted_stem).await?;
+    Ok(Some(CurrentVersion { version: later.unwrap_or(version), hinted_stem }))
+}
+
+/// Returns the last version in the chain after `stem`; `None` if `stem` is already the last.
+pub(crate) async fn follow_chain(
+    store: &ObjectStoreClient,
+    location: &str,
+    table: Uuid,
+    stem: &str,
+) -> Result<Option<MetadataVersion>, TableError> {
+    let mut latest = None;
+    let mut stem = stem.to_owned();
+    for _ in 0..MAX_CHAIN_LENGTH {
+        let Some(next) = paths::next_stem(table, &stem) else { return Ok(latest) };
+        stem = next;
+        let uri = paths::metadata(location, &stem);
+        let Some(bytes) = store.get(&uri).await? else { return Ok(latest) };
+        latest = Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: stem.clone() });
+    }
+    Err(TableError::Corrupt {
+        uri: paths::hint(location),
+        reason: format!("there are more than {MAX_CHAIN_LENGTH} versions after the one it names"),
+    })
+}
+
+/// Reads the stem from `version-hint.text`; `None` if the file does not exist.
+pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Result<Option<String>, TableError> {
+    let uri = paths::hint(location);
+    let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
+    let stem = std::str::from_utf8(&bytes).map(str::trim).unwrap_or_default();
+    // Some Iceberg writers store the full file name in the hint.
+    let stem = stem.strip_suffix(".metadata.json").unwrap_or(stem);
+    if paths::is_stem(stem) {
+        Ok(Some(stem.to_owned()))
+    } else {
+        Err(TableError::Corrupt { uri, reason: "it does not name a version".to_owned() })
+    }
+}
+
+pub(crate) async fn write_hint(store: &ObjectStoreClient, location: &str, stem: &str) -> Result<(), TableError> {
+    Ok(store.replace(&paths::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
+}
+
+/// Writes the successor of version `current` with put-if-absent; `None` if a concurrent writer won.
+pub(crate) async fn try_commit(
+    store: &ObjectStoreClient,
+    location: &str,
+    current: &str,
+    metadata: TableMetadata,
+) -> Result<Option<MetadataVersion>, TableError> {
+    let stem = paths::next_stem(metadata.uuid(), current).ok_or_else(|| TableError::Corrupt {
+        uri: paths::metadata(location, current),
+        reason: "its name has the highest number that there is, so no version can follow it".to_owned(),
+    })?;
+    let uri = paths::metadata(location, &stem);
+    match store.put_if_absent(&uri, encode(&uri, &metadata)?).await? {
+        PutOutcome::Written => Ok(Some(MetadataVersion { stem, metadata })),
+        PutOutcome::Conflict => Ok(None),
+    }
+}
+
+pub(crate) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, TableError> {
+    let corrupt =
+        |error| TableError::Corrupt { uri: uri.to_owned(), reason: format!("it cannot be written ({error})") };
+    let mut json = serde_json::to_value(metadata).map_err(corrupt)?;
+    // Sort the lists, which the iceberg crate keeps in hash maps: some readers assume that the last snapshot is the
+    // newest.
+    for (list, key) in [("snapshots", "sequence-number"), ("sort-orders", "order-id")] {
+        if let Some(items) = json.get_mut(list).and_then(serde_json::Value::as_array_mut) {
+            items.sort_by_key(|item| item[key].as_i64());
+        }
+    }
+    serde_json::to_vec(&json).map(Bytes::from).map_err(corrupt)
+}
+
+/// Parses a metadata file without checking for unsupported features.
+pub(crate) async fn parse(uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
+    parse_blocking(uri, move || json::deserialize::<TableMetadata>(&bytes)).await
+}
+
+/// Parses a metadata file and rejects tables that this crate cannot write to.
+pub(crate) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
+    let unsupported =
+        |reason: &str| TableError::Unsupported { location: location.to_owned(), feature: reason.to_owned() };
+    if bytes.starts_with(GZIP_MAGIC) {
+        return Err(unsupported("has compressed metadata"));
+    }
+    let metadata = parse(uri, bytes).await?;
+    if metadata.format_version() != FormatVersion::V2 {
+        return Err(unsupported("is not of Iceberg's format version 2"));
+    }
+    if !metadata.default_partition_spec().fields().is_empty() {
+        return Err(unsupported("is partitioned"));
+    }
+    if metadata.current_schema().field_by_name(OFFSET_COLUMN).is_none() {
+        return Err(unsupported("has no offsets, and is no stream's"));
+    }
+    Ok(metadata)
+}
+
+/// Reads the highest-numbered metadata version, ignoring the hint.
+pub(crate) async fn read_highest(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<MetadataVersion>, TableError> {
+    let Some(stem) = highest_stem(store, location, |_| true).await? else { return Ok(None) };
+    let uri = paths::metadata(location, &stem);
+    let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
+    Ok(Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem }))
+}
+
+/// Reads the highest-numbered metadata version that parses and is supported.
+pub(crate) async fn read_highest_valid(
+    store: &ObjectStoreClient,
+    location: &str,
+) -> Result<Option<MetadataVersion>, TableError> {
+    let mut above = u64::MAX;
+    loop {
+        let is_lower =
+            move |it: &ObjectInfo| paths::stem_of(&it.uri).is_some_and(|stem| paths::version_number(stem) < above);
+        let Some(stem) = highest_stem(store, location, is_lower).await? else { return Ok(None) };
+        let uri = paths::metadata(location, &stem);
+        if let Some(bytes) = store.get(&uri).await?
+            && let Ok(metadata) = decode(location, &uri, bytes).await
+        {
+            return Ok(Some(MetadataVersion { stem, metadata }));
+        }
+        above = paths::version_number(&stem);
+    }
+}
+
+/// Lists the metadata directory and returns the highest version stem among the files that pass `filter`.
+pub(crate) async fn highest_stem(
+    store: &ObjectStoreClient,
+    location: &str,
+    filter: impl Fn(&ObjectInfo) -> bool,
+) -> Result<Option<String>, TableError> {
+    let mut best = None;
+    let listing = store.list(&paths::metadata_directory(location))?;
+    listing
+        .for_each(|object| {
+            let stem = paths::stem_of(&object.uri).filter(|_| filter(&object));
+            best = best.take().max(stem.map(|stem| (paths::version_number(stem), stem.to_owned())));
+        })
+        .await?;
+    Ok(best.map(|(_, stem)| stem))
+}

@@ -1,0 +1,161 @@
+//! Walks the history of a table's metadata versions.
+//!
+//! Each version lists a bounded number of recent versions and snapshots, so its size is constant. Its oldest metadata
+//! log entry leads to the previous page of history, so all retained versions are reachable from the current one.
+
+use std::collections::BTreeMap;
+
+use iceberg::spec::{SnapshotRef, TableMetadata};
+
+use super::error::TableError;
+use super::format::{paths, version};
+use super::handle::IcebergTable;
+use super::write::commit::now_ms;
+
+/// Tolerated clock skew of a file server in milliseconds.
+const MAX_CLOCK_SKEW_MS: i64 = 60_000;
+
+/// The metadata versions superseded before a cutoff time, and their snapshots.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiredHistory {
+    /// URIs of the expired versions that still exist, oldest first.
+    pub versions: Vec<String>,
+    /// The snapshots that those versions list, starting at the oldest version's current snapshot.
+    pub snapshots: Vec<SnapshotRef>,
+    /// Whether any of the expired versions is corrupt.
+    pub has_corrupt: bool,
+}
+
+impl IcebergTable {
+    /// Collects the metadata versions superseded before `cutoff_ms`, with their snapshots.
+    pub(crate) async fn expired_history(&self, cutoff_ms: i64) -> Result<ExpiredHistory, TableError> {
+        let mut history = ExpiredHistory::default();
+        let Some((mut older, after)) = self.newest_versions_before(cutoff_ms).await? else { return Ok(history) };
+        let mut by_id: BTreeMap<_, _> = after.into_iter().map(|snapshot| (snapshot.snapshot_id(), snapshot)).collect();
+        let mut oldest = i64::MAX;
+        while let Some(next) = older.pop() {
+            let metadata = match self.read_old_version(&next).await {
+                Ok(Some(metadata)) => metadata,
+                Ok(None) => break,
+                // Skip a corrupt version, which would otherwise block expiry forever. Later versions also list its
+                // predecessors.
+                Err(TableError::Corrupt { uri, reason: what }) => {
+                    tracing::warn!(uri, what, "an expired version of a table is damaged, and is passed over");
+                    history.versions.push(next);
+                    history.has_corrupt = true;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            oldest = metadata.current_snapshot().map_or(i64::MIN, |snapshot| snapshot.sequence_number());
+            by_id.extend(metadata.snapshots().map(|snapshot| (snapshot.snapshot_id(), snapshot.clone())));
+            older = metadata.metadata_log().iter().map(|entry| entry.metadata_file.clone()).collect();
+            older.retain(|before| is_before(before, &next));
+            history.versions.push(next);
+        }
+        history.versions.reverse();
+        // Ignore older snapshots, which were already expired along with their own versions.
+        history.snapshots = sort_snapshots(by_id.values().filter(|snapshot| snapshot.sequence_number() >= oldest));
+        Ok(history)
+    }
+
+    /// Translates a wall-clock cutoff to the table's commit times. They differ only if a clock once ran ahead and left
+    /// the table dated in the future; the store's modification times are used then.
+    pub(crate) async fn cutoff_in_table_time(&self, cutoff_ms: i64, now_ms: i64) -> Result<i64, TableError> {
+        if self.metadata().last_updated_ms() <= now_ms {
+            return Ok(cutoff_ms);
+        }
+        let newest =
+            version::highest_stem(&self.store, &self.location, |object| object.modified_ms < cutoff_ms).await?;
+        let Some(stem) = newest else { return Ok(cutoff_ms) };
+        let found = self.read_old_version(&paths::metadata(&self.location, &stem)).await?;
+        // Add 1 ms, so that whatever this version superseded also counts as expired.
+        Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().saturating_add(1).max(cutoff_ms)))
+    }
+
+    /// Whether a local table's last commit and its file time are both in the future, so that its age is unknown.
+    /// [`IcebergTable::expire`] fixes this with an empty commit.
+    ///
+    /// # Errors
+    /// A store error.
+    pub async fn has_future_timestamp(&self) -> Result<bool, TableError> {
+        let limit_ms = now_ms().saturating_add(MAX_CLOCK_SKEW_MS);
+        if self.metadata().last_updated_ms() <= limit_ms || !self.location.starts_with("file://") {
+            return Ok(false);
+        }
+        Ok(self.store.head(&self.metadata_uri()).await?.is_some_and(|version| version.modified_ms > limit_ms))
+    }
+
+    /// Returns the URIs of the newest versions superseded before `cutoff_ms`, oldest first, and the snapshots of the
+    /// version that follows them.
+    async fn newest_versions_before(
+        &self,
+        cutoff_ms: i64,
+    ) -> Result<Option<(Vec<String>, Vec<SnapshotRef>)>, TableError> {
+        let mut page = self.metadata().clone();
+        loop {
+            let log = page.metadata_log();
+            // Each metadata log entry is superseded at the time of the next entry; the last at the time of the page
+            // itself.
+            let until = log.iter().skip(1).map(|entry| entry.timestamp_ms).chain([page.last_updated_ms()]);
+            if let Some(at) = until.enumerate().filter(|(_, until_ms)| *until_ms < cutoff_ms).map(|(at, _)| at).last() {
+                let after = match log.get(at + 1) {
+                    Some(after) => self.read_old_version(&after.metadata_file).await?,
+                    None => Some(page.clone()),
+                };
+                let after = after.map(|after| after.snapshots().cloned().collect()).unwrap_or_default();
+                let older: Vec<String> = log.iter().take(at + 1).map(|entry| entry.metadata_file.clone()).collect();
+                return Ok((!older.is_empty()).then_some((older, after)));
+            }
+            let Some(earlier) = self.previous_page(&page).await? else { return Ok(None) };
+            page = earlier;
+        }
+    }
+
+    /// Returns metadata versions that together list all retained snapshots, starting with the current version.
+    pub(crate) async fn history_pages(&self) -> Result<Vec<TableMetadata>, TableError> {
+        let mut pages = vec![self.metadata().clone()];
+        while let Some(last) = pages.last()
+            && let Some(earlier) = self.previous_page(last).await?
+        {
+            pages.push(earlier);
+        }
+        Ok(pages)
+    }
+
+    /// Reads the oldest version in `page`'s metadata log, if it still exists.
+    async fn previous_page(&self, page: &TableMetadata) -> Result<Option<TableMetadata>, TableError> {
+        let Some(first) = page.metadata_log().first() else { return Ok(None) };
+        let Some(earlier) = self.read_old_version(&first.metadata_file).await? else { return Ok(None) };
+        // Require decreasing version numbers, so that a cyclic metadata log cannot cause an endless loop.
+        let is_older =
+            earlier.metadata_log().first().is_none_or(|it| is_before(&it.metadata_file, &first.metadata_file));
+        Ok(is_older.then_some(earlier))
+    }
+
+    /// Reads an earlier metadata version; `None` if it is missing or belongs to another table.
+    async fn read_old_version(&self, uri: &str) -> Result<Option<TableMetadata>, TableError> {
+        // Ignore metadata log entries that point outside this table's directory.
+        if paths::stem_of(uri).is_none_or(|stem| paths::metadata(&self.location, stem) != uri) {
+            return Ok(None);
+        }
+        let Some(bytes) = self.store.get(uri).await? else { return Ok(None) };
+        // Do not check for unsupported features: another program may have used one and reverted it since.
+        let metadata = version::parse(uri, bytes).await?;
+        Ok(Some(metadata).filter(|metadata| metadata.uuid() == self.metadata().uuid()))
+    }
+}
+
+/// Whether the metadata URI `one` has a lower version number than `other`.
+fn is_before(one: &str, other: &str) -> bool {
+    let number = |uri| paths::stem_of(uri).map(paths::version_number);
+    number(one) < number(other)
+}
+
+/// Deduplicates snapshots and sorts them in commit order.
+pub(crate) fn sort_snapshots<'a>(snapshots: impl Iterator<Item = &'a SnapshotRef>) -> Vec<SnapshotRef> {
+    let by_id: BTreeMap<i64, &SnapshotRef> = snapshots.map(|snapshot| (snapshot.snapshot_id(), snapshot)).collect();
+    let mut all: Vec<SnapshotRef> = by_id.into_values().cloned().collect();
+    all.sort_by_key(|snapshot| (snapshot.sequence_number(), snapshot.timestamp_ms()));
+    all
+}

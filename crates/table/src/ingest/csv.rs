@@ -1,0 +1,236 @@
+//! Reads CSV files with a header row for bulk loading.
+
+use std::io::BufReader;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray as _, BinaryArray, RecordBatch, StringArray};
+use arrow::csv::ReaderBuilder;
+use arrow::csv::reader::Decoder;
+use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
+use streamcast_proto::BinaryEncoding;
+
+use super::ndjson::append_until_newline;
+use super::source::{CHUNK_BYTES, ChunkError, ChunkResult, CountingFile, FormatReader, SourceOpenError, UTF8_BOM};
+use super::validate::BatchValidator;
+use crate::codec::conform;
+use crate::codec::layout::{ENCODING_KEY, TableLayout};
+
+/// Limits on the bytes and records parsed per batch.
+const BATCH_BYTES: usize = 4 << 20;
+const BATCH_RECORDS: usize = 16 << 10;
+
+const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
+
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, SourceOpenError> {
+    let mut input = BufReader::with_capacity(1 << 20, file);
+    let mut header = Vec::new();
+    read_record(&mut input, &mut header).map_err(SourceOpenError::Unreadable)?;
+    let names = header_names(&header)?;
+    let validator = BatchValidator::new(layout, &names)?;
+    let nested = |name: &&String| {
+        layout.column_index(name).is_some_and(|index| layout.arrow().field(index).data_type().is_nested())
+    };
+    if let Some(name) = names.iter().find(nested) {
+        let reason = format!("the column {name:?} is nested, which csv cannot be; use ndjson, parquet or arrow");
+        return Err(SourceOpenError::ColumnMismatch(reason));
+    }
+    let fields: Vec<Field> =
+        names.iter().filter_map(|name| Some(layout.arrow().field(layout.column_index(name)?).clone())).collect();
+    let text =
+        ArrowSchema::new(fields.iter().map(|field| Field::new(field.name(), DataType::Utf8, true)).collect::<Vec<_>>());
+    // One spare record, so that the decoder always consumes its whole input.
+    let decoder = ReaderBuilder::new(Arc::new(text)).with_batch_size(BATCH_RECORDS + 1).build_decoder();
+    let blank_line_is_row = matches!(&fields[..], [only] if only.is_nullable() || *only.data_type() == DataType::Utf8);
+    Ok(Box::new(CsvReader { input, decoder, fields, validator, records: Vec::new(), blank_line_is_row }))
+}
+
+struct CsvReader {
+    input: BufReader<CountingFile>,
+    decoder: Decoder,
+    /// The layout's fields, in the order of the CSV columns.
+    fields: Vec<Field>,
+    validator: BatchValidator,
+    records: Vec<u8>,
+    /// True for a single nullable or string column, for which most CSV writers emit an empty cell as a blank line.
+    blank_line_is_row: bool,
+}
+
+impl FormatReader for CsvReader {
+    fn next_chunk(&mut self) -> ChunkResult {
+        // Start with a blank line; otherwise the decoder would strip a byte order mark from the batch's first cell.
+        self.records.clear();
+        self.records.push(b'\n');
+        let mut count = 0;
+        while self.records.len() < BATCH_BYTES && count < BATCH_RECORDS {
+            let before = self.records.len();
+            let more = read_record(&mut self.input, &mut self.records)
+                .map_err(|reason| ChunkError::InvalidRow(count as u64, reason))?;
+            if !more {
+                break;
+            }
+            let is_empty = matches!(&self.records[before..], b"\n" | b"\r\n");
+            if self.blank_line_is_row && is_empty {
+                self.records.truncate(before);
+                self.records.extend_from_slice(b"\"\"\n");
+            } else if !self.blank_line_is_row && self.records[before..].trim_ascii().is_empty() {
+                // Skip blank lines.
+                self.records.truncate(before);
+                continue;
+            }
+            count += 1;
+        }
+        if count == 0 {
+            return Ok(None);
+        }
+        if self.records.last() != Some(&b'\n') {
+            self.records.push(b'\n');
+        }
+        let batch = self.decode().map_err(ChunkError::Unreadable)?;
+        if batch.num_rows() < count {
+            return Err(ChunkError::Unreadable("its records cannot be told apart".to_owned()));
+        }
+        let converted = self.convert_cells(&batch)?;
+        Ok(Some((self.validator.columns(&converted)?, converted.num_rows())))
+    }
+}
+
+impl CsvReader {
+    fn decode(&mut self) -> Result<RecordBatch, String> {
+        let mut rest = &self.records[..];
+        while !rest.is_empty() {
+            match self.decoder.decode(rest).map_err(|error| error.to_string())? {
+                0 => return Err("its records cannot be told apart".to_owned()),
+                length => rest = &rest[length..],
+            }
+        }
+        match self.decoder.flush() {
+            Ok(Some(batch)) => Ok(batch),
+            Ok(None) => Err("it has records without cells".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Applies the CSV-specific cell conversions; the batch validator casts the remaining text to the column types.
+    fn convert_cells(&self, batch: &RecordBatch) -> Result<RecordBatch, ChunkError> {
+        let mut fields = Vec::with_capacity(self.fields.len());
+        let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.fields.len());
+        for (field, column) in self.fields.iter().zip(batch.columns()) {
+            let texts = column.as_string::<i32>();
+            let column = match field.data_type() {
+                DataType::Utf8 if !field.is_nullable() => nulls_to_empty(texts),
+                DataType::Int32 | DataType::Int64 if memchr::memchr(b'.', texts.value_data()).is_some() => {
+                    strip_zero_fractions(texts)
+                }
+                DataType::Binary | DataType::FixedSizeBinary(_) => decode_binary(texts, field)?,
+                _ => column.clone(),
+            };
+            fields.push(Field::new(field.name(), column.data_type().clone(), true));
+            columns.push(column);
+        }
+        RecordBatch::try_new(Arc::new(ArrowSchema::new(fields)), columns)
+            .map_err(|error| ChunkError::Unreadable(error.to_string()))
+    }
+}
+
+/// Turns the nulls of a required string column, which come from empty cells, into empty strings.
+fn nulls_to_empty(texts: &StringArray) -> ArrayRef {
+    Arc::new(StringArray::new(texts.offsets().clone(), texts.values().clone(), None))
+}
+
+/// Strips zero fractions from integers: pandas writes `1.0` in an integer column that has missing values.
+fn strip_zero_fractions(texts: &StringArray) -> ArrayRef {
+    let cut = texts.iter().map(|text| match text?.split_once('.') {
+        Some((integer, fraction)) if !integer.is_empty() && fraction.bytes().all(|digit| digit == b'0') => {
+            Some(integer)
+        }
+        _ => text,
+    });
+    Arc::new(cut.collect::<StringArray>())
+}
+
+/// Decodes base16 or base64 cells according to the column's `contentEncoding`.
+fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, ChunkError> {
+    let encoding = match field.metadata().get(ENCODING_KEY).map(String::as_str) {
+        Some("base16") => BinaryEncoding::Base16,
+        _ => BinaryEncoding::Base64,
+    };
+    let row_error = |row: usize, reason: String| {
+        ChunkError::InvalidRow(row as u64, format!("the column {:?} {reason}", field.name()))
+    };
+    let mut values = Vec::with_capacity(texts.len());
+    for (row, text) in texts.iter().enumerate() {
+        let Some(text) = text.or_else(|| (!field.is_nullable()).then_some("")) else {
+            values.push(None);
+            continue;
+        };
+        let mut bytes = Vec::new();
+        if encoding.decode(text, &mut bytes).is_none() {
+            return Err(row_error(row, format!("is not {}", encoding.name())));
+        }
+        if let DataType::FixedSizeBinary(width) = field.data_type()
+            && bytes.len() != *width as usize
+        {
+            return Err(row_error(row, format!("has {} instead of {width} bytes", bytes.len())));
+        }
+        values.push(Some(bytes));
+    }
+    let values: ArrayRef = Arc::new(BinaryArray::from_iter(values));
+    conform::array(&values, field).map_err(ChunkError::Unreadable)
+}
+
+/// Appends one CSV record, including its line feed and any quoted line feeds. Returns false at the end of the file. As
+/// in Arrow's decoder, only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
+fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Result<bool, String> {
+    let start = record.len();
+    let (mut in_quotes, mut closed_at) = (false, None);
+    loop {
+        let before = record.len();
+        let more = append_until_newline(input, record)?;
+        for at in memchr::memchr_iter(b'"', &record[before..]).map(|at| before + at) {
+            if in_quotes {
+                (in_quotes, closed_at) = (false, Some(at));
+            } else {
+                // A doubled quote is an escaped quote.
+                in_quotes =
+                    matches!(&record[start..at], [] | [.., b',' | b'\r'] | UTF8_BOM) || closed_at == Some(at - 1);
+            }
+        }
+        if !in_quotes {
+            return Ok(record.len() > start);
+        }
+        if !more {
+            return Err("a quote is never closed".to_owned());
+        }
+        if record.len() - start > super::ndjson::MAX_LINE_BYTES {
+            return Err("a quote is not closed for many lines".to_owned());
+        }
+    }
+}
+
+/// Parses the column names from the header record.
+fn header_names(header: &[u8]) -> Result<Vec<String>, SourceOpenError> {
+    let header = header.strip_prefix(UTF8_BOM).unwrap_or(header);
+    if header.trim_ascii().is_empty() {
+        return Err(SourceOpenError::Unreadable("it has no header".to_owned()));
+    }
+    // With CR-only line endings the whole file would be consumed as the header and its rows lost.
+    if has_bare_carriage_return(header) {
+        let reason =
+            "its lines end in a carriage return alone; end them in a line feed, with or without one".to_owned();
+        return Err(SourceOpenError::Unreadable(reason));
+    }
+    let (schema, _) = arrow::csv::reader::Format::default()
+        .with_header(true)
+        .infer_schema(header, Some(0))
+        .map_err(SourceOpenError::unreadable)?;
+    Ok(schema.fields().iter().map(|field| field.name().clone()).collect())
+}
+
+/// Whether the header has an unquoted carriage return before its line ending.
+fn has_bare_carriage_return(header: &[u8]) -> bool {
+    let mut quoted = false;
+    header.trim_ascii_end().iter().any(|byte| {
+        quoted ^= *byte == b'"';
+        *byte == b'\r' && !quoted
+    })
+}

@@ -1,0 +1,19 @@
+//! Bulk loading: reads Parquet, Arrow IPC, CSV and NDJSON files as batches in a log's layout, validated like published
+//! rows.
+
+pub(crate) mod columnar;
+pub(crate) mod csv;
+pub(crate) mod error;
+pub(crate) mod ipc;
+pub(crate) mod legacy_types;
+pub(crate) mod ndjson;
+pub(crate) mod packed;
+pub(crate) mod read_ahead;
+pub(crate) mod source;
+pub(crate) mod validate;
+pub(crate) mod writer;
+
+pub use error::IngestError;
+pub use read_ahead::IngestReadAhead;
+pub use source::{IngestChunk, IngestFormat, IngestSource};
+pub use writer::IngestWriter;

@@ -1,0 +1,290 @@
+//! Opens an input file for bulk loading and detects its format.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arrow::array::ArrayRef;
+
+use super::error::IngestError;
+use super::validate::BatchValidator;
+use super::{columnar, csv, ndjson};
+use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+use crate::panic_guard::catch_decode_panic;
+
+/// File format of a bulk load's input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IngestFormat {
+    /// Apache Parquet.
+    Parquet,
+    /// Arrow IPC file format, also known as Feather v2.
+    ArrowFile,
+    /// Arrow IPC streaming format.
+    ArrowStream,
+    /// CSV with a header row. An empty cell is null in a nullable column.
+    Csv,
+    /// Newline-delimited JSON: one object per line, in the form in which rows are published.
+    Ndjson,
+}
+
+/// A batch of validated rows from an input file, without offsets and timestamps.
+#[derive(Debug, Clone)]
+pub struct IngestChunk {
+    /// One array per declared column, in schema order.
+    pub columns: Vec<ArrayRef>,
+    /// Number of rows in each array.
+    pub rows: usize,
+}
+
+/// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.
+pub(super) const CHUNK_BYTES: u64 = 16 << 20;
+
+/// Maximum number of rows in a chunk.
+pub(super) const CHUNK_ROWS: usize = 64 << 10;
+
+/// The declared columns and row count of the next chunk, or `None` at the end of the file.
+pub(super) type ChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, ChunkError>;
+
+/// An error of a format reader, before the file path and absolute row number are attached.
+pub(super) enum ChunkError {
+    /// The input file is corrupt.
+    Unreadable(String),
+    /// A row is invalid; its index counts from 0 within the current chunk.
+    InvalidRow(u64, String),
+}
+
+/// Decoder for one input format that yields validated chunks.
+pub(super) trait FormatReader: Send {
+    fn next_chunk(&mut self) -> ChunkResult;
+}
+
+/// An open input file of a bulk load. Iterates over validated chunks and ends after the first error.
+pub struct IngestSource {
+    path: PathBuf,
+    format: IngestFormat,
+    reader: Option<Box<dyn FormatReader>>,
+    next_row: u64,
+    rows_total: Option<u64>,
+    bytes_total: u64,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl IngestSource {
+    /// Opens an input file. If `format` is `None`, detects it from the first bytes or the file extension.
+    ///
+    /// # Errors
+    /// If the file cannot be read, its format is unknown, or its columns differ from the layout's declared columns.
+    /// Column order does not matter.
+    pub fn open(path: &Path, format: Option<IngestFormat>, layout: &TableLayout) -> Result<Self, IngestError> {
+        let io = |action| move |source| IngestError::Io { action, path: path.to_owned(), source };
+        let metadata = std::fs::metadata(path).map_err(io("open"))?;
+        if metadata.file_type().is_fifo() {
+            let reason = "it is a pipe; write its rows to a file first, or use `publish`".to_owned();
+            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
+        }
+        let mut file = File::open(path).map_err(io("open"))?;
+        let bytes_total = metadata.len();
+        let mut start = [0; 8];
+        let length = read_prefix(&mut file, &mut start).map_err(io("read"))?;
+        file.rewind().map_err(io("read"))?;
+        let Some(format) = format.or_else(|| detect_format(path, &start[..length])) else {
+            let reason = "it is not recognised; unpack it if it is compressed, else name its format: parquet, arrow, csv or ndjson".to_owned();
+            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
+        };
+        let bytes_read = Arc::new(AtomicU64::new(0));
+        let counted = CountingFile { file, bytes_read: Arc::clone(&bytes_read) };
+        let mut rows_total = None;
+        let opened = catch_decode_panic(|| {
+            let validator = |names: &[String]| BatchValidator::new(layout, names);
+            Ok::<_, String>(match format {
+                IngestFormat::Parquet => columnar::open_parquet(counted, validator).map(|(reader, rows)| {
+                    rows_total = Some(rows);
+                    reader
+                }),
+                IngestFormat::ArrowFile => columnar::open_arrow(counted, true, validator),
+                IngestFormat::ArrowStream => columnar::open_arrow(counted, false, validator),
+                IngestFormat::Csv => csv::open(counted, layout),
+                IngestFormat::Ndjson => Ok(ndjson::open(counted, layout)),
+            })
+        });
+        let unreadable = |reason| IngestError::Unreadable { path: path.to_owned(), reason };
+        let reader = opened.map_err(unreadable)?.map_err(|error| match error {
+            SourceOpenError::Unreadable(reason) => unreadable(reason),
+            SourceOpenError::ColumnMismatch(reason) => IngestError::ColumnMismatch { path: path.to_owned(), reason },
+        })?;
+        Ok(Self {
+            path: path.to_owned(),
+            format,
+            reader: Some(reader),
+            next_row: 0,
+            rows_total,
+            bytes_total,
+            bytes_read,
+        })
+    }
+
+    /// Returns the given or detected format.
+    #[cfg(test)]
+    pub(crate) fn format(&self) -> IngestFormat {
+        self.format
+    }
+
+    /// Returns the size of the input file in bytes.
+    #[must_use]
+    pub fn bytes_total(&self) -> u64 {
+        self.bytes_total
+    }
+
+    /// Returns a shared counter of bytes read, for progress reports from other threads. Bytes that are read twice count
+    /// twice.
+    #[must_use]
+    pub fn bytes_read(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.bytes_read)
+    }
+}
+
+impl Iterator for IngestSource {
+    type Item = Result<IngestChunk, IngestError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            // Take the reader out, so that iteration ends after an error or a panic.
+            let mut reader = self.reader.take()?;
+            let mut invalid_row = None;
+            let read = catch_decode_panic(|| {
+                reader.next_chunk().map_err(|reason| match reason {
+                    ChunkError::Unreadable(reason) => reason,
+                    ChunkError::InvalidRow(row, reason) => {
+                        invalid_row = Some((row, reason));
+                        String::new()
+                    }
+                })
+            });
+            let path = self.path.clone();
+            if let Some((row, reason)) = invalid_row {
+                return Some(Err(IngestError::InvalidRow { path, row: self.next_row + row + 1, reason }));
+            }
+            let (columns, rows) = match read {
+                Err(reason) => return Some(Err(IngestError::Unreadable { path, reason })),
+                Ok(Some(found)) => found,
+                Ok(None) => {
+                    // Page headers have no checksum, so compare the decoded row count with the footer's.
+                    let total = self.rows_total.filter(|total| *total != self.next_row)?;
+                    let reason = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
+                    return Some(Err(IngestError::Unreadable { path, reason }));
+                }
+            };
+            self.reader = Some(reader);
+            if rows > 0 {
+                self.next_row += rows as u64;
+                return Some(Ok(IngestChunk { columns, rows }));
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for IngestSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Source").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
+    }
+}
+
+/// An error while opening an input file, before the file path is attached.
+pub(super) enum SourceOpenError {
+    Unreadable(String),
+    ColumnMismatch(String),
+}
+
+impl SourceOpenError {
+    pub(crate) fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::Unreadable(error.to_string())
+    }
+}
+
+/// Checks that `names` are exactly the layout's declared columns, in any order.
+pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), SourceOpenError> {
+    let mismatch = |reason: String| Err(SourceOpenError::ColumnMismatch(reason));
+    let mut seen = std::collections::HashSet::new();
+    for name in names {
+        if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) {
+            return mismatch(format!("the column {name:?} is written by the log; leave it out"));
+        }
+        if layout.column_index(name).is_none() {
+            let hint = match layout.schema().is_any_object() {
+                true => "; without a schema it takes lines of JSON, or one column `entry` with the text of an object",
+                false if name.is_empty() || name.starts_with("__index_level_") => {
+                    "; if it is the index of pandas, write the file with index=False"
+                }
+                false => "",
+            };
+            return mismatch(format!("the stream has no column {name:?}{hint}"));
+        }
+        if !seen.insert(name.as_str()) {
+            return mismatch(format!("the column {name:?} is there twice"));
+        }
+    }
+    match layout.schema().columns().iter().find(|column| !seen.contains(column.name.as_str())) {
+        Some(missing) => mismatch(format!("the column {:?} is missing", missing.name)),
+        None => Ok(()),
+    }
+}
+
+fn read_prefix(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
+    let mut length = 0;
+    while length < start.len() {
+        match file.read(&mut start[length..])? {
+            0 => break,
+            count => length += count,
+        }
+    }
+    Ok(length)
+}
+
+/// The UTF-8 byte order mark, which some programs write at the start of text files.
+pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
+fn detect_format(path: &Path, start: &[u8]) -> Option<IngestFormat> {
+    if start.starts_with(b"PAR1") {
+        return Some(IngestFormat::Parquet);
+    }
+    if start.starts_with(b"ARROW1") {
+        return Some(IngestFormat::ArrowFile);
+    }
+    if start.starts_with(&[0xff; 4]) {
+        return Some(IngestFormat::ArrowStream);
+    }
+    match path.extension().and_then(std::ffi::OsStr::to_str).map(str::to_ascii_lowercase).as_deref() {
+        Some("csv") => Some(IngestFormat::Csv),
+        Some("ndjson" | "jsonl" | "json") => Some(IngestFormat::Ndjson),
+        _ => start
+            .strip_prefix(UTF8_BOM)
+            .unwrap_or(start)
+            .trim_ascii_start()
+            .starts_with(b"{")
+            .then_some(IngestFormat::Ndjson),
+    }
+}
+
+/// File wrapper that counts the bytes read, for progress reporting.
+#[derive(Debug)]
+pub(super) struct CountingFile {
+    pub file: File,
+    pub bytes_read: Arc<AtomicU64>,
+}
+
+impl std::io::Read for CountingFile {
+    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
+        let count = self.file.read(out)?;
+        self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}
+
+impl std::io::Seek for CountingFile {
+    fn seek(&mut self, to: std::io::SeekFrom) -> std::io::Result<u64> {
+        self.file.seek(to)
+    }
+}

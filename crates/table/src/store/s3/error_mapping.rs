@@ -1,0 +1,243 @@
+//! Maps S3 client errors to one-line [`StoreError`]s with credentials redacted.
+
+use std::error::Error as _;
+
+use crate::store::error::StoreError;
+
+/// AWS error codes for an expired or invalid session token.
+const INVALID_TOKEN_CODES: [&str; 3] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"];
+
+/// The kind of S3 request that failed, which determines whether the failure is ambiguous.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestKind {
+    Read,
+    List,
+    Delete,
+    /// A failed write may still have taken effect.
+    Write,
+}
+
+/// Converts an S3 client error to a [`StoreError`], redacting every occurrence of `secrets`.
+pub(crate) fn to_store_error(
+    error: &object_store::Error,
+    kind: RequestKind,
+    uri: &str,
+    secrets: &[String],
+) -> StoreError {
+    use object_store::Error;
+    let uri = uri.to_owned();
+    let full = error_chain_text(error);
+    let mut reason = redact(&summarize(&full), secrets);
+    if is_unknown_issuer(error) {
+        reason.push_str(
+            "; install the authority of the store's certificate, or name a file that has it in SSL_CERT_FILE",
+        );
+    } else if full.contains("CaUsedAsEndEntity") {
+        // `openssl req -x509` creates such certificates by default. Other TLS clients accept them; rustls does not.
+        reason.push_str(
+            "; the store's certificate is marked as an authority's (CA:TRUE), and trusting it does not help: give the store \
+             one with basicConstraints=critical,CA:FALSE",
+        );
+    }
+    match error {
+        _ if full.contains("NoSuchBucket") => StoreError::BucketNotFound { uri },
+        // The instance metadata service is the last credential source. Without a role it issues a token and then
+        // returns 404.
+        _ if full.contains("/latest/api/token") || full.contains("/latest/meta-data/iam/") => {
+            StoreError::NoCredentials { uri, reason }
+        }
+        Error::NotFound { .. } if is_missing_key(&full, kind) => StoreError::NotFound { uri },
+        // Garage reports NoSuchKey when deleting a missing key, where AWS reports success.
+        _ if is_per_key_delete_error(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },
+        // AWS returns token errors with status 400 rather than 403.
+        _ if xml_element(&full, "Code").is_some_and(|code| INVALID_TOKEN_CODES.contains(&code)) => {
+            StoreError::AccessDenied { uri, reason }
+        }
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => StoreError::AccessDenied { uri, reason },
+        Error::UnknownConfigurationKey { .. } | Error::NotImplemented { .. } | Error::NotSupported { .. } => {
+            StoreError::InvalidConfig { reason }
+        }
+        Error::InvalidPath { .. } => StoreError::InvalidUri { uri, reason: "S3 has no such key" },
+        _ if kind == RequestKind::Write && !is_definite_rejection(&full) => StoreError::AmbiguousWrite { uri, reason },
+        _ => {
+            let action = match kind {
+                RequestKind::Read => "read",
+                RequestKind::List => "list",
+                RequestKind::Delete => "delete",
+                RequestKind::Write => "write",
+            };
+            StoreError::Unavailable { action, uri, reason }
+        }
+    }
+}
+
+/// Whether a 404 comes from the store itself; a gateway without a backend returns 404 for everything. A HEAD response
+/// has no body to check, so it is trusted.
+fn is_missing_key(text: &str, kind: RequestKind) -> bool {
+    text.contains("NoSuchKey")
+        || kind == RequestKind::Read && (text.contains("<Code>") || text.contains("Error performing HEAD "))
+}
+
+/// Whether the store answered 501 Not Implemented.
+pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
+    let full = error_chain_text(error);
+    full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
+}
+
+/// Whether the TLS handshake failed because the store's certificate has an untrusted issuer.
+pub(crate) fn is_unknown_issuer(error: &object_store::Error) -> bool {
+    error_chain_text(error).contains("invalid peer certificate: UnknownIssuer")
+}
+
+/// Whether a bulk delete request succeeded as a whole but failed for a single key.
+pub(crate) fn is_per_key_delete_error(error: &object_store::Error) -> bool {
+    error_chain_text(error).contains("DeleteObjects request failed for key")
+}
+
+/// Whether the status shows that the request had no effect: any 4xx except the proxy timeouts 408 and 499.
+fn is_definite_rejection(text: &str) -> bool {
+    let Some((_, after)) = text.split_once("status code: ") else { return false };
+    let status: String = after.chars().take_while(char::is_ascii_digit).collect();
+    matches!(status.parse(), Ok(400..=499)) && !matches!(status.as_str(), "408" | "499")
+}
+
+fn error_chain_text(error: &object_store::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(inner) = source {
+        let inner_text = inner.to_string();
+        if !text.contains(&inner_text) {
+            text.push_str(": ");
+            text.push_str(&inner_text);
+        }
+        source = inner.source();
+    }
+    text
+}
+
+/// Shortens an error to one line of at most 400 bytes. Keeps only `Code` and `Message` of an XML body, because the rest
+/// echoes the signed request.
+fn summarize(text: &str) -> String {
+    let mut summary = match text.find("<?xml").or_else(|| text.find("<Error")).or_else(|| text.find('<')) {
+        Some(at) => {
+            let mut summary = text[..at].trim_end().trim_end_matches(':').to_owned();
+            for tag in ["Code", "Message"] {
+                if let Some(found) = xml_element(&text[at..], tag) {
+                    summary.push_str(": ");
+                    summary.push_str(found);
+                }
+            }
+            summary
+        }
+        None => text.to_owned(),
+    };
+    summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
+    if summary.len() > 400 {
+        let end = (0..=400).rev().find(|at| summary.is_char_boundary(*at)).unwrap_or(0);
+        summary.truncate(end);
+        summary.push('…');
+    }
+    summary
+}
+
+fn xml_element<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
+    let (_, after) = xml.split_once(&format!("<{tag}>"))?;
+    after.split_once(&format!("</{tag}>")).map(|(text, _)| text)
+}
+
+fn redact(text: &str, secrets: &[String]) -> String {
+    let mut text = text.to_owned();
+    for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+        text = text.replace(secret.as_str(), "***");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn generic(text: &str) -> object_store::Error {
+        object_store::Error::Generic { store: "S3", source: text.to_owned().into() }
+    }
+
+    #[test]
+    fn messages_are_summarized_and_redacted() {
+        let error = object_store::Error::PermissionDenied {
+            path: "k".to_owned(),
+            source: "Server returned non-2xx status code: 403 Forbidden: <?xml version=\"1.0\"?><Error><Code>\
+                     SignatureDoesNotMatch</Code><Message>wrong for AKIAX</Message><StringToSign>AWS4 hidden\
+                     </StringToSign></Error>"
+                .into(),
+        };
+        let mapped =
+            to_store_error(&error, RequestKind::Write, "s3://b/k", &["AKIAX".to_owned(), String::new()]).to_string();
+        assert!(mapped.contains("SignatureDoesNotMatch: wrong for ***"), "{mapped}");
+        assert!(!mapped.contains("hidden") && !mapped.contains("AKIAX"), "{mapped}");
+    }
+
+    #[test]
+    fn lost_write_response_is_ambiguous_but_a_rejection_is_not() {
+        let lost = to_store_error(&generic("HTTP error: operation timed out"), RequestKind::Write, "s3://b/k", &[]);
+        assert!(matches!(lost, StoreError::AmbiguousWrite { .. }) && lost.is_transient(), "{lost}");
+        let throttled = generic("Server returned non-2xx status code: 503 Slow Down: ");
+        assert!(matches!(to_store_error(&throttled, RequestKind::Write, "u", &[]), StoreError::AmbiguousWrite { .. }));
+        let bad = generic("Server returned non-2xx status code: 400 Bad Request: ");
+        assert!(matches!(
+            to_store_error(&bad, RequestKind::Write, "u", &[]),
+            StoreError::Unavailable { action: "write", .. }
+        ));
+        assert!(matches!(to_store_error(&throttled, RequestKind::Read, "u", &[]), StoreError::Unavailable { .. }));
+    }
+
+    #[test]
+    fn expired_token_is_access_denied() {
+        for code in ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"] {
+            let text =
+                format!("Server returned non-2xx status code: 400 Bad Request: <Error><Code>{code}</Code></Error>");
+            assert!(
+                matches!(
+                    to_store_error(&generic(&text), RequestKind::Write, "u", &[]),
+                    StoreError::AccessDenied { .. }
+                ),
+                "{code}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_missing_bucket_is_not_a_missing_object() {
+        let error = object_store::Error::NotFound {
+            path: "k".to_owned(),
+            source: "404: <Error><Code>NoSuchBucket</Code></Error>".into(),
+        };
+        assert!(matches!(to_store_error(&error, RequestKind::Read, "u", &[]), StoreError::BucketNotFound { .. }));
+        let error = object_store::Error::NotFound { path: "k".to_owned(), source: "404: NoSuchKey".into() };
+        assert!(to_store_error(&error, RequestKind::Read, "u", &[]).is_not_found());
+    }
+
+    #[test]
+    fn ca_certificate_used_as_server_certificate_is_explained() {
+        let text = "client error (Connect): invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))";
+        let mapped = to_store_error(&generic(text), RequestKind::Read, "u", &[]).to_string();
+        assert!(mapped.contains("CA:FALSE"), "{mapped}");
+    }
+
+    #[test]
+    fn missing_credentials_are_reported() {
+        let text =
+            "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
+        let mapped = to_store_error(&generic(text), RequestKind::Write, "u", &[]);
+        assert!(mapped.is_transient() && mapped.to_string().contains("set AWS_ACCESS_KEY_ID"), "{mapped}");
+        let no_role =
+            generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
+        assert!(matches!(to_store_error(&no_role, RequestKind::Read, "u", &[]), StoreError::NoCredentials { .. }));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn summary_length_is_bounded(text in "(</?(Error|Code|Message)>|[ :<a]|é{40,90}|€{40,90}){0,10}") {
+            assert!(summarize(&text).trim_end_matches('…').len() <= 400);
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Tracks whether an S3 store accepts `If-Match` on overwrites.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long `If-Match` is omitted after a store rejected it. The rejection may have come from a gateway and be
+/// temporary.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// The last time a store rejected a write with `If-Match` and then accepted it unconditionally.
+#[derive(Default)]
+pub(crate) struct IfMatchSupport(Mutex<Option<Instant>>);
+
+impl IfMatchSupport {
+    pub(crate) fn is_enabled(&self, now: Instant) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|rejected_at| now >= rejected_at + RETRY_AFTER)
+    }
+
+    /// Stops sending `If-Match` for [`RETRY_AFTER`]. Logs a warning the first time.
+    pub(crate) fn suspend(&self, bucket: &str, now: Instant) {
+        let is_first = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(now).is_none();
+        if is_first {
+            tracing::warn!(
+                bucket,
+                "the store does not take If-Match: a write that reaches it late can set a table back"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn if_match_is_retried_after_the_suspension() {
+        let (if_match, now) = (IfMatchSupport::default(), Instant::now());
+        assert!(if_match.is_enabled(now));
+        if_match.suspend("b", now);
+        assert!(!if_match.is_enabled(now + RETRY_AFTER / 2));
+        assert!(if_match.is_enabled(now + RETRY_AFTER));
+    }
+}

@@ -1,0 +1,51 @@
+//! Probes whether a store enforces conditional writes. A store that ignores preconditions reports success, so the probe
+//! sends writes that must fail.
+
+use object_store::{Error, ObjectStore as _, PutMode, PutPayload, UpdateVersion};
+
+use super::S3Bucket;
+use super::error_mapping::{RequestKind, is_not_implemented};
+use crate::store::uri::ObjectLocation;
+use crate::store::{ObjectStoreClient, StoreError};
+
+/// A well-formed ETag that matches no object.
+const BOGUS_ETAG: &str = "\"00000000000000000000000000000000\"";
+
+/// The write preconditions that an S3 store enforces.
+#[derive(Debug, Clone, Copy)]
+pub struct PreconditionSupport {
+    /// Whether `If-None-Match: *` is enforced, as used by [`ObjectStoreClient::put_if_absent`].
+    pub if_none_match: bool,
+    /// Whether `If-Match` is enforced, as used by [`ObjectStoreClient::replace`] and
+    /// [`ObjectStoreClient::compare_and_swap`].
+    pub if_match: bool,
+}
+
+impl ObjectStoreClient {
+    /// Tries to overwrite `uri`, an existing scratch object in a bucket, with preconditions that must fail.
+    ///
+    /// # Errors
+    /// If a write fails for another reason, or `conditional_put` is disabled.
+    pub async fn probe_preconditions(&self, uri: &str) -> Result<PreconditionSupport, StoreError> {
+        let ObjectLocation::S3 { bucket, key } = self.resolve(uri)? else {
+            return Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: "it is in no bucket" });
+        };
+        let bucket = self.bucket(&bucket)?;
+        let if_none_match = bucket.rejects_put(&key, PutMode::Create).await?;
+        let stale_version = UpdateVersion { e_tag: Some(BOGUS_ETAG.to_owned()), version: None };
+        let if_match = bucket.rejects_put(&key, PutMode::Update(stale_version)).await?;
+        Ok(PreconditionSupport { if_none_match, if_match })
+    }
+}
+
+impl S3Bucket {
+    async fn rejects_put(&self, key: &str, mode: PutMode) -> Result<bool, StoreError> {
+        let location = self.key(key)?;
+        match self.state.client.put_opts(&location, PutPayload::from_static(b"second"), mode.into()).await {
+            Ok(_) => Ok(false),
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(true),
+            Err(error) if is_not_implemented(&error) => Ok(false),
+            Err(error) => Err(self.map_error(RequestKind::Write, key)(error)),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Resolves the S3 endpoint, region and credentials from the configuration, environment and AWS profile.
+
+use streamcast_proto::is_loopback_authority;
+
+use super::aws_env::{AwsEnv, AwsProfile};
+use crate::store::{S3Config, S3Secret, StoreError};
+
+/// Profile settings for credential sources that are not supported. If the profile also has static keys, only `role_arn`
+/// matters.
+const UNSUPPORTED_CREDENTIAL_SOURCES: &[&str] = &["role_arn", "credential_process", "sso_account_id", "login_session"];
+
+/// Access key id, secret access key and optional session token.
+type StaticCredentials = (S3Secret, S3Secret, Option<S3Secret>);
+
+/// The effective S3 endpoint, region and static credentials.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ResolvedS3Config {
+    pub endpoint: Option<String>,
+    pub region: String,
+    pub credentials: Option<StaticCredentials>,
+}
+
+pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<ResolvedS3Config, StoreError> {
+    let variable = |name: &str| aws_env.variable(name).map(str::to_owned);
+    let endpoint =
+        config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3")).or_else(|| variable("AWS_ENDPOINT_URL"));
+    let region = config.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+    let from_env = (variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")))
+        .map(|(id, key)| (S3Secret::new(id), S3Secret::new(key), variable("AWS_SESSION_TOKEN").map(S3Secret::new)));
+    let named = config.profile.clone().or_else(|| variable("AWS_PROFILE")).or_else(|| variable("AWS_DEFAULT_PROFILE"));
+    let name = named.as_deref().unwrap_or("default");
+    // Skip the profile files when they cannot contribute anything, so that they need not be readable.
+    let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && from_env.is_some() {
+        AwsProfile::new()
+    } else {
+        aws_env.profile(name)?
+    };
+    let from_profile = |key: &str| profile.get(key).cloned();
+    let credentials = match (&config.access_key_id, &config.secret_access_key) {
+        (Some(id), Some(key)) => Some((id.clone(), key.clone(), config.session_token.clone())),
+        (None, None) if config.profile.is_some() => {
+            Some(profile_credentials(name, &profile)?.ok_or_else(|| incomplete_profile(name))?)
+        }
+        (None, None) if from_env.is_some() => from_env,
+        (None, None) if variable("AWS_ACCESS_KEY_ID").is_some() => {
+            return Err(StoreError::InvalidConfig {
+                reason: "AWS_ACCESS_KEY_ID is set without AWS_SECRET_ACCESS_KEY".to_owned(),
+            });
+        }
+        (None, None) if uses_web_identity(aws_env, &profile) => None,
+        (None, None) => {
+            let credentials = profile_credentials(name, &profile)?;
+            if credentials.is_none() {
+                check_credential_provider(
+                    aws_env,
+                    named.as_deref().filter(|name| *name != "default" && profile.is_empty()),
+                )?;
+            }
+            credentials
+        }
+        _ => {
+            return Err(StoreError::InvalidConfig {
+                reason: "access_key_id and secret_access_key are given together or not at all".to_owned(),
+            });
+        }
+    };
+    let resolved = ResolvedS3Config {
+        endpoint: endpoint.or_else(|| from_profile("endpoint_url")),
+        region: region.or_else(|| from_profile("region")).unwrap_or_else(|| "us-east-1".to_owned()),
+        credentials,
+    };
+    let invalid = |reason: String| Err(StoreError::InvalidConfig { reason });
+    if !is_url_safe(&resolved.region) {
+        return invalid(format!("the S3 region {:?} is no name such as \"eu-west-1\"", resolved.region));
+    }
+    let has_control_char = |key: &S3Secret| key.expose().contains(char::is_control);
+    if resolved.credentials.iter().flat_map(|(id, key, token)| [id, key].into_iter().chain(token)).any(has_control_char)
+    {
+        return invalid("a key for S3 has a line end or another control character in it; take that out".to_owned());
+    }
+    Ok(resolved)
+}
+
+/// Whether to use the environment's web identity. As in the AWS CLI, it wins unless the profile has static keys or
+/// assumes a role with other credentials.
+fn uses_web_identity(aws_env: &AwsEnv, profile: &AwsProfile) -> bool {
+    let has = |key: &str| profile.contains_key(key);
+    aws_env.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some()
+        && aws_env.variable("AWS_ROLE_ARN").is_some()
+        && !has("aws_access_key_id")
+        && (!has("role_arn") || has("web_identity_token_file"))
+}
+
+/// Returns a profile's static credentials, or `None` if it configures none. An unsupported source is an error, since a
+/// fallback would use a different identity.
+fn profile_credentials(name: &str, profile: &AwsProfile) -> Result<Option<StaticCredentials>, StoreError> {
+    let key = |name: &str| profile.get(name).map(S3Secret::new);
+    let pair = key("aws_access_key_id").zip(key("aws_secret_access_key"));
+    // With `role_arn`, static keys only serve to assume the role.
+    let sources = if pair.is_some() { &UNSUPPORTED_CREDENTIAL_SOURCES[..1] } else { UNSUPPORTED_CREDENTIAL_SOURCES };
+    if let Some(source) = sources.iter().find(|source| profile.contains_key(**source)) {
+        let reason = format!(
+            "the AWS profile {name:?} gets its keys by {source}, which is not supported; name a profile that has the keys \
+             themselves, or for those of the machine name none and set AWS_CONFIG_FILE=/dev/null"
+        );
+        return Err(StoreError::InvalidConfig { reason });
+    }
+    match pair {
+        None if profile.contains_key("aws_access_key_id") => Err(incomplete_profile(name)),
+        pair => Ok(pair.map(|(id, secret)| (id, secret, key("aws_session_token")))),
+    }
+}
+
+fn incomplete_profile(name: &str) -> StoreError {
+    StoreError::InvalidConfig {
+        reason: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
+    }
+}
+
+/// Fails if the client would fall back to instance metadata although other credentials are intended. `missing` is a
+/// named profile that was not found.
+fn check_credential_provider(aws_env: &AwsEnv, missing: Option<&str>) -> Result<(), StoreError> {
+    let has = |name: &str| aws_env.variable(name).is_some();
+    let has_container_credentials = has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+        || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
+    if has_container_credentials {
+        return Ok(());
+    }
+    if let Some(name) = missing {
+        let reason = format!(
+            "the AWS profile {name:?} is in no file that this process can read, or is empty; name its file in \
+             AWS_SHARED_CREDENTIALS_FILE, or name no profile for the keys of the machine"
+        );
+        return Err(StoreError::InvalidConfig { reason });
+    }
+    let reason = if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI is supported only with its token in a file; name that in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"
+    } else if aws_env.variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        "no keys are set, and AWS_EC2_METADATA_DISABLED forbids those of the machine; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile"
+    } else {
+        return Ok(());
+    };
+    Err(StoreError::InvalidConfig { reason: reason.to_owned() })
+}
+
+/// Whether `text` is free of whitespace, control characters, `?` and `#`.
+fn is_url_safe(text: &str) -> bool {
+    !text.contains(|character: char| character.is_whitespace() || character.is_control() || "?#".contains(character))
+}
+
+/// Validates an endpoint URL and returns whether it uses plain HTTP.
+pub(super) fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> {
+    let invalid = |reason: &str| Err(StoreError::InvalidConfig { reason: format!("the S3 endpoint {reason}") });
+    let Some((scheme, rest)) = endpoint.split_once("://") else {
+        return invalid("has no scheme; write https://… or http://…");
+    };
+    let authority = rest.split('/').next().unwrap_or_default();
+    if authority.contains('@') {
+        return invalid("has credentials in it; give them as keys");
+    }
+    let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, ""));
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
+    };
+    if !is_host || !port.is_empty() && port.parse::<u16>().is_err() || !is_url_safe(rest) {
+        return invalid("is no URL such as https://s3.example.org:9000");
+    }
+    match scheme {
+        "https" => Ok(false),
+        "http" if allow_http || is_loopback_authority(authority) => Ok(true),
+        "http" => invalid("is http:// and on another machine; use https:// or set allow_http"),
+        _ => invalid("is neither http:// nor https://"),
+    }
+}
+
+impl S3Config {
+    /// Validates the settings together with the process environment, without sending a request.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidConfig`], or [`StoreError::Unavailable`] if a profile file is unreadable.
+    pub fn check(&self) -> Result<(), StoreError> {
+        let endpoint = resolve_config(self, &AwsEnv::from_process())?.endpoint;
+        endpoint.map_or(Ok(()), |it| check_endpoint(&it, self.allow_http).map(drop))
+    }
+}

@@ -1,7 +1,0 @@
-//! Tests of Iceberg tables on a local disk.
-
-mod changes;
-mod damage;
-mod expiry;
-mod fixture;
-mod model;

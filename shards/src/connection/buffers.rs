@@ -1,0 +1,240 @@
+//! Shard-wide memory limit on per-connection buffers: [`max_shard_buffer_bytes`](crate::ShardSettings), applied to each
+//! direction.
+//!
+//! One connection may buffer a megabyte or two, and a shard may have tens of thousands. Below the limit this module has
+//! no effect. Above it:
+//!
+//! - Output (replay pages, replies, pongs) uses lower watermarks.
+//! - Input is read in small chunks. A connection in the middle of a large message needs a read permit; without one, its
+//!   data stays in the kernel.
+//! - While any connection waits for a permit, incomplete messages time out.
+
+use std::collections::VecDeque;
+
+use super::state::{ConnId, Connection, ConnectionPhase};
+use crate::engine::ShardEngine;
+use crate::meter::{MemoryCharge, MemoryMeter};
+
+/// Read and page size under memory pressure. Messages up to this size never need a read permit.
+pub(crate) const SMALL_IO_BYTES: usize = 16 * 1024;
+
+/// Maximum size of a replay page in bytes, when the shard is not under memory pressure.
+pub const REPLAY_PAGE_BYTES: usize = 256 * 1024;
+
+/// Memory accounting for the input and output buffers of all connections on a shard.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionBufferBudget {
+    /// Bytes read from sockets and not yet delivered to the application.
+    pub(crate) incoming: MemoryMeter,
+    /// Bytes in private output queues, plus reservations for replay pages being read.
+    pub(crate) outgoing: MemoryMeter,
+    /// Sum of the message size limits of the connections that hold a read permit.
+    read_permits: MemoryMeter,
+    /// FIFO of connections waiting for a read permit. Entries may be stale.
+    waiting: VecDeque<ConnId>,
+}
+
+/// One connection's share of [`ConnectionBufferBudget::incoming`], and its read permit.
+#[derive(Debug)]
+pub(crate) struct ReadBufferState {
+    buffered: MemoryCharge,
+    /// Charge against the read permit budget; zero without a permit.
+    permit: MemoryCharge,
+    /// Whether the message for which the read permit was granted is complete.
+    message_complete: bool,
+    pub(crate) awaits_permit: bool,
+    /// Size of the last message, which the application may retain while reading is paused.
+    last_message_bytes: u32,
+    /// Timer wheel second since which the current message has been incomplete, excluding pauses.
+    pub(crate) partial_since_s: u32,
+    /// Second at which the shard deferred this connection to read others. Deferred time does not count towards the
+    /// message timeout.
+    deferred_at_s: Option<u32>,
+    /// Number of deferrals during the current message.
+    deferrals: u32,
+}
+
+impl ReadBufferState {
+    /// Records that the connection used up its read quota with data still pending.
+    ///
+    /// The timeout is suspended only for as many deferrals as a maximum-size message needs, because a peer can
+    /// interleave unlimited control frames between fragments.
+    pub(crate) fn defer(&mut self, now_s: u32, limit_bytes: u32) {
+        self.deferrals = self.deferrals.saturating_add(1);
+        self.deferred_at_s = (self.deferrals <= limit_bytes.div_ceil(SMALL_IO_BYTES as u32)).then_some(now_s);
+    }
+
+    /// Resumes the message timeout after a deferral.
+    pub(crate) fn end_deferral(&mut self, now_s: u32) {
+        if let Some(deferred_at_s) = self.deferred_at_s.take() {
+            self.partial_since_s = now_s.min(self.partial_since_s + (now_s - deferred_at_s));
+        }
+    }
+}
+
+impl ConnectionBufferBudget {
+    pub(crate) fn new_read_state(&self) -> ReadBufferState {
+        let (held, turn) = (self.incoming.charge(0), self.read_permits.charge(0));
+        ReadBufferState {
+            buffered: held,
+            permit: turn,
+            message_complete: false,
+            awaits_permit: false,
+            last_message_bytes: 0,
+            partial_since_s: 0,
+            deferred_at_s: None,
+            deferrals: 0,
+        }
+    }
+}
+
+/// Thresholds on the size of one connection's private output queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OutputWatermarks {
+    /// Above this queue size, the shard stops reading from the peer.
+    pub(crate) high_bytes: usize,
+    /// At or above this queue size, no further replay page is read.
+    pub(crate) read_ahead_bytes: usize,
+    /// Below this size, the output queue counts as drained.
+    pub(crate) low_bytes: usize,
+    page_bytes: usize,
+}
+
+const NORMAL_WATERMARKS: OutputWatermarks = OutputWatermarks {
+    high_bytes: 1024 * 1024,
+    read_ahead_bytes: 2 * REPLAY_PAGE_BYTES,
+    low_bytes: REPLAY_PAGE_BYTES / 2,
+    page_bytes: REPLAY_PAGE_BYTES,
+};
+const PRESSURE_WATERMARKS: OutputWatermarks = OutputWatermarks {
+    high_bytes: 2 * SMALL_IO_BYTES,
+    read_ahead_bytes: SMALL_IO_BYTES,
+    low_bytes: SMALL_IO_BYTES,
+    page_bytes: SMALL_IO_BYTES,
+};
+
+impl<S> ShardEngine<S> {
+    /// Returns the bytes read from peers and not yet delivered to the application.
+    #[must_use]
+    pub fn incoming_bytes(&self) -> u64 {
+        self.buffers.incoming.bytes()
+    }
+
+    /// Returns the bytes in private output queues, including [page reservations](ShardEngine::reserve_page).
+    #[must_use]
+    pub fn outgoing_bytes(&self) -> u64 {
+        self.buffers.outgoing.bytes()
+    }
+
+    pub(crate) fn watermarks(&self) -> OutputWatermarks {
+        if self.outgoing_bytes() > self.settings.max_shard_buffer_bytes {
+            PRESSURE_WATERMARKS
+        } else {
+            NORMAL_WATERMARKS
+        }
+    }
+
+    /// Reserves memory for the next replay page and returns its maximum size. Keep the charge until the page is queued.
+    ///
+    /// Returns `None` if enough output is queued already; [`crate::App::drained`] is called when it is time to retry.
+    pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, MemoryCharge)> {
+        let marks = self.watermarks();
+        let conn = self.conn_mut(id)?;
+        conn.want_drained = conn.out_bytes >= marks.read_ahead_bytes;
+        (!conn.want_drained).then(|| (marks.page_bytes, self.buffers.outgoing.charge(marks.page_bytes)))
+    }
+
+    fn is_over_read_budget(&self) -> bool {
+        self.incoming_bytes() > self.settings.max_shard_buffer_bytes
+    }
+
+    /// Records that a complete message of `bytes` is being delivered to the application.
+    pub(crate) fn on_message_complete(&mut self, id: ConnId, bytes: usize) {
+        let now_s = self.now_s();
+        if let Some(Connection { read_state: intake, .. }) = self.conn_mut(id) {
+            (intake.message_complete, intake.last_message_bytes, intake.partial_since_s) = (true, bytes as u32, now_s);
+            intake.deferrals = 0;
+        }
+    }
+
+    /// Updates the connection's input memory charge. Releases its read permit once the message is complete or little is
+    /// buffered.
+    pub(crate) fn update_read_accounting(&mut self, id: ConnId) {
+        let (is_over_read_budget, now_s) = (self.is_over_read_budget(), self.now_s());
+        // Request heads are small, and unauthenticated peers must not be able to delay other connections.
+        let Some(conn) = self.conn_mut(id).filter(|conn| conn.phase != ConnectionPhase::Head) else { return };
+        let Connection { decoder: inbound, read_state: intake, paused, .. } = conn;
+        if is_over_read_budget {
+            inbound.shrink_below(SMALL_IO_BYTES);
+        }
+        let buffered_bytes = inbound.buffered_bytes() + if *paused { intake.last_message_bytes as usize } else { 0 };
+        if intake.buffered.bytes() <= SMALL_IO_BYTES {
+            intake.partial_since_s = now_s;
+        }
+        intake.buffered.set(buffered_bytes);
+        intake.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
+        // With TLS, one read can also return a large part of the next message.
+        if buffered_bytes <= SMALL_IO_BYTES || (intake.message_complete && !*paused) {
+            intake.permit.set(0);
+        }
+    }
+
+    /// Returns how many bytes, at most `max_bytes`, may be read from a connection now. Returns `None` if it needs a
+    /// read permit; the connection is woken when one is granted.
+    pub(crate) fn read_allowance(&mut self, id: ConnId, max_bytes: usize) -> Option<usize> {
+        if !self.is_over_read_budget() && self.buffers.waiting.is_empty() {
+            return Some(max_bytes);
+        }
+        self.update_read_accounting(id);
+        let intake = &mut self.conn_mut(id)?.read_state;
+        if intake.buffered.bytes() <= SMALL_IO_BYTES || intake.permit.bytes() > 0 {
+            return Some(SMALL_IO_BYTES);
+        }
+        if !std::mem::replace(&mut intake.awaits_permit, true) {
+            self.buffers.waiting.push_back(id);
+            self.counters.read_waits_total += 1;
+        }
+        None
+    }
+
+    /// Wakes connections that wait for a read permit: all of them if memory use is below the limit, otherwise as many
+    /// as fit in a quarter of the limit, and at least one.
+    pub(crate) fn grant_read_permits(&mut self) {
+        while let Some(&id) = self.buffers.waiting.front() {
+            let (is_over_read_budget, now_s, granted_bytes) =
+                (self.is_over_read_budget(), self.now_s(), self.buffers.read_permits.bytes());
+            let available_bytes = (self.settings.max_shard_buffer_bytes / 4).saturating_sub(granted_bytes);
+            if let Some(Connection { read_state: intake, limit_bytes, .. }) =
+                self.conn_mut(id).filter(|conn| conn.read_state.awaits_permit)
+            {
+                if is_over_read_budget {
+                    if granted_bytes > 0 && u64::from(*limit_bytes) > available_bytes {
+                        return;
+                    }
+                    intake.permit.set(*limit_bytes as usize);
+                }
+                (intake.awaits_permit, intake.message_complete, intake.partial_since_s) = (false, false, now_s);
+                self.wake(id);
+            }
+            self.buffers.waiting.pop_front();
+        }
+    }
+
+    /// Returns the connections whose incomplete message has timed out. Empty unless a connection is waiting for a read
+    /// permit.
+    pub(crate) fn stalled_partial_messages(&self) -> Vec<ConnId> {
+        if self.buffers.waiting.is_empty() {
+            return Vec::new();
+        }
+        let is_late = |conn: &Connection<S>| {
+            let ReadBufferState { buffered: held, partial_since_s, deferred_at_s, .. } = &conn.read_state;
+            let is_over = deferred_at_s.unwrap_or(self.now_s()) > partial_since_s + self.settings.head_timeout_s;
+            !conn.is_read_suspended() && held.bytes() > SMALL_IO_BYTES && is_over
+        };
+        let late = self.conns.iter().filter(|(_, conn)| is_late(conn));
+        late.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

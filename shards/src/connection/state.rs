@@ -1,0 +1,572 @@
+//! Per-connection state: the socket, private output queue, frame decoder and timers.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+use super::buffers::{ConnectionBufferBudget, ReadBufferState};
+use super::chunk::{MAX_COALESCED_BYTES, OutputChunk};
+use crate::fanout::slow_start::SlowStartGrace;
+use crate::meter::MemoryCharge;
+use crate::tls::cipher::UserspaceTlsState;
+use crate::tls::ktls::KtlsKeyUsage;
+use crate::websocket::decoder::WebSocketDecoder;
+
+/// Identifies a connection within one shard. An id is not reused for the next 2^28 connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnId {
+    /// Index in the shard's connection slab.
+    pub index: u32,
+    /// Distinguishes connections that have used the same slab index.
+    pub generation: u32,
+}
+
+impl ConnId {
+    /// Packs the id into the low 56 bits of a `u64`, for messages to other threads and io_uring user data.
+    #[must_use]
+    pub fn to_word(self) -> u64 {
+        u64::from(self.generation) << INDEX_BITS | u64::from(self.index)
+    }
+
+    /// The inverse of [`ConnId::to_word`]; higher bits are ignored.
+    #[must_use]
+    pub fn from_word(word: u64) -> Self {
+        let index = word & ((1 << INDEX_BITS) - 1);
+        Self { index: index as u32, generation: (word >> INDEX_BITS) as u32 & MAX_GENERATION }
+    }
+}
+
+/// Width of the slab index in a packed `ConnId`. The generation has the same width.
+const INDEX_BITS: u32 = 28;
+
+/// Largest connection generation; the counter wraps after it.
+pub(crate) const MAX_GENERATION: u32 = (1 << 28) - 1;
+
+/// Length of the replay page prefix that callers inspect to identify its first frame.
+const PAGE_PREFIX_BYTES: usize = 64;
+
+/// Lifecycle phase of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConnectionPhase {
+    /// The HTTP request head is being read.
+    Head,
+    /// The WebSocket upgrade is complete.
+    Open,
+    /// A close frame is queued or sent. Incoming messages are no longer delivered to the application.
+    Closing,
+}
+
+/// Why a connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DisconnectCause {
+    /// The peer closed the connection first, or the socket failed.
+    Peer,
+    /// The server closed the connection with this WebSocket close code.
+    Closed(u16),
+    /// A pong or the complete request head did not arrive in time.
+    TimedOut,
+    /// The socket was handed to the HTTP server.
+    HandedOff,
+}
+
+pub(crate) struct Connection<S> {
+    pub(crate) generation: u32,
+    pub(crate) socket: OwnedFd,
+    pub(crate) phase: ConnectionPhase,
+    /// The last send was short; the shard is waiting for the socket to become writable.
+    pub(crate) blocked: bool,
+    /// `TCP_NOTSENT_LOWAT` is set on the socket.
+    pub(crate) limits_unsent: bool,
+    /// A `POLLOUT` poll is registered with the reactor.
+    pub(crate) polls_writable: bool,
+    /// The connection is in the shard's read queue.
+    pub(crate) in_read_queue: bool,
+    /// The socket may have unread data.
+    pub(crate) readable: bool,
+    /// The last read triggered no response that would carry a TCP ACK: a partial message or TLS record, a pong, or a
+    /// subscriber's message.
+    pub(crate) needs_ack: bool,
+    /// The peer has shut down its sending side; EOF follows the readable data.
+    pub(crate) hung_up: bool,
+    /// The connection is in the engine's `woken` list.
+    pub(crate) woken: bool,
+    /// The application has paused reading.
+    pub(crate) paused: bool,
+    /// The application resumed reading; `App::resumed` has yet to be called.
+    pub(crate) resumed: bool,
+    /// Other connections are read before this connection's next message.
+    pub(crate) yields: bool,
+    /// The decoder stopped early and may have whole messages buffered.
+    pub(crate) decode_pending: bool,
+    /// Further input is discarded, after a protocol violation or a kTLS key update.
+    pub(crate) discards_input: bool,
+    /// The connection is in the engine's list of connections with private output.
+    pub(crate) in_send_queue: bool,
+    /// The connection is in the replay page queue. It may also be in the send queue, for a pong or close that precedes
+    /// the page.
+    pub(crate) in_page_queue: bool,
+    /// The application is waiting for `App::drained`.
+    pub(crate) want_drained: bool,
+    /// A keepalive ping is unanswered.
+    pub(crate) awaiting_pong: bool,
+    /// The connection is closing because of a pong timeout. The close code cannot show this, since the application also
+    /// uses 1011.
+    pub(crate) missed_pong: bool,
+    /// Bytes read since the last timer deadline.
+    pub(crate) recent_read_bytes: u32,
+    /// The ping had not reached the peer at the last deadline.
+    pub(crate) ping_in_transit: bool,
+    /// TCP acknowledged-byte count at which the peer has the ping, and that count at the last check.
+    pub(crate) ping_end: u64,
+    pub(crate) last_acked_bytes: u64,
+    /// Close code received from the peer; 1005 if its close frame had none.
+    pub(crate) peer_close: Option<u16>,
+    /// Close reason received from the peer, kept until it is echoed. At most 123 bytes.
+    pub(crate) peer_reason: Box<str>,
+    /// Close code sent to the peer.
+    pub(crate) sent_close: Option<u16>,
+    /// Reading is suspended because the output queue is above the high watermark.
+    pub(crate) output_full: bool,
+    /// The request head timeout was extended once, because unread data was waiting for the shard.
+    pub(crate) head_timeout_extended: bool,
+    /// Consecutive close timeouts without send progress, and the lowest undelivered byte count seen at any of them.
+    pub(crate) stalled_checks: u8,
+    pub(crate) min_undelivered_bytes: usize,
+    /// Next timer deadline, in timer wheel seconds.
+    pub(crate) deadline_s: u32,
+    pub(crate) limit_bytes: u32,
+    pub(crate) session: Option<S>,
+    pub(crate) decoder: WebSocketDecoder,
+    pub(crate) read_state: ReadBufferState,
+    /// Userspace TLS state, if the shard encrypts this connection.
+    pub(crate) tls: Option<Box<UserspaceTlsState>>,
+    /// Key usage tracking, if the kernel encrypts this connection.
+    pub(crate) ktls: Option<KtlsKeyUsage>,
+    pub(crate) out: VecDeque<OutputChunk>,
+    /// Bytes of the first output chunk that have been sent.
+    pub(crate) out_sent: usize,
+    pub(crate) out_bytes: usize,
+    /// This connection's share of [`ConnectionBufferBudget::outgoing`].
+    output_charge: MemoryCharge,
+    /// Number of chunks at the front of the output queue that complete a partially sent frame.
+    pub(crate) partial_frame_chunks: usize,
+    /// Final frames and close to queue after the replay, if the subscriber was dropped while replaying.
+    pub(crate) final_chunks: Option<Box<[OutputChunk]>>,
+    /// Index of the subscribed feed, and of this connection's slot in it.
+    pub(crate) subscription: Option<(u32, u32)>,
+    /// Slow-start grace period for catching up with the feed.
+    pub(crate) grace: Option<SlowStartGrace>,
+    /// The peer negotiated permessage-deflate.
+    pub(crate) accepts_deflate: bool,
+}
+
+impl<S> Connection<S> {
+    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32, buffers: &ConnectionBufferBudget) -> Self {
+        Self {
+            generation,
+            socket,
+            phase: ConnectionPhase::Head,
+            blocked: false,
+            limits_unsent: false,
+            polls_writable: false,
+            in_read_queue: false,
+            readable: false,
+            needs_ack: false,
+            hung_up: false,
+            woken: false,
+            paused: false,
+            resumed: false,
+            yields: false,
+            decode_pending: false,
+            discards_input: false,
+            in_send_queue: false,
+            in_page_queue: false,
+            want_drained: false,
+            awaiting_pong: false,
+            missed_pong: false,
+            recent_read_bytes: 0,
+            ping_in_transit: false,
+            ping_end: 0,
+            last_acked_bytes: 0,
+            peer_close: None,
+            peer_reason: Box::default(),
+            sent_close: None,
+            output_full: false,
+            head_timeout_extended: false,
+            stalled_checks: 0,
+            min_undelivered_bytes: usize::MAX,
+            deadline_s,
+            limit_bytes: u32::MAX,
+            session: None,
+            decoder: WebSocketDecoder::default(),
+            read_state: buffers.new_read_state(),
+            tls: None,
+            ktls: None,
+            out: VecDeque::new(),
+            out_sent: 0,
+            out_bytes: 0,
+            output_charge: buffers.outgoing.charge(0),
+            partial_frame_chunks: 0,
+            final_chunks: None,
+            subscription: None,
+            grace: None,
+            accepts_deflate: false,
+        }
+    }
+
+    /// Whether the private output queue and the pending ciphertext are both empty.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.out.is_empty() && self.tls.as_ref().is_none_or(|secured| secured.pending().is_empty())
+    }
+
+    /// Whether the server, rather than the peer, is the reason that input is not being read.
+    pub(crate) fn is_read_suspended(&self) -> bool {
+        self.paused || self.read_state.awaits_permit
+    }
+
+    /// Whether the peer has closed (or may have, with input being discarded) and the server's close frame is not fully
+    /// sent yet.
+    pub(crate) fn is_answering_close(&self) -> bool {
+        (self.peer_close.is_some() || self.discards_input)
+            && !(self.phase == ConnectionPhase::Closing && self.is_idle())
+    }
+
+    /// Bytes in the private output queue, plus pending ciphertext.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.out_bytes + self.tls.as_ref().map_or(0, |secured| secured.pending().len())
+    }
+
+    /// Bytes queued in userspace or in the kernel and not acknowledged by the peer. Makes a system call.
+    pub(crate) fn undelivered_bytes(&self) -> usize {
+        self.queued_bytes() + self.unacked_bytes()
+    }
+
+    /// Bytes that count towards [`Connection::output_full`]. A dropped subscriber's final frames are excluded: they can
+    /// be large, and input cannot add to them.
+    pub(crate) fn backpressure_bytes(&self) -> usize {
+        if self.phase == ConnectionPhase::Closing { self.output_charge.bytes() } else { self.out_bytes }
+    }
+
+    /// Encrypts the next private output, unless ciphertext is already pending.
+    pub(crate) fn encrypt_next(&mut self, limit_bytes: usize) {
+        self.consume_next(limit_bytes, UserspaceTlsState::encrypt);
+    }
+
+    /// Like [`Connection::encrypt_next`], but appends to `batch` and returns the range written.
+    pub(crate) fn encrypt_next_into(&mut self, limit_bytes: usize, batch: &mut Vec<u8>) -> Option<Range<usize>> {
+        self.consume_next(limit_bytes, |secured, bytes| secured.encrypt_into(bytes, batch))
+    }
+
+    fn consume_next<R>(
+        &mut self,
+        limit_bytes: usize,
+        encrypt: impl FnOnce(&mut UserspaceTlsState, &[u8]) -> R,
+    ) -> Option<R> {
+        let secured = self.tls.as_mut().filter(|secured| secured.pending().is_empty())?;
+        let chunk = self.out.front()?;
+        let (taken, sealed) =
+            chunk.with_bytes(self.out_sent, limit_bytes, |bytes| (bytes.len(), encrypt(secured, bytes)));
+        self.advance_out(taken);
+        Some(sealed)
+    }
+
+    /// The socket descriptor, valid while the connection is in the slab.
+    pub(crate) fn fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+
+    /// Sends a TCP ACK now. A delayed ACK takes 40 ms, during which a peer with Nagle's algorithm enabled withholds the
+    /// rest of its message.
+    pub(crate) fn send_quickack(&self) {
+        // The socket may not be TCP.
+        let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
+    }
+
+    /// Time since the kernel last transmitted data on this socket, from `TCP_INFO`.
+    ///
+    /// This detects a closed receive window more precisely than `POLLOUT`, which fires only once much of the send
+    /// buffer is free.
+    pub(crate) fn time_since_last_send(&self) -> Option<Duration> {
+        self.tcp_info().map(|info| Duration::from_millis(info.tcpi_last_data_sent.into()))
+    }
+
+    /// Total bytes acknowledged by the peer, from `TCP_INFO`.
+    pub(crate) fn acked_bytes(&self) -> Option<u64> {
+        self.tcp_info().map(|info| info.tcpi_bytes_acked)
+    }
+
+    /// Minimum round-trip time, from `TCP_INFO`.
+    pub(crate) fn min_rtt(&self) -> Option<Duration> {
+        let micros = self.tcp_info().map(|info| info.tcpi_min_rtt).filter(|micros| *micros != u32::MAX);
+        micros.map(|micros| Duration::from_micros(micros.into()))
+    }
+
+    /// Bytes in the kernel's send buffer that the peer has not acknowledged.
+    pub(crate) fn unacked_bytes(&self) -> usize {
+        unacknowledged_bytes(&self.socket)
+    }
+
+    fn tcp_info(&self) -> Option<libc::tcp_info> {
+        // SAFETY: `tcp_info` contains only integers, so all-zero is a valid value.
+        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+        let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: `info` is writable for `length` bytes, and `length` is writable.
+        let answer = unsafe {
+            libc::getsockopt(self.fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
+        };
+        (answer == 0).then_some(info)
+    }
+
+    pub(crate) fn push(&mut self, chunk: OutputChunk) {
+        let length = chunk.len();
+        if length == 0 {
+            return;
+        }
+        self.out_bytes += length;
+        self.output_charge.add(chunk.private_bytes());
+        let started = self.out_sent > 0 && self.out.len() == 1;
+        match (self.out.back_mut(), chunk) {
+            // Coalesce small frames, such as the upgrade response and the greeting, into one send.
+            (Some(OutputChunk::Private(last)), OutputChunk::Private(bytes))
+                if !started && last.len() + length <= MAX_COALESCED_BYTES =>
+            {
+                last.extend_from_slice(&bytes);
+            }
+            (_, chunk) => self.out.push_back(chunk),
+        }
+    }
+
+    /// Queues a control frame ahead of unstarted row chunks.
+    ///
+    /// Adjacent control frames are coalesced. Otherwise a peer that pings without reading would make each insertion
+    /// scan hundreds of thousands of chunks.
+    pub(crate) fn push_control(&mut self, bytes: Vec<u8>) {
+        self.out_bytes += bytes.len();
+        self.output_charge.add(bytes.len());
+        let started = self.started_chunks();
+        let index = self.first_unstarted_rows().unwrap_or(self.out.len());
+        let before = index.checked_sub(1).filter(|before| *before >= started);
+        match before.and_then(|before| self.out.get_mut(before)) {
+            Some(OutputChunk::Private(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
+                last.extend_from_slice(&bytes)
+            }
+            _ => self.out.insert(index, OutputChunk::Private(bytes)),
+        }
+    }
+
+    /// Queue index of the first unstarted row chunk. That position is a frame boundary and precedes any close frame.
+    pub(crate) fn first_unstarted_rows(&self) -> Option<usize> {
+        let started = self.started_chunks();
+        self.out.iter().skip(started).position(OutputChunk::has_rows).map(|index| started + index)
+    }
+
+    /// Discards unstarted output. With `keep_private`, discards only row chunks.
+    pub(crate) fn discard_queued(&mut self, keep_private: bool) {
+        self.retain_unstarted(|chunk| keep_private && !chunk.has_rows());
+        self.final_chunks = None;
+    }
+
+    /// Unstarted feed bytes still queued for a dropped subscriber.
+    pub(crate) fn final_frame_bytes(&self) -> u64 {
+        let queued = (self.phase == ConnectionPhase::Closing).then(|| self.out.iter().skip(self.started_chunks()));
+        let chunks = queued.into_iter().flatten().chain(self.final_chunks.iter().flatten());
+        chunks.filter(|chunk| matches!(chunk, OutputChunk::Feed(_))).map(|chunk| chunk.len() as u64).sum()
+    }
+
+    /// Discards a dropped subscriber's unstarted final frames, keeping the close frame.
+    pub(crate) fn retract_final_frames(&mut self) {
+        if let Some(final_chunks) = self.final_chunks.take() {
+            self.final_chunks = Some(final_chunks.into_iter().filter(|chunk| !chunk.has_rows()).collect());
+        } else if self.phase == ConnectionPhase::Closing {
+            self.discard_queued(true);
+        }
+    }
+
+    /// Removes all unstarted row chunks (replay pages or frames of a previous feed) if `matches_frame` accepts the
+    /// prefix of the first one. Returns that prefix.
+    pub(crate) fn retract_pages(&mut self, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
+        let page = &self.out[self.first_unstarted_rows()?];
+        let first = page.with_bytes(0, PAGE_PREFIX_BYTES, <[u8]>::to_vec);
+        if !matches_frame(&first) {
+            return None;
+        }
+        self.retain_unstarted(|chunk| !chunk.has_rows());
+        Some(first)
+    }
+
+    /// Number of leading chunks that must be sent in full to keep the framing intact.
+    fn started_chunks(&self) -> usize {
+        self.partial_frame_chunks.max(usize::from(self.out_sent > 0))
+    }
+
+    /// Removes the unstarted chunks for which `keep` returns false.
+    fn retain_unstarted(&mut self, keep: impl Fn(&OutputChunk) -> bool) {
+        let (started, mut index) = (self.started_chunks(), 0);
+        self.out.retain(|chunk| {
+            index += 1;
+            index <= started || keep(chunk)
+        });
+        self.out_bytes = self.out.iter().map(OutputChunk::len).sum::<usize>() - self.out_sent;
+        self.output_charge.set(self.out.iter().map(OutputChunk::private_bytes).sum());
+    }
+
+    /// Removes `sent` bytes from the front of the output queue.
+    pub(crate) fn advance_out(&mut self, mut sent: usize) {
+        self.out_bytes -= sent;
+        while sent > 0 {
+            let Some(first) = self.out.front() else { return };
+            let left = first.len() - self.out_sent;
+            if sent < left {
+                self.out_sent += sent;
+                return;
+            }
+            sent -= left;
+            self.output_charge.set(self.output_charge.bytes() - first.private_bytes());
+            self.out_sent = 0;
+            self.partial_frame_chunks = self.partial_frame_chunks.saturating_sub(1);
+            self.out.pop_front();
+        }
+        if self.out.is_empty() && self.out.capacity() > 8 {
+            self.out.shrink_to_fit();
+        }
+    }
+}
+
+/// Bytes in a socket's send buffer that the peer has not acknowledged (`TIOCOUTQ`).
+pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the descriptor is open, and `TIOCOUTQ` writes one `c_int`.
+    let answer = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if answer == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conn() -> Connection<()> {
+        Connection::new(
+            std::os::unix::net::UnixStream::pair().unwrap().0.into(),
+            1,
+            0,
+            &ConnectionBufferBudget::default(),
+        )
+    }
+
+    fn queued(conn: &Connection<()>) -> Vec<u8> {
+        conn.out.iter().flat_map(|chunk| chunk.with_bytes(0, usize::MAX, <[u8]>::to_vec)).skip(conn.out_sent).collect()
+    }
+
+    #[test]
+    fn control_frames_overtake_unstarted_pages() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
+        conn.push(OutputChunk::Page(b"page1 ".to_vec()));
+        conn.push(OutputChunk::Page(b"page2 ".to_vec()));
+        conn.push_control(b"pong ".to_vec());
+        assert_eq!(queued(&conn), b"greeting pong page1 page2 ");
+        conn.advance_out(16); // "greeting pong pa"
+        conn.push_control(b"pong ".to_vec());
+        assert_eq!(queued(&conn), b"ge1 pong page2 ");
+    }
+
+    #[test]
+    fn unread_control_frames_are_coalesced() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Page(b"begun".to_vec()));
+        conn.push(OutputChunk::Page(b"page".to_vec()));
+        conn.advance_out(1);
+        for _ in 0..100_000 {
+            conn.push_control(vec![0x8a, 0]);
+        }
+        assert!(conn.out.len() <= 3 + 200_000 / MAX_COALESCED_BYTES, "{} chunks", conn.out.len());
+        assert_eq!(conn.out_bytes, 200_000 + 8);
+        let bytes = queued(&conn);
+        assert!(bytes.starts_with(b"egun\x8a\0") && bytes.ends_with(b"\x8a\0page"));
+    }
+
+    #[test]
+    fn advancing_crosses_chunks_and_counts() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Private(b"abc".to_vec()));
+        conn.push(OutputChunk::Private(Vec::new()));
+        conn.push(OutputChunk::Page(b"defg".to_vec()));
+        conn.advance_out(5);
+        assert_eq!((queued(&conn), conn.out_bytes), (b"fg".to_vec(), 2));
+        conn.advance_out(2);
+        assert!(conn.out.is_empty() && conn.out_bytes == 0 && conn.out_sent == 0);
+    }
+
+    #[test]
+    fn small_frames_are_coalesced_into_unstarted_chunk() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Private(b"101 ".to_vec()));
+        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
+        assert_eq!((conn.out.len(), conn.out_bytes), (1, 13));
+        conn.advance_out(1);
+        conn.push(OutputChunk::Private(b"reply ".to_vec()));
+        conn.push(OutputChunk::Private(b"reply ".to_vec()));
+        conn.push(OutputChunk::Private(vec![b'x'; MAX_COALESCED_BYTES]));
+        assert_eq!((conn.out.len(), conn.out_bytes), (3, 24 + MAX_COALESCED_BYTES));
+        assert!(queued(&conn).starts_with(b"01 greeting reply reply xxx"));
+    }
+
+    #[test]
+    fn spliced_frame_is_sent_whole_and_charged_for_private_bytes() {
+        let common: std::sync::Arc<str> = "s".repeat(MAX_COALESCED_BYTES).into();
+        let mut whole = Vec::new();
+        streamcast_proto::push_frame(
+            &mut whole,
+            streamcast_proto::opcode::OPCODE_TEXT,
+            format!("<<{common}>").as_bytes(),
+        );
+        for (sent, keep_private) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
+            let mut conn = conn();
+            conn.push(OutputChunk::text(b"<<", &common, b">"));
+            conn.push(OutputChunk::Page(b"page".to_vec()));
+            conn.advance_out(sent);
+            assert_eq!(conn.retract_pages(|_| true).as_deref(), Some(&b"page"[..]));
+            conn.discard_queued(keep_private);
+            assert_eq!(conn.output_charge.bytes(), whole.len() - common.len());
+            conn.push_control(b"ping".to_vec());
+            let mut rest = Vec::new();
+            while let Some(piece) = conn.out.front().map(|chunk| chunk.with_bytes(conn.out_sent, 5000, <[u8]>::to_vec))
+            {
+                conn.advance_out(piece.len());
+                rest.extend(piece);
+            }
+            assert!(rest == [&whole[sent..], b"ping"].concat(), "after {sent} bytes");
+        }
+    }
+
+    #[test]
+    fn discarding_keeps_partially_sent_chunk() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Page(b"begun".to_vec()));
+        conn.push(OutputChunk::Private(b"own".to_vec()));
+        conn.push(OutputChunk::Page(b"page".to_vec()));
+        conn.advance_out(1);
+        conn.discard_queued(true);
+        assert_eq!((queued(&conn), conn.out_bytes), (b"egunown".to_vec(), 7));
+        conn.discard_queued(false);
+        assert_eq!((queued(&conn), conn.out_bytes), (b"egun".to_vec(), 4));
+    }
+
+    #[test]
+    fn discarding_keeps_the_rest_of_a_frame() {
+        let mut conn = conn();
+        conn.push(OutputChunk::Page(b"rest of ".to_vec()));
+        conn.push(OutputChunk::Page(b"one ".to_vec()));
+        conn.partial_frame_chunks = 2;
+        conn.push(OutputChunk::Page(b"another".to_vec()));
+        conn.discard_queued(true);
+        assert_eq!(queued(&conn), b"rest of one ");
+        conn.advance_out(9);
+        conn.push(OutputChunk::Page(b"another".to_vec()));
+        conn.discard_queued(false);
+        assert_eq!((queued(&conn), conn.partial_frame_chunks), (b"ne ".to_vec(), 1));
+        conn.advance_out(3);
+        assert_eq!(conn.partial_frame_chunks, 0);
+    }
+}

@@ -1,0 +1,340 @@
+//! Connection timeouts with one-second resolution: request heads, keepalive pings and close handshakes.
+
+use streamcast_proto::opcode;
+
+use super::state::{ConnId, Connection, ConnectionPhase, DisconnectCause};
+use crate::engine::{ShardEngine, ShardSettings};
+
+/// Close reason after a pong timeout (docs/reference/protocol.md, "Close codes").
+const PING_TIMEOUT_REASON: &str = "keepalive ping timeout";
+
+/// Payload of keepalive pings. Pongs with another payload are unsolicited (RFC 6455 section 5.5.3).
+const PING_PAYLOAD: &[u8] = b"here";
+
+/// A peer that sends this much within the pong timeout gets an extension: on a slow link, its pong may be queued behind
+/// the upload.
+const UPLOAD_BYTES: u32 = 64 << 10;
+
+/// Consecutive close timeouts without progress after which a connection with undelivered output is dropped.
+const MAX_STALLED_CHECKS: u8 = 4;
+
+impl<S> ShardEngine<S> {
+    /// Current timer wheel time in seconds.
+    pub(crate) fn now_s(&self) -> u32 {
+        self.wheel.now_s()
+    }
+
+    /// Advances the timer wheel and handles expired deadlines.
+    pub(crate) fn tick(&mut self, now_s: u32) {
+        self.lingering.tick(now_s);
+        self.sendfile_buffer.tick();
+        for id in self.wheel.advance(now_s) {
+            self.on_deadline(id, now_s);
+        }
+    }
+
+    fn on_deadline(&mut self, id: ConnId, now_s: u32) {
+        let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
+        let Some(conn) = self.conn_mut(id) else { return };
+        if now_s < conn.deadline_s {
+            // Check again within one ping interval, because an early pong moves the deadline forward.
+            let deadline_s = conn.deadline_s.min(now_s + ping_s);
+            return self.wheel.set(id, deadline_s);
+        }
+        // An overloaded shard may not have read the peer's input yet, which must not count against the peer.
+        let has_unread_input = (conn.decode_pending || conn.readable) && !conn.output_full;
+        let uploading = std::mem::take(&mut conn.recent_read_bytes) >= UPLOAD_BYTES || has_unread_input;
+        let late = conn.phase == ConnectionPhase::Open
+            && conn.awaiting_pong
+            && !conn.is_read_suspended()
+            && (is_ping_in_transit(conn) || uploading);
+        match conn.phase {
+            // The request head is complete, but the admission decision is still pending.
+            ConnectionPhase::Head if conn.paused => self.admission_timeouts.push(id),
+            ConnectionPhase::Head if has_unread_input && !conn.head_timeout_extended => {
+                (conn.head_timeout_extended, conn.deadline_s) = (true, now_s + head_timeout_s);
+                self.wheel.set(id, now_s + head_timeout_s);
+            }
+            ConnectionPhase::Head => self.remove(id, DisconnectCause::TimedOut),
+            ConnectionPhase::Closing if conn.undelivered_bytes() > 0 && conn.stalled_checks < MAX_STALLED_CHECKS => {
+                // Let a dropped subscriber drain its final frames, including those in the socket buffer: after a close,
+                // its next packet would trigger a reset. Give up only without progress. Pongs add output, so compare
+                // with the minimum seen.
+                let undelivered = conn.undelivered_bytes().min(conn.min_undelivered_bytes);
+                conn.stalled_checks =
+                    if undelivered == conn.min_undelivered_bytes { conn.stalled_checks + 1 } else { 0 };
+                conn.min_undelivered_bytes = undelivered;
+                conn.deadline_s = now_s + close_timeout_s;
+                self.wheel.set(id, now_s + close_timeout_s);
+            }
+            ConnectionPhase::Closing => self.abort(id),
+            ConnectionPhase::Open if conn.awaiting_pong && conn.is_read_suspended() => {
+                // Reading is suspended, so the pong may be in the socket. Grant a full timeout after reading resumes,
+                // which could be just before the next check.
+                conn.ping_in_transit = true;
+                conn.deadline_s = now_s + timeout_s;
+                self.wheel.set(id, now_s + timeout_s);
+            }
+            ConnectionPhase::Open if late => {
+                conn.deadline_s = now_s + timeout_s;
+                self.wheel.set(id, now_s + timeout_s);
+            }
+            ConnectionPhase::Open if conn.awaiting_pong => {
+                // The peer is unlikely to read queued frames, so discard them and close promptly.
+                conn.discard_queued(false);
+                conn.missed_pong = true;
+                self.close(id, 1011, PING_TIMEOUT_REASON);
+            }
+            ConnectionPhase::Open => {
+                // A partially sent frame must be completed before the ping.
+                self.finish_partial_frame(id);
+                let Some(conn) = self.conn_mut(id) else { return };
+                conn.awaiting_pong = true;
+                conn.ping_in_transit = false;
+                conn.last_acked_bytes = conn.acked_bytes().unwrap_or(0);
+                conn.ping_end = conn.last_acked_bytes + (conn.undelivered_bytes() + PING_PAYLOAD.len()) as u64;
+                conn.deadline_s = now_s + timeout_s;
+                // The next ping may be due before this pong timeout expires.
+                self.wheel.set(id, now_s + timeout_s.min(ping_s));
+                self.push_control(id, opcode::OPCODE_PING, PING_PAYLOAD);
+            }
+        }
+    }
+
+    /// Handles a pong. Only a response to an outstanding ping counts as proof of liveness.
+    pub(crate) fn on_pong(&mut self, id: ConnId, payload: &[u8]) {
+        if payload == PING_PAYLOAD && self.conn(id).is_some_and(|conn| conn.awaiting_pong) {
+            self.start_keepalive(id);
+        }
+    }
+
+    /// Schedules the next ping one interval from now, after an upgrade or a pong.
+    pub(crate) fn start_keepalive(&mut self, id: ConnId) {
+        // No new wheel entry is needed: the existing one reschedules itself for this deadline.
+        let next_s = self.wheel.now_s() + self.settings.ping_s;
+        if let Some(conn) = self.conn_mut(id)
+            && conn.phase == ConnectionPhase::Open
+        {
+            conn.awaiting_pong = false;
+            conn.deadline_s = next_s;
+        }
+    }
+}
+
+/// Whether the peer is making progress but has not received the ping, or has only just received it.
+///
+/// For a slow reader the ping can be behind megabytes of rows. While our socket is full, the ping may also be unread in
+/// the peer's receive buffer.
+fn is_ping_in_transit<S>(conn: &mut Connection<S>) -> bool {
+    let Some(acked) = conn.acked_bytes() else { return false };
+    if acked >= conn.ping_end && !conn.blocked {
+        return std::mem::take(&mut conn.ping_in_transit);
+    }
+    conn.ping_in_transit = acked > conn.last_acked_bytes;
+    conn.last_acked_bytes = acked;
+    conn.ping_in_transit
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    /// Creates an open connection with keepalive started. The returned client socket must be kept alive.
+    fn peer(settings: ShardSettings) -> (ShardEngine<()>, ConnId, UnixStream) {
+        let mut engine = ShardEngine::new(settings).unwrap();
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let id = engine.insert(ours.into());
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
+        engine.start_keepalive(id);
+        (engine, id, theirs)
+    }
+
+    #[test]
+    fn pong_timeout_is_suspended_while_reading_is_paused() {
+        let (mut engine, id, _theirs) =
+            peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
+        let begun = engine.now_s();
+        let open = |engine: &ShardEngine<()>| engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open);
+        engine.pause_reading(id);
+        for second in 1..=60 {
+            engine.tick(begun + second);
+        }
+        assert!(open(&engine) && engine.conn(id).unwrap().awaiting_pong);
+        engine.resume_reading(id);
+        for second in 61..=66 {
+            engine.tick(begun + second);
+        }
+        assert!(!open(&engine), "it has never answered");
+    }
+
+    #[test]
+    fn unread_input_extends_pong_timeout_unless_output_is_full() {
+        for choked in [false, true] {
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
+            let begun = engine.now_s();
+            let conn = engine.conn_mut(id).unwrap();
+            (conn.readable, conn.output_full) = (true, choked);
+            (1..=60).for_each(|second| engine.tick(begun + second));
+            assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open), !choked);
+        }
+    }
+
+    #[test]
+    fn unread_input_extends_head_timeout_once() {
+        let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
+        let ids = [false, true].map(|readable| {
+            let id = engine.insert(UnixStream::pair().unwrap().0.into());
+            engine.conn_mut(id).unwrap().readable = readable;
+            id
+        });
+        for open in [[false, true], [false, false]] {
+            (0..12).for_each(|_| engine.tick(engine.now_s() + 1));
+            assert_eq!(ids.map(|id| engine.conn(id).is_some()), open);
+        }
+    }
+
+    #[test]
+    fn resumed_connection_gets_full_pong_timeout() {
+        let mut engine =
+            ShardEngine::<()>::new(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() })
+                .unwrap();
+        let (ours, _theirs) = crate::test_support::pair();
+        let id = engine.insert(ours.into());
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
+        engine.start_keepalive(id);
+        engine.pause_reading(id);
+        let begun = engine.now_s();
+        (1..=29).for_each(|second| engine.tick(begun + second));
+        // Pretend that the peer has acknowledged the ping.
+        engine.conn_mut(id).unwrap().ping_end = 0;
+        engine.resume_reading(id);
+        (30..=34).for_each(|second| engine.tick(begun + second));
+        assert!(!engine.is_closing(id));
+        engine.tick(begun + 35);
+        assert!(engine.is_closing(id));
+    }
+
+    #[test]
+    fn only_matching_pong_keeps_connection_alive() {
+        for (payload, from_s, stays) in
+            [(PING_PAYLOAD, 20, true), (PING_PAYLOAD, 26, false), (b"beat", 0, false), (b"", 0, false)]
+        {
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
+            let begun = engine.now_s();
+            for second in 1..=60 {
+                engine.tick(begun + second);
+                if second >= from_s {
+                    engine.on_pong(id, payload);
+                }
+            }
+            let phase = engine.conn(id).map(|conn| conn.phase);
+            assert_eq!(phase == Some(ConnectionPhase::Open), stays, "{payload:?} from second {from_s}");
+        }
+    }
+
+    /// Reads some data and gives the kernel time to update the TCP window.
+    fn read_some(peer: &mut TcpStream) {
+        let count = peer.read(&mut vec![0; 128 << 10]).unwrap();
+        assert!(count > 0);
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+
+    /// Creates a connection whose socket buffers are full.
+    fn slow_peer(engine: &mut ShardEngine<()>) -> (ConnId, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let theirs = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        // Fix the buffer size; Linux 6.1 would auto-tune it until all data fits.
+        socket2::SockRef::from(&theirs).set_recv_buffer_size(64 << 10).unwrap();
+        let mut ours = listener.accept().unwrap().0;
+        ours.set_nonblocking(true).unwrap();
+        theirs.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
+        while ours.write(&[b'x'; 65_536]).is_ok() {}
+        let id = engine.insert(ours.into());
+        engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
+        engine.start_keepalive(id);
+        (id, theirs)
+    }
+
+    #[test]
+    fn slow_reader_does_not_time_out_while_ping_is_in_transit() {
+        for reads in [true, false] {
+            let mut engine =
+                ShardEngine::new(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() }).unwrap();
+            let (id, mut theirs) = slow_peer(&mut engine);
+            let begun = engine.now_s();
+            for second in 1..=35 {
+                if reads && second > 20 {
+                    read_some(&mut theirs);
+                }
+                engine.tick(begun + second);
+            }
+            let phase = engine.conn(id).map(|conn| conn.phase);
+            assert_eq!(phase == Some(ConnectionPhase::Open), reads, "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn ping_counts_as_in_transit_while_socket_is_full() {
+        let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
+        let (id, mut theirs) = slow_peer(&mut engine);
+        let conn = engine.conn_mut(id).unwrap();
+        (0..4).for_each(|_| read_some(&mut theirs));
+        assert!(!is_ping_in_transit(conn), "its host has the ping, and it keeps up");
+        conn.blocked = true;
+        assert!(is_ping_in_transit(conn));
+        assert!((0..100).any(|_| !is_ping_in_transit(conn)), "it has stopped reading");
+    }
+
+    #[test]
+    fn close_waits_for_socket_buffer_to_drain() {
+        let mut engine = ShardEngine::new(ShardSettings { close_timeout_s: 10, ..ShardSettings::default() }).unwrap();
+        let (id, mut theirs) = slow_peer(&mut engine);
+        let begun = engine.now_s();
+        engine.close(id, 4429, "slow");
+        for round in 0..10 {
+            read_some(&mut theirs);
+            (1..=10).for_each(|second| engine.tick(begun + 10 * round + second));
+            assert!(engine.conn(id).is_some(), "let go after {round} rounds");
+        }
+    }
+
+    #[test]
+    fn ping_interval_is_independent_of_pong_timeout() {
+        for (answered_after_s, wanted) in [(0, vec![10, 20, 30, 40]), (15, vec![10, 35, 60, 85])] {
+            let (mut engine, id, _theirs) =
+                peer(ShardSettings { ping_s: 10, pong_timeout_s: 60, ..ShardSettings::default() });
+            let begun = engine.now_s();
+            let mut pings = Vec::new();
+            let mut pinged = None;
+            for second in 1..=wanted[3] + 5 {
+                engine.tick(begun + second);
+                if engine.conn(id).unwrap().awaiting_pong && pinged.is_none() {
+                    pings.push(second);
+                    pinged = Some(second);
+                }
+                if pinged.is_some_and(|pinged| second >= pinged + answered_after_s) {
+                    engine.on_pong(id, PING_PAYLOAD);
+                    pinged = None;
+                }
+            }
+            assert_eq!(pings, wanted);
+        }
+    }
+
+    #[test]
+    fn unsolicited_pongs_do_not_delay_ping() {
+        let (mut engine, id, _theirs) = peer(ShardSettings { ping_s: 20, ..ShardSettings::default() });
+        let begun = engine.now_s();
+        for second in 1..=20 {
+            engine.on_pong(id, PING_PAYLOAD);
+            engine.tick(begun + second);
+        }
+        assert!(engine.conn(id).unwrap().awaiting_pong);
+    }
+}

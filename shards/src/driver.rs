@@ -1,0 +1,520 @@
+//! The [`App`] trait, and the driver that dispatches socket input, inbox messages and timers to the engine and the
+//! application.
+
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering};
+use std::time::{Duration, Instant};
+
+use streamcast_proto::opcode;
+use streamcast_sys::SharedCoreSignals;
+
+use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
+use crate::engine::ShardEngine;
+use crate::inbox::{ShardInbox, ShardInboxSender};
+use crate::tls::cipher::TlsMode;
+use crate::websocket::decoder::{DecodeControl, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
+use crate::websocket::handshake;
+use crate::websocket::handshake::{ParsedRequestHead, UpgradeRequest};
+
+/// Time budget for inbox messages in one loop iteration, and the minimum send time of a saturated shard.
+pub(crate) const ITERATION_BUDGET: Duration = Duration::from_micros(300);
+
+/// Hard limit on inbox time, checked after every message. [`ITERATION_BUDGET`] is checked only every 16 messages, so
+/// that their rows are sent together.
+const MAX_INBOX_TIME: Duration = Duration::from_millis(50);
+
+/// Application logic that runs on a shard. All callbacks run on the shard thread and must not block.
+pub trait App: Sized + 'static {
+    /// Per-connection application state.
+    type Session: 'static;
+    /// Type of the messages that other threads send to the application.
+    type Remote: Send + 'static;
+
+    /// Decides whether to accept a WebSocket upgrade. Called again after [`ShardEngine::retry_admission`].
+    fn admit(
+        &mut self,
+        engine: &mut ShardEngine<Self::Session>,
+        id: ConnId,
+        head: &mut UpgradeRequest,
+    ) -> UpgradeDecision {
+        let _ = (engine, id, head);
+        UpgradeDecision::Accept
+    }
+    /// Creates the session of a connection that has just been upgraded.
+    fn opened(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, head: &UpgradeRequest) -> Self::Session;
+    /// Called once the session is stored in the engine. This is the first opportunity to send or close.
+    fn started(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Handles a complete WebSocket message. If `text` is set, the payload is valid UTF-8.
+    fn message(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, payload: &mut [u8], text: bool);
+    /// Called when the peer violates the protocol or a limit. No further input is delivered; the application should
+    /// close the connection.
+    fn violation(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId, violation: WebSocketViolation);
+    /// Called when the peer sends a close frame. The application must call [`ShardEngine::echo_close`], now or after
+    /// queueing outstanding replies.
+    fn peer_closed(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Called after a connection has been removed, with its session.
+    fn closed(
+        &mut self,
+        engine: &mut ShardEngine<Self::Session>,
+        id: ConnId,
+        session: Self::Session,
+        ended: DisconnectCause,
+    );
+    /// Called when reading restarts after [`ShardEngine::resume_reading`], before the next message.
+    fn resumed(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId) {
+        let _ = (engine, id);
+    }
+    /// Called when the output queue has drained after [`ShardEngine::reserve_page`] returned `None`.
+    fn drained(&mut self, engine: &mut ShardEngine<Self::Session>, id: ConnId);
+    /// Handles a message from another thread.
+    fn remote(&mut self, engine: &mut ShardEngine<Self::Session>, message: Self::Remote);
+    /// Called once per second.
+    fn tick(&mut self, engine: &mut ShardEngine<Self::Session>);
+    /// Called when the time passed to [`ShardEngine::wake_at`] is reached.
+    fn alarm(&mut self, engine: &mut ShardEngine<Self::Session>) {
+        let _ = engine;
+    }
+    /// Called before the send phase of each loop iteration, even if inbox messages are still queued.
+    fn before_send(&mut self, engine: &mut ShardEngine<Self::Session>) {
+        let _ = engine;
+    }
+    /// Called when the available input has been processed, so that the application can submit work it has been
+    /// batching.
+    fn input_processed(&mut self);
+    /// Called at the end of each loop iteration. `busy_time` is the time since the previous call, excluding waiting for
+    /// events.
+    fn iteration_finished(&mut self, engine: &mut ShardEngine<Self::Session>, busy_time: Duration);
+}
+
+/// The application's decision on a WebSocket upgrade request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpgradeDecision {
+    /// Complete the upgrade.
+    Accept,
+    /// Decide later. Reading stops until [`ShardEngine::retry_admission`]; after the request head timeout, the
+    /// connection is handed to the HTTP server.
+    Wait,
+    /// Pass the connection to the HTTP server, which answers the request.
+    HandOff,
+}
+
+/// A message to a shard from another thread.
+pub enum ShardCommand<R> {
+    /// A message for [`App::remote`].
+    App(R),
+    /// A connection that another shard accepted.
+    Connection(OwnedFd),
+    /// A connection that the HTTP server has already upgraded: socket, request, bytes read after the request head, and
+    /// TLS mode.
+    Upgraded(TcpStream, UpgradeRequest, Vec<u8>, TlsMode),
+    /// A listener has pending connections.
+    Accept,
+    /// Stop accepting. The shard drops the sender once its listeners are closed.
+    CloseListener(std::sync::mpsc::Sender<()>),
+    /// Stop the shard and drop its remaining connections.
+    Quit,
+}
+
+/// Callback that passes a socket, and the bytes already read from it, to the HTTP server.
+pub type HttpHandoff = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
+
+/// Handle through which other threads reach a shard.
+pub struct ShardHandle<R> {
+    /// Sender for the shard's inbox.
+    pub inbox: ShardInboxSender<ShardCommand<R>>,
+    /// Number of connections on the shard, including those in transit to it.
+    pub connections: Arc<AtomicIsize>,
+}
+
+impl<R> Clone for ShardHandle<R> {
+    fn clone(&self) -> Self {
+        Self { inbox: self.inbox.clone(), connections: Arc::clone(&self.connections) }
+    }
+}
+
+/// Chooses the shard for a new connection: `preferred`, unless another shard has clearly fewer connections.
+///
+/// Always choosing the least loaded shard would be round-robin. If clients open the same streams in the same order, all
+/// connections of one stream would then land on one shard.
+#[must_use]
+pub fn choose_shard<R>(peers: &[ShardHandle<R>], preferred: usize) -> usize {
+    let load = |index: usize| peers[index].connections.load(Ordering::Relaxed);
+    match (0..peers.len()).min_by_key(|index| load(*index)) {
+        Some(other) if load(preferred) > load(other) + 1 + load(other) / 32 => other,
+        _ => preferred,
+    }
+}
+
+/// A socket to register and, if it was upgraded elsewhere, its request, buffered input and TLS mode.
+pub(crate) type NewConnection = (OwnedFd, Option<(UpgradeRequest, Vec<u8>, TlsMode)>);
+
+pub(crate) struct ShardDriver<A: App> {
+    pub(crate) engine: ShardEngine<A::Session>,
+    pub(crate) app: A,
+    pub(crate) inbox: ShardInbox<ShardCommand<A::Remote>>,
+    pub(crate) peers: Vec<ShardHandle<A::Remote>>,
+    pub(crate) index: usize,
+    pub(crate) handoff: HttpHandoff,
+    pub(crate) shared: Option<Arc<SharedCoreSignals>>,
+    /// Read buffer shared by all connections of the shard.
+    pub(crate) read_buffer: Vec<u8>,
+    /// Buffer for decrypted input, shared by all connections of the shard.
+    pub(crate) plaintext_buffer: Vec<u8>,
+    pub(crate) started_at: Instant,
+    /// Connections received through the inbox and not yet registered.
+    pub(crate) new_connections: Vec<NewConnection>,
+    /// A listener may have pending connections.
+    pub(crate) accept_pending: bool,
+    pub(crate) close_listener: Option<std::sync::mpsc::Sender<()>>,
+    pub(crate) quit: bool,
+}
+
+impl<A: App> ShardDriver<A> {
+    /// Processes bytes read from a connection's socket.
+    pub(crate) fn on_bytes(&mut self, id: ConnId, bytes: &mut [u8]) {
+        self.engine.counters.received_bytes_total += bytes.len() as u64;
+        let tls = self.engine.conn(id).is_some_and(|conn| conn.tls.is_some());
+        if tls && !bytes.is_empty() {
+            self.on_ciphertext(id, bytes);
+        } else {
+            self.on_plaintext(id, bytes);
+        }
+        self.dispatch();
+    }
+
+    /// Decrypts and processes bytes from a userspace TLS connection.
+    fn on_ciphertext(&mut self, id: ConnId, bytes: &[u8]) {
+        let Some(tls) = self.engine.conn_mut(id).and_then(|conn| conn.tls.as_mut()) else { return };
+        let mut plain = std::mem::take(&mut self.plaintext_buffer);
+        plain.clear();
+        let opened = tls.decrypt(bytes, &mut plain);
+        if !tls.pending().is_empty() {
+            self.engine.schedule_send(id);
+        }
+        if !plain.is_empty() {
+            self.on_plaintext(id, &mut plain);
+        }
+        self.plaintext_buffer = plain;
+        match opened {
+            Ok(false) => {}
+            // Treat `close_notify` like a TCP half-close: deliver buffered messages and finish the close handshake.
+            Ok(true)
+                if self
+                    .engine
+                    .conn(id)
+                    .is_some_and(|conn| conn.is_answering_close() || conn.decode_pending || conn.paused) => {}
+            Ok(true) | Err(_) => self.engine.remove(id, DisconnectCause::Peer),
+        }
+    }
+
+    /// Processes plaintext input according to the connection's phase.
+    pub(crate) fn on_plaintext(&mut self, id: ConnId, bytes: &mut [u8]) {
+        match self.engine.conn(id).map(|conn| conn.phase) {
+            Some(ConnectionPhase::Head) => self.on_head(id, bytes),
+            Some(ConnectionPhase::Open | ConnectionPhase::Closing) => self.on_frames(id, bytes),
+            None => {}
+        }
+        self.engine.update_read_accounting(id);
+    }
+
+    fn on_head(&mut self, id: ConnId, bytes: &mut [u8]) {
+        let secure = self.engine.settings.tls_listener;
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        let is_retry = std::mem::take(&mut conn.decode_pending);
+        let kept_bytes = conn.decoder.buffer(bytes);
+        if !secure && !is_retry && !conn.decoder.may_end_head(kept_bytes) {
+            return;
+        }
+        let mut buffered = conn.decoder.take_pending();
+        if secure && !buffered.is_empty() {
+            return self.hand_off_to_http(id, buffered);
+        }
+        match handshake::parse_request_head(&buffered) {
+            ParsedRequestHead::Partial => conn.decoder.restore_pending(buffered),
+            ParsedRequestHead::Http => self.hand_off_to_http(id, buffered),
+            ParsedRequestHead::Upgrade { length, mut head, response } => {
+                match self.app.admit(&mut self.engine, id, &mut head) {
+                    UpgradeDecision::HandOff => self.hand_off_to_http(id, buffered),
+                    UpgradeDecision::Wait => {
+                        if let Some(conn) = self.engine.conn_mut(id) {
+                            conn.decoder.restore_pending(buffered);
+                            conn.paused = true;
+                        }
+                    }
+                    UpgradeDecision::Accept => {
+                        self.open(id, &head, response);
+                        buffered.drain(..length);
+                        if !buffered.is_empty() {
+                            self.on_frames(id, &mut buffered);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Passes a connection and its buffered input to the HTTP server.
+    fn hand_off_to_http(&mut self, id: ConnId, buffered: Vec<u8>) {
+        let Some(conn) = self.engine.conn(id) else { return };
+        if let Ok(copy) = conn.socket.as_fd().try_clone_to_owned() {
+            (self.handoff)(TcpStream::from(copy), buffered);
+        }
+        self.engine.remove(id, DisconnectCause::HandedOff);
+    }
+
+    /// Completes a WebSocket upgrade. `response` is the 101 response, or empty if it has been sent already.
+    pub(crate) fn open(&mut self, id: ConnId, head: &UpgradeRequest, mut response: Vec<u8>) {
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        (conn.phase, conn.needs_ack) = (ConnectionPhase::Open, false);
+        if let Some(extension) = head.extension {
+            (conn.accepts_deflate, conn.decoder.allows_compressed) = (true, true);
+            if !response.is_empty() {
+                handshake::add_extension(&mut response, extension);
+            }
+        }
+        self.engine.queue(id, response);
+        self.engine.start_keepalive(id);
+        let session = self.app.opened(&mut self.engine, id, head);
+        if let Some(conn) = self.engine.conn_mut(id) {
+            conn.session = Some(session);
+            self.app.started(&mut self.engine, id);
+        }
+    }
+
+    fn on_frames(&mut self, id: ConnId, bytes: &mut [u8]) {
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        if conn.discards_input {
+            return;
+        }
+        if conn.paused {
+            // Buffer frames that arrived with the request head while reading is paused.
+            conn.decoder.buffer(bytes);
+            conn.decode_pending = conn.decoder.has_pending();
+            return;
+        }
+        let mut inbound = std::mem::take(&mut conn.decoder);
+        conn.decode_pending = false;
+        let limit_bytes = conn.limit_bytes as usize;
+        let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
+        let high_bytes = self.engine.watermarks().high_bytes;
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        conn.recent_read_bytes = conn.recent_read_bytes.saturating_add(bytes.len() as u32);
+        conn.decoder = inbound;
+        match decoded {
+            Ok(flow) => {
+                conn.decode_pending = flow == DecodeControl::Stop && conn.decoder.has_pending();
+                conn.output_full = conn.backpressure_bytes() > high_bytes;
+            }
+            Err(violation) => self.on_violation(id, violation),
+        }
+    }
+
+    fn on_violation(&mut self, id: ConnId, violation: WebSocketViolation) {
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        conn.decoder = WebSocketDecoder::default();
+        (conn.discards_input, conn.decode_pending) = (true, false);
+        if conn.phase == ConnectionPhase::Open {
+            conn.paused = true;
+            self.app.violation(&mut self.engine, id, violation);
+        } else {
+            // The close frame may be sent already, and the peer's reply can no longer be parsed, so check whether to
+            // shut down.
+            self.engine.after_private_output(id);
+        }
+        self.engine.on_message_complete(id, 0);
+        self.engine.update_read_accounting(id);
+    }
+
+    fn on_message(&mut self, id: ConnId, message: WebSocketMessage<'_>) -> DecodeControl {
+        let Some(conn) = self.engine.conn_mut(id) else { return DecodeControl::Stop };
+        conn.needs_ack &= match message {
+            WebSocketMessage::Pong(_) => true,
+            WebSocketMessage::Text(_) | WebSocketMessage::Binary(_) => conn.subscription.is_some(),
+            WebSocketMessage::Ping(_) | WebSocketMessage::Close(_) => false,
+        };
+        if let WebSocketMessage::Close(close) = message {
+            self.on_close(id, close);
+            return DecodeControl::Stop;
+        }
+        // Answer pings while closing: a dropped subscriber may need longer for its final frames than its own pong
+        // timeout.
+        if conn.peer_close.is_some()
+            || (conn.phase == ConnectionPhase::Closing && !matches!(message, WebSocketMessage::Ping(_)))
+        {
+            return DecodeControl::Continue;
+        }
+        match message {
+            WebSocketMessage::Text(payload) => self.on_data(id, payload, true),
+            WebSocketMessage::Binary(payload) => self.on_data(id, payload, false),
+            WebSocketMessage::Ping(payload) => self.engine.push_control(id, opcode::OPCODE_PONG, payload),
+            WebSocketMessage::Pong(payload) => self.engine.on_pong(id, payload),
+            WebSocketMessage::Close(_) => {}
+        }
+        let high_bytes = self.engine.watermarks().high_bytes;
+        let stop = self
+            .engine
+            .conn(id)
+            .is_none_or(|conn| conn.paused || conn.yields || conn.backpressure_bytes() > high_bytes);
+        if stop { DecodeControl::Stop } else { DecodeControl::Continue }
+    }
+
+    fn on_data(&mut self, id: ConnId, payload: &mut [u8], text: bool) {
+        self.engine.on_message_complete(id, payload.len());
+        self.app.message(&mut self.engine, id, payload, text);
+    }
+
+    fn on_close(&mut self, id: ConnId, close: Option<(u16, &str)>) {
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        if conn.peer_close.is_some() {
+            return;
+        }
+        let (code, reason) = close.unwrap_or((1005, ""));
+        conn.peer_close = Some(code);
+        match conn.phase {
+            // The peer answered our close frame, which is fully sent.
+            ConnectionPhase::Closing if conn.is_idle() => self.engine.remove_closed(id),
+            // The close frames crossed. The peer no longer wants the rows queued ahead of ours.
+            ConnectionPhase::Closing => conn.discard_queued(true),
+            ConnectionPhase::Head | ConnectionPhase::Open => {
+                conn.peer_reason = reason.into();
+                self.app.peer_closed(&mut self.engine, id);
+            }
+        }
+    }
+
+    /// Delivers the engine's pending close and drain events to the application, and hands off upgrades whose admission
+    /// timed out.
+    pub(crate) fn dispatch(&mut self) {
+        loop {
+            if let Some((id, session, ended)) = self.engine.ended.pop() {
+                self.peers[self.index].connections.fetch_sub(1, Ordering::Relaxed);
+                if let Some(session) = session {
+                    self.app.closed(&mut self.engine, id, session, ended);
+                }
+            } else if let Some(id) = self.engine.drained.pop() {
+                if self.engine.conn(id).is_some() {
+                    self.app.drained(&mut self.engine, id);
+                }
+            } else if let Some(id) = self.engine.admission_timeouts.pop() {
+                let buffered = self.engine.conn_mut(id).map(|conn| conn.decoder.take_pending());
+                self.hand_off_to_http(id, buffered.unwrap_or_default());
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Runs one loop iteration: processes inbox messages, then sends, each for a bounded time.
+    ///
+    /// `since` is the start of the iteration's busy time. Returns the time at which the iteration ended.
+    pub(crate) fn run_iteration(&mut self, since: Instant) -> std::io::Result<Instant> {
+        let begin = Instant::now();
+        self.engine.iteration_requested = false;
+        self.app.input_processed();
+        if let Some(shared) = &self.shared {
+            // Clear the commit flag: the commit that set it is in the inbox.
+            let _ = shared.take_commit();
+        }
+        let mut taken = 0u32;
+        while let Some(command) = self.inbox.take() {
+            match command {
+                ShardCommand::App(message) => self.app.remote(&mut self.engine, message),
+                ShardCommand::Connection(fd) => self.new_connections.push((fd, None)),
+                ShardCommand::Upgraded(stream, head, bytes, encryption) => {
+                    self.new_connections.push((OwnedFd::from(stream), Some((head, bytes, encryption))));
+                }
+                ShardCommand::Accept => self.accept_pending = true,
+                ShardCommand::CloseListener(done) => self.close_listener = Some(done),
+                ShardCommand::Quit => self.quit = true,
+            }
+            taken += 1;
+            if begin.elapsed() > if taken.is_multiple_of(16) { ITERATION_BUDGET } else { MAX_INBOX_TIME } {
+                break;
+            }
+        }
+        if self.engine.alarm.take_if(|at| *at <= Instant::now()).is_some() {
+            self.app.alarm(&mut self.engine);
+        }
+        self.dispatch();
+        self.app.before_send(&mut self.engine);
+        self.engine.send_phase(since, self.shared.as_deref())?;
+        self.dispatch();
+        self.app.input_processed();
+        self.engine.iteration_requested = false;
+        self.engine.counters.loop_iterations_total += 1;
+        let end = Instant::now();
+        self.app.iteration_finished(&mut self.engine, end - since);
+        Ok(end)
+    }
+
+    pub(crate) fn tick(&mut self) {
+        let mut now_s = self.started_at.elapsed().as_secs() as u32;
+        // Skip time during which the shard was stalled. Input from that period is unread, so peers must not time out
+        // for it.
+        if let skipped_s @ 2.. = now_s.saturating_sub(self.engine.now_s() + 1) {
+            self.started_at += Duration::from_secs(skipped_s.into());
+            now_s -= skipped_s;
+        }
+        if now_s > self.engine.now_s() {
+            self.engine.tick(now_s);
+            for id in self.engine.stalled_partial_messages() {
+                self.on_violation(id, WebSocketViolation::Unfinished);
+            }
+            self.app.tick(&mut self.engine);
+            self.dispatch();
+        }
+    }
+
+    /// Hands a connection to another shard.
+    pub(crate) fn transfer_connection(&self, shard: usize, fd: OwnedFd) {
+        self.peers[shard].connections.fetch_add(1, Ordering::Relaxed);
+        self.peers[shard].inbox.send_urgent(ShardCommand::Connection(fd));
+    }
+}
+
+impl<S> ShardEngine<S> {
+    /// Calls [`App::admit`] again for a connection whose upgrade was deferred with [`UpgradeDecision::Wait`].
+    pub fn retry_admission(&mut self, id: ConnId) {
+        if let Some(conn) = self.conn_mut(id)
+            && conn.phase == ConnectionPhase::Head
+            && conn.paused
+        {
+            conn.paused = false;
+            conn.decode_pending = true;
+            self.wake(id);
+        }
+    }
+
+    /// Shortens the request head timeout of pending connections to between one and two seconds. Used at shutdown.
+    pub fn shorten_head_timeouts(&mut self) {
+        // Add two, because the current second may be almost over.
+        let soon_s = self.now_s() + 2;
+        for (index, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.phase == ConnectionPhase::Head) {
+            conn.deadline_s = conn.deadline_s.min(soon_s);
+            self.wheel.set(ConnId { index: index as u32, generation: conn.generation }, soon_s);
+        }
+    }
+
+    /// Returns the remote address of a connection.
+    #[must_use]
+    pub fn peer_address(&self, id: ConnId) -> Option<SocketAddr> {
+        socket2::SockRef::from(&self.conn(id)?.socket).peer_addr().ok()?.as_socket()
+    }
+
+    /// Returns whether the peer has shut down its sending side, even if unread data remains. Makes a system call.
+    #[must_use]
+    pub fn has_peer_hung_up(&self, id: ConnId) -> bool {
+        let Some(conn) = self.conn(id) else { return true };
+        let mut poll_fd = libc::pollfd { fd: conn.fd(), events: libc::POLLRDHUP, revents: 0 };
+        // SAFETY: the pointer refers to one valid `pollfd`.
+        unsafe { libc::poll(&raw mut poll_fd, 1, 0) > 0 }
+    }
+
+    /// Removes a connection whose close handshake is complete.
+    fn remove_closed(&mut self, id: ConnId) {
+        let code = self.conn(id).and_then(|conn| conn.sent_close).unwrap_or(1000);
+        self.remove(id, DisconnectCause::Closed(code));
+    }
+}

@@ -1,0 +1,8 @@
+pub(crate) mod backlog;
+pub(crate) mod deflate;
+pub(crate) mod flush;
+pub(crate) mod pace;
+pub(crate) mod ring;
+pub(crate) mod shedding;
+pub(crate) mod slow_start;
+pub(crate) mod subscription;

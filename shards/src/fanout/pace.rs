@@ -1,0 +1,204 @@
+//! Fan-out pacing: decides when the next pass over a feed's subscribers starts.
+//!
+//! While the core has idle time, a pass starts as soon as there is data. But a send costs several microseconds however
+//! few frames it carries, so a saturated shard would waste its core on small sends. It therefore starts passes at least
+//! [`PASS_INTERVAL`] apart, and each send carries more frames. Pacing applies only if rows arrive faster than passes
+//! complete, and not merely because of the delay itself or a brief stall.
+
+use std::time::{Duration, Instant};
+
+use super::backlog::OversizedBatches;
+use super::deflate::DeflateFeedState;
+use super::ring::FrameRing;
+use crate::engine::{FeedLimits, SubscriberSlot};
+use crate::meter::MemoryMeter;
+
+/// Minimum time between the starts of two passes over one feed on a saturated shard. The average added latency, half of
+/// this, roughly equals the time of the passes saved.
+const PASS_INTERVAL: Duration = Duration::from_millis(6);
+
+/// At least `PASS_INTERVAL` divided by this separates the end of a pass from the next. Long passes would otherwise use
+/// the whole core at any row rate.
+const MIN_GAP_DIVISOR: u32 = 6;
+
+/// A pass is not delayed once this many new bytes are pending; larger sends save little more.
+const FULL_SEND_BYTES: u64 = 48 * 1024;
+
+/// Minimum average frames per send at which pacing is worthwhile.
+const MIN_FRAMES_PER_SEND: u64 = 3;
+
+/// Minimum frames per send that must arrive during passes. Frames that arrive during the delay are no evidence that the
+/// delay is needed.
+const MIN_FRAMES_DURING_PASS: u64 = 2;
+
+/// Length of the sampling window for saturation detection.
+const SAMPLE_WINDOW: Duration = Duration::from_millis(20);
+
+/// Consecutive busy windows after which a shard is saturated. One machine stall can cause two: the stall and the
+/// catch-up.
+const BUSY_WINDOWS: u32 = 3;
+
+/// A window counts as busy if the shard was idle for at most this percentage of it. On a shared core, the writer uses
+/// that idle time.
+const ENTER_IDLE_PERCENT: u32 = 25;
+
+/// Hysteresis: a saturated shard stays saturated while idle for at most this percentage, since pacing itself frees
+/// time.
+const EXIT_IDLE_PERCENT: u32 = 60;
+
+/// Detects whether a shard is saturated and should delay fan-out passes.
+#[derive(Debug)]
+pub(crate) struct FanoutPacer {
+    busy_windows: u32,
+    interval: Duration,
+    /// Current window: start time, idle time, time in passes, and the send and frame totals at its start.
+    since: Instant,
+    waited: Duration,
+    pub(crate) in_passes: Duration,
+    sends: u64,
+    frames: u64,
+    /// Total sends to feed subscribers.
+    pub(crate) sends_total: u64,
+}
+
+impl FanoutPacer {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            busy_windows: 0,
+            interval: PASS_INTERVAL,
+            since: now,
+            waited: Duration::ZERO,
+            in_passes: Duration::ZERO,
+            sends: 0,
+            frames: 0,
+            sends_total: 0,
+        }
+    }
+
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.busy_windows >= BUSY_WINDOWS
+    }
+
+    /// Records that the shard waited for events from `before` to `now`. `frames_total` is the number of feed frames
+    /// delivered so far.
+    pub(crate) fn record_wait(&mut self, before: Instant, now: Instant, frames_total: u64) {
+        self.waited += now.saturating_duration_since(before);
+        let window = now.saturating_duration_since(self.since);
+        if window < SAMPLE_WINDOW {
+            return;
+        }
+        let (sends, frames) = (self.sends_total - self.sends, frames_total.saturating_sub(self.frames));
+        let max_idle_percent = if self.is_saturated() { EXIT_IDLE_PERCENT } else { ENTER_IDLE_PERCENT };
+        let pass_frames = (frames as f64 * self.in_passes.div_duration_f64(window)) as u64;
+        let benefits =
+            sends > 0 && frames >= MIN_FRAMES_PER_SEND * sends && pass_frames >= MIN_FRAMES_DURING_PASS * sends;
+        let is_busy = benefits && self.waited * 100 <= window * max_idle_percent;
+        self.busy_windows = if is_busy { self.busy_windows.saturating_add(1) } else { 0 };
+        self.since = now;
+        (self.waited, self.in_passes) = (Duration::ZERO, Duration::ZERO);
+        (self.sends, self.frames) = (self.sends_total, frames_total);
+    }
+}
+
+/// A sequence of encoded frames (a stream or a filtered view of it) and the subscribers that receive it.
+pub(crate) struct BroadcastFeed {
+    pub(crate) ring: FrameRing,
+    pub(crate) slots: Vec<SubscriberSlot>,
+    pub(crate) oversized: OversizedBatches,
+    pub(crate) limits: FeedLimits,
+    /// The feed is in the engine's ready or delayed list.
+    pub(crate) scheduled: bool,
+    /// Slot index at which an interrupted fan-out pass resumes.
+    pub(crate) cursor: usize,
+    pass: FanoutPass,
+    /// Index of the compressed companion feed, and whether any subscriber is waiting to switch to it.
+    pub(crate) deflate_feed: Option<u32>,
+    pub(crate) has_deflate_subscribers: bool,
+    /// Compression state, if this is a compressed companion feed.
+    pub(crate) deflated: Option<Box<DeflateFeedState>>,
+}
+
+/// Timing and extent of a feed's most recent fan-out pass.
+#[derive(Debug, Default)]
+struct FanoutPass {
+    started: Option<Instant>,
+    /// Time at which the pass had visited every subscriber.
+    ended: Option<Instant>,
+    /// End of the feed when the pass started, as a position and as a frame count.
+    end: u64,
+    end_frames: u64,
+    /// Frames appended between the previous pass and this one.
+    frames: u64,
+    /// Whether the pass left a subscriber at least `FULL_SEND_BYTES` behind.
+    left_backlog: bool,
+}
+
+impl BroadcastFeed {
+    pub(crate) fn new(limits: FeedLimits, meter: MemoryMeter) -> Self {
+        let (ring, large, pass) = (FrameRing::new(meter), OversizedBatches::default(), FanoutPass::default());
+        Self {
+            ring,
+            slots: Vec::new(),
+            oversized: large,
+            limits,
+            scheduled: false,
+            cursor: 0,
+            pass,
+            deflate_feed: None,
+            has_deflate_subscribers: false,
+            deflated: None,
+        }
+    }
+
+    /// Returns the time until which the next pass is delayed, if pacing applies.
+    pub(crate) fn delayed_until(&self, pacer: &FanoutPacer) -> Option<Instant> {
+        let is_delayed = pacer.is_saturated()
+            && self.cursor == 0
+            && self.pass.frames >= MIN_FRAMES_PER_SEND
+            && !self.pass.left_backlog
+            && !self.is_full();
+        let begun = self.pass.started.filter(|_| is_delayed)?;
+        Some((begun + pacer.interval).max(self.pass.ended.unwrap_or(begun) + pacer.interval / MIN_GAP_DIVISOR))
+    }
+
+    /// Feed position that a subscriber which keeps up could have reached by now.
+    pub(crate) fn offered(&self, pacer: &FanoutPacer) -> u64 {
+        if self.delayed_until(pacer).is_some() { self.pass.end } else { self.ring.end() }
+    }
+
+    /// Whether enough data is pending for a full send, or half of a backlog limit is reached.
+    fn is_full(&self) -> bool {
+        let bytes = self.ring.end() - self.pass.end;
+        let frames = self.ring.frames_total() - self.pass.end_frames;
+        bytes >= FULL_SEND_BYTES.min(self.limits.max_backlog_bytes / 2)
+            || frames >= (self.limits.max_backlog_frames as u64).div_ceil(2)
+    }
+
+    /// Records the start of a pass. Does nothing when an interrupted pass resumes.
+    pub(crate) fn begin_pass(&mut self, now: Instant) {
+        if self.cursor > 0 {
+            return;
+        }
+        self.pass.left_backlog = false;
+        let (end, end_frames) = (self.ring.end(), self.ring.frames_total());
+        if end == self.pass.end {
+            // This pass only sends leftovers of the previous one.
+            return;
+        }
+        let frames = end_frames - self.pass.end_frames;
+        self.pass = FanoutPass { started: Some(now), ended: None, end, end_frames, frames, left_backlog: false };
+    }
+
+    /// Records the end of a pass. A pass that only sent leftovers does not delay the next.
+    pub(crate) fn end_pass(&mut self, now: Instant) {
+        self.pass.ended.get_or_insert(now);
+    }
+
+    /// Records a subscriber's position after its send in the current pass.
+    pub(crate) fn note_position(&mut self, position: u64) {
+        self.pass.left_backlog |= self.pass.end.saturating_sub(position) >= FULL_SEND_BYTES;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,85 @@
+//! A thread that watches all listeners with epoll and notifies shards of pending connections.
+//!
+//! Listeners must not be polled with io_uring. The kernel tears rings down asynchronously after the process exits, and
+//! until then an in-flight request keeps the listening socket open. After a kill, clients would connect to that socket
+//! and be reset. An epoll set holds no such reference.
+
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::Arc;
+
+use crate::driver::ShardCommand;
+use crate::inbox::ShardInboxSender;
+
+/// Handle to the epoll set of listeners. Each listener notifies its shard once and must then be re-armed.
+#[derive(Clone)]
+pub struct AcceptNotifier {
+    epoll: Arc<OwnedFd>,
+}
+
+impl AcceptNotifier {
+    /// Starts the notifier thread on `cores`. The thread runs until the process exits; `guard` is dropped only if it
+    /// panics.
+    ///
+    /// # Errors
+    /// If the epoll instance or the thread cannot be created.
+    pub fn start<R: Send + 'static>(
+        inboxes: Vec<ShardInboxSender<ShardCommand<R>>>,
+        cores: Vec<usize>,
+        guard: impl Send + 'static,
+    ) -> io::Result<Self> {
+        // SAFETY: `epoll_create1` takes no pointers.
+        let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
+        if fd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the descriptor is valid and has no other owner.
+        let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
+        let watched = Arc::clone(&epoll);
+        std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
+            let _held = guard;
+            streamcast_sys::confine_current_thread(&cores);
+            watch(&watched, &inboxes);
+        })?;
+        Ok(Self { epoll })
+    }
+
+    /// Registers a listener. Shard `shard` is notified as soon as a connection is pending.
+    pub(crate) fn watch(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+        self.control(libc::EPOLL_CTL_ADD, listener.as_raw_fd(), shard)
+    }
+
+    /// Re-arms a listener after a notification.
+    pub(crate) fn rearm(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+        self.control(libc::EPOLL_CTL_MOD, listener.as_raw_fd(), shard)
+    }
+
+    fn control(&self, operation: i32, listener: RawFd, shard: usize) -> io::Result<()> {
+        let mut event = libc::epoll_event { events: (libc::EPOLLIN | libc::EPOLLONESHOT) as u32, u64: shard as u64 };
+        // SAFETY: both descriptors are open and `event` is valid for the call.
+        match unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), operation, listener, &mut event) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}
+
+fn watch<R>(epoll: &OwnedFd, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
+    const EVENTS: usize = 64;
+    let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS];
+    loop {
+        // SAFETY: `events` has capacity for `EVENTS` entries.
+        let count = unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS as i32, -1) };
+        if count < 0 {
+            let error = io::Error::last_os_error();
+            assert!(error.kind() == io::ErrorKind::Interrupted, "the listeners cannot be watched: {error}");
+        }
+        for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
+            let shard = event.u64 as usize;
+            if let Some(inbox) = inboxes.get(shard) {
+                inbox.send_urgent(ShardCommand::Accept);
+            }
+        }
+    }
+}

@@ -1,0 +1,7 @@
+pub(crate) mod accept_notifier;
+pub(crate) mod accept_polling;
+pub(crate) mod batch_sender;
+pub(crate) mod listen;
+pub(crate) mod probe;
+pub(crate) mod reactor;
+pub(crate) mod sendfile;

@@ -1,0 +1,2 @@
+pub(crate) mod cipher;
+pub(crate) mod ktls;

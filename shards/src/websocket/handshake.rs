@@ -1,0 +1,243 @@
+//! Parses the HTTP request head of a new connection and recognizes WebSocket upgrades.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use tungstenite::handshake::derive_accept_key;
+
+/// Maximum size of a request head in bytes. A longer one is handed to the HTTP server unparsed.
+pub(crate) const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// Maximum number of headers. A request with more is handed to the HTTP server.
+const MAX_HEADERS: usize = 64;
+
+/// Opaque authentication result, carried with an upgrade request from the authenticator to the session.
+#[derive(Clone)]
+pub struct UpgradeAuthContext(pub Arc<dyn Any + Send + Sync>);
+
+impl fmt::Debug for UpgradeAuthContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pass")
+    }
+}
+
+impl PartialEq for UpgradeAuthContext {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for UpgradeAuthContext {}
+
+/// The target and headers of a WebSocket upgrade request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpgradeRequest {
+    /// The request target as sent: path and query, still percent-encoded.
+    pub target: Vec<u8>,
+    /// All headers as (name, value), in the order received.
+    pub headers: Vec<(String, Vec<u8>)>,
+    /// Authentication result attached by the application.
+    pub auth: Option<UpgradeAuthContext>,
+    /// Negotiated `Sec-WebSocket-Extensions` response value; see [`crate::negotiate_deflate`].
+    pub extension: Option<&'static str>,
+}
+
+impl UpgradeRequest {
+    /// Returns the values of all headers called `name`, compared case-insensitively.
+    pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        let named = self.headers.iter().filter(move |(found, _)| found.eq_ignore_ascii_case(name));
+        named.map(|(_, value)| value.as_slice())
+    }
+}
+
+/// Classification of the bytes read so far on a new connection.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ParsedRequestHead {
+    /// The request head is incomplete.
+    Partial,
+    /// A valid WebSocket upgrade request.
+    Upgrade {
+        /// Length of the request head in bytes.
+        length: usize,
+        /// The parsed request.
+        head: UpgradeRequest,
+        /// The complete 101 response that accepts the upgrade.
+        response: Vec<u8>,
+    },
+    /// Any other request, including a malformed one. The HTTP server handles it.
+    Http,
+}
+
+/// Parses the bytes read so far as a request head (RFC 6455 section 4.2.1, RFC 9112 section 3).
+#[must_use]
+pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut request = httparse::Request::new(&mut headers);
+    let length = match request.parse(bytes) {
+        Ok(httparse::Status::Complete(length)) => length,
+        Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return ParsedRequestHead::Partial,
+        Ok(httparse::Status::Partial) | Err(_) => return ParsedRequestHead::Http,
+    };
+    let Some(key) = upgrade_key(&request) else { return ParsedRequestHead::Http };
+    let response = upgrade_response(key);
+    let head = UpgradeRequest {
+        target: origin_form(request.path.unwrap_or("/")).into_bytes(),
+        headers: request.headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect(),
+        auth: None,
+        extension: None,
+    };
+    ParsedRequestHead::Upgrade { length, head, response }
+}
+
+/// Reduces a request target to path and query, also if it is in absolute form (RFC 9112 section 3.2).
+fn origin_form(target: &str) -> String {
+    let address =
+        target.split_once("://").filter(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let Some((_, address)) = address else { return target.to_owned() };
+    let path = address.find(['/', '?']).map_or("", |at| &address[at..]);
+    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+}
+
+/// Builds the 101 response for the given `Sec-WebSocket-Key`. No subprotocol is ever selected
+/// (docs/reference/protocol.md, "Transport").
+#[must_use]
+pub(crate) fn upgrade_response(key: &[u8]) -> Vec<u8> {
+    let accept = derive_accept_key(key);
+    let mut response = Vec::with_capacity(160);
+    response.extend_from_slice(
+        b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ",
+    );
+    response.extend_from_slice(accept.as_bytes());
+    response.extend_from_slice(b"\r\n\r\n");
+    response
+}
+
+/// Adds a `Sec-WebSocket-Extensions` header to a 101 response.
+pub(crate) fn add_extension(response: &mut Vec<u8>, extension: &str) {
+    response.truncate(response.len() - 2);
+    response.extend_from_slice(format!("Sec-WebSocket-Extensions: {extension}\r\n\r\n").as_bytes());
+}
+
+/// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket upgrade.
+fn upgrade_key<'a>(request: &httparse::Request<'_, 'a>) -> Option<&'a [u8]> {
+    let (mut upgrade, mut connection, mut version, mut key, mut host) = (false, false, None, None, false);
+    for header in request.headers.iter() {
+        let name = header.name;
+        if name.eq_ignore_ascii_case("upgrade") {
+            upgrade |= has_token(header.value, b"websocket");
+        } else if name.eq_ignore_ascii_case("connection") {
+            connection |= has_token(header.value, b"upgrade");
+        } else if name.eq_ignore_ascii_case("sec-websocket-version") {
+            if version.replace(trim(header.value)).is_some() {
+                return None;
+            }
+        } else if name.eq_ignore_ascii_case("sec-websocket-key") {
+            if key.replace(trim(header.value)).is_some() {
+                return None;
+            }
+        } else if name.eq_ignore_ascii_case("host") {
+            if std::mem::replace(&mut host, true) {
+                return None;
+            }
+        } else if name.eq_ignore_ascii_case("transfer-encoding")
+            || (name.eq_ignore_ascii_case("content-length") && trim(header.value) != b"0")
+        {
+            return None;
+        }
+    }
+    let key = key.filter(|key| is_key(key))?;
+    let whole = request.method == Some("GET") && request.version == Some(1) && host;
+    (whole && upgrade && connection && version == Some(b"13")).then_some(key)
+}
+
+/// Checks that `key` is 16 bytes in base64: 22 characters and two padding characters.
+fn is_key(key: &[u8]) -> bool {
+    key.len() == 24
+        && key.ends_with(b"==")
+        && key[..22].iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
+}
+
+fn has_token(value: &[u8], token: &[u8]) -> bool {
+    value.split(|byte| *byte == b',').any(|part| trim(part).eq_ignore_ascii_case(token))
+}
+
+fn trim(value: &[u8]) -> &[u8] {
+    value.trim_ascii()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "GET /trades?offset=0 HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
+                        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
+
+    #[test]
+    fn upgrade_is_parsed_with_trailing_bytes() {
+        let mut bytes = GOOD.as_bytes().to_vec();
+        bytes.extend_from_slice(b"\x81\x80");
+        let ParsedRequestHead::Upgrade { length, head, response } = parse_request_head(&bytes) else {
+            panic!("not an upgrade")
+        };
+        assert_eq!(length, GOOD.len());
+        assert_eq!(head.target, b"/trades?offset=0");
+        assert_eq!(head.values("host").collect::<Vec<_>>(), [b"x"]);
+        // The key and accept value are the example in RFC 6455 section 1.3.
+        assert!(String::from_utf8(response).unwrap().contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+    }
+
+    #[test]
+    fn absolute_target_is_reduced_to_origin_form() {
+        for (target, expected) in [
+            ("/a?b", "/a?b"),
+            ("http://x:1/a?b", "/a?b"),
+            ("ws://x", "/"),
+            ("wss://x?b=/", "/?b=/"),
+            ("/a://b/c", "/a://b/c"),
+            ("*", "*"),
+        ] {
+            assert_eq!(origin_form(target), expected, "{target}");
+        }
+        let whole = GOOD.replacen("/trades", "http://x/trades", 1);
+        let ParsedRequestHead::Upgrade { head, .. } = parse_request_head(whole.as_bytes()) else {
+            panic!("not an upgrade")
+        };
+        assert_eq!(head.target, b"/trades?offset=0");
+    }
+
+    #[test]
+    fn incomplete_head_is_partial() {
+        for length in 0..GOOD.len() {
+            assert_eq!(parse_request_head(&GOOD.as_bytes()[..length]), ParsedRequestHead::Partial, "{length}");
+        }
+    }
+
+    #[test]
+    fn invalid_upgrade_goes_to_http() {
+        for (from, to) in [
+            ("GET", "POST"),
+            ("Sec-WebSocket-Version: 13", "Sec-WebSocket-Version: 8"),
+            ("dGhlIHNhbXBsZSBub25jZQ==", "AA=="),
+            ("Upgrade: websocket", "Upgrade: h2c"),
+            ("keep-alive, Upgrade", "keep-alive"),
+            ("Host: x\r\n", ""),
+            ("Host: x", "Host: x\r\nhost: y"),
+            ("Host: x", "Host: x\r\nContent-Length: 4"),
+            ("HTTP/1.1", "HTTP/1.0"),
+            ("HTTP/1.1", "HTTP/9.9"),
+        ] {
+            assert_eq!(
+                parse_request_head(GOOD.replacen(from, to, 1).as_bytes()),
+                ParsedRequestHead::Http,
+                "{from} -> {to}"
+            );
+        }
+    }
+
+    #[test]
+    fn oversized_head_goes_to_http() {
+        let endless = [b"GET / HTTP/1.1\r\nA: ".to_vec(), vec![b'b'; MAX_HEAD_BYTES]].concat();
+        assert_eq!(parse_request_head(&endless), ParsedRequestHead::Http);
+    }
+}

@@ -1,0 +1,3 @@
+pub(crate) mod decoder;
+pub(crate) mod extension;
+pub(crate) mod handshake;

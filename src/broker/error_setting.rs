@@ -1,0 +1,67 @@
+//! Maps a startup error to the configuration key that caused it.
+
+use std::path::Path;
+
+use streamcast_auth::AuthError;
+use streamcast_journal::JournalError;
+use streamcast_lake::{MetadataError, file_uri_to_path};
+use streamcast_shards::ListenError;
+use streamcast_sys::{CorePlanError, CoreRole, TlsConfigError};
+
+use super::error::BrokerError;
+use crate::config::{BrokerConfig, ConfigKey, SettingError};
+
+impl BrokerError {
+    /// Attributes this error to a key of `config`, so that the CLI can point at its line. Returns `None` if no single
+    /// key is responsible.
+    #[must_use]
+    pub fn setting_error(&self, config: &BrokerConfig) -> Option<SettingError> {
+        let setting = match self {
+            Self::Setting(refusal) => refusal.key.clone(),
+            Self::Cores(CorePlanError::NoneAvailable { role: wanted_for, .. }) => match wanted_for {
+                CoreRole::Shards => ConfigKey::Cores,
+                CoreRole::Writer => ConfigKey::WriterCore,
+                CoreRole::Background => ConfigKey::BackgroundCores,
+            },
+            Self::TooManyShards { .. } => ConfigKey::Cores,
+            Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
+            Self::ControlAddress(ListenError::Io { .. }) | Self::AddressConflict { .. } => ConfigKey::ControlListen,
+            Self::Auth(AuthError::Io { path, .. })
+            | Self::Tls(TlsConfigError::File { path, .. } | TlsConfigError::Pair { key: path, .. })
+            | Self::Journal(JournalError::Io { path, .. })
+            | Self::Lake(MetadataError::Io { path, .. }) => key_with_path(path, config)?,
+            Self::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
+            Self::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
+                // `published` cannot contain `#` or `?`, so the character comes from the stream name or the data root.
+                let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
+                let is_stream = config.streams.iter().any(|stream| stream.name == part);
+                if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
+            }
+            Self::Lake(
+                MetadataError::PrefixChanged { stream, .. }
+                | MetadataError::TableExists { stream, .. }
+                | MetadataError::StrayCopy { stream, .. }
+                | MetadataError::DirectoryClaimed { stream, .. },
+            ) => ConfigKey::stream(stream, "published"),
+            Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
+            Self::Journal(JournalError::DeclarationMismatch { name, field: what, .. }) => ConfigKey::stream(name, what),
+            Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),
+            Self::HasLog { name } => ConfigKey::stream(name, "durable"),
+            Self::ReservedName { name } => ConfigKey::stream(name, "name"),
+            _ => return None,
+        };
+        Some(SettingError { key: setting, message: self.to_string() })
+    }
+}
+
+/// Finds the configuration key whose value is `path`.
+fn key_with_path(path: &Path, config: &BrokerConfig) -> Option<ConfigKey> {
+    let is_path = |other: &Path| other == path;
+    let file = || config.files().find(|(_, file)| is_path(file)).map(|(setting, _)| setting);
+    let tables = || {
+        let publishes = |published: Option<&str>| published.and_then(file_uri_to_path).is_some_and(|it| is_path(&it));
+        let stream = config.streams.iter().find(|stream| publishes(stream.published.as_deref()))?;
+        Some(ConfigKey::stream(&stream.name, "published"))
+    };
+    is_path(&config.root).then_some(ConfigKey::Root).or_else(file).or_else(tables)
+}

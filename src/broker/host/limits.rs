@@ -1,0 +1,128 @@
+//! Process resource limits: file descriptors, locked memory and threads.
+
+use std::sync::RwLock;
+use std::thread;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use streamcast_sys::CorePlan;
+
+use crate::broker::error::BrokerError;
+use crate::config::BrokerConfig;
+
+/// Lowest `RLIMIT_MEMLOCK` with which a glommio executor starts, however little it locks.
+const MIN_LOCKED_BYTES: u64 = 512 << 10;
+
+/// Memory locked per shard: a 64 KiB buffer registered with three rings, plus the rings, which newer kernels also
+/// count.
+const SHARD_LOCKED_BYTES: u64 = 340 << 10;
+
+/// File descriptors per shard: five rings, a listener, three wake-up descriptors, the sendfile buffer, and one
+/// connection over the limit.
+const SHARD_DESCRIPTORS: u64 = 11;
+
+/// Threads per shard: the executor and glommio's blocking thread.
+const SHARD_THREADS: usize = 2;
+
+/// Default number of replay reader threads, given enough background cores.
+const DEFAULT_MAX_READERS: usize = 2;
+
+/// Threads other than shards and readers. About two thirds are permanent; the rest are spawned for blocking work.
+const OTHER_THREADS: usize = 22;
+
+/// Stack size of the idle threads that probe the thread limit.
+const PROBE_STACK_BYTES: usize = 64 << 10;
+
+/// The `RLIMIT_MEMLOCK`, in bytes, that a broker with `shards` shards needs.
+#[must_use]
+pub fn locked_bytes_needed(shards: usize) -> u64 {
+    (shards as u64 * SHARD_LOCKED_BYTES).max(MIN_LOCKED_BYTES)
+}
+
+/// Raises the soft limits on file descriptors and locked memory to the hard limits.
+///
+/// # Errors
+/// Fails if the locked-memory limit is too low for any shard to start. Above that minimum, the kernel decides.
+pub(crate) fn raise_rlimits(shards: usize) -> Result<(), BrokerError> {
+    raise_rlimit(Resource::Nofile);
+    match raise_rlimit(Resource::Memlock) {
+        Some(limit_bytes) if limit_bytes < MIN_LOCKED_BYTES => {
+            Err(BrokerError::LockedMemory { limit_bytes, needed_bytes: locked_bytes_needed(shards) })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Number of replay reader threads.
+pub(crate) fn reader_threads(config: &BrokerConfig, plan: &CorePlan) -> usize {
+    config
+        .reader_threads
+        .map_or_else(|| plan.background.len().clamp(1, DEFAULT_MAX_READERS), |threads| threads as usize)
+}
+
+/// Checks that all of the broker's threads can exist at once, by spawning that many.
+///
+/// The remaining quota cannot be computed: it depends on the user's other processes and on every ancestor cgroup.
+/// glommio and tokio panic if a spawn fails, in some cases only when a request arrives.
+///
+/// # Errors
+/// [`BrokerError::ThreadLimit`] if a thread cannot be spawned.
+pub fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Result<(), BrokerError> {
+    let needed = plan.shards.len() * SHARD_THREADS + reader_threads(config, plan) + OTHER_THREADS;
+    let gate = RwLock::new(());
+    thread::scope(|scope| {
+        let closed = gate.write();
+        let start = |_| thread::Builder::new().stack_size(PROBE_STACK_BYTES).spawn_scoped(scope, || drop(gate.read()));
+        let started: Vec<_> = (0..needed).map(start).collect();
+        drop(closed);
+        // Join explicitly: a thread scope does not wait until the OS has released the threads.
+        started.into_iter().try_for_each(|thread| thread.map(|thread| drop(thread.join())))
+    })
+    .map_err(|source| BrokerError::ThreadLimit { needed, source })
+}
+
+/// The effective connection limit: `max_connections`, lowered to leave file descriptors for the journal, Parquet files
+/// and object stores.
+pub(crate) fn max_connections(config: &BrokerConfig, shards: usize) -> usize {
+    possible_connections(shards).min(config.max_connections as usize)
+}
+
+/// The most connections that the file descriptor limit allows.
+pub(crate) fn possible_connections(shards: usize) -> usize {
+    raise_rlimit(Resource::Nofile).map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
+}
+
+fn connections_within(descriptors: u64, shards: usize) -> usize {
+    let left = descriptors.saturating_sub((shards as u64 - 1) * SHARD_DESCRIPTORS);
+    // Allow an eighth of the descriptors even under a tiny limit, so that a publisher and a subscriber can both
+    // connect.
+    left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
+}
+
+/// `RLIMIT_AS` in bytes, or `None` if unlimited.
+pub(crate) fn address_space_limit() -> Option<u64> {
+    getrlimit(Resource::As).current
+}
+
+/// Raises a soft limit to the hard limit and returns the result; `None` means unlimited.
+fn raise_rlimit(resource: Resource) -> Option<u64> {
+    let Rlimit { current, maximum } = getrlimit(resource);
+    let has_more = current != maximum && setrlimit(resource, Rlimit { current: maximum, maximum }).is_ok();
+    if has_more { maximum } else { current }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn descriptors_are_reserved_for_files() {
+        assert_eq!([50, 100, 1_024, 20_000].map(|limit| connections_within(limit, 1)), [6, 36, 896, 18_976]);
+        assert_eq!([2, 15, 255].map(|shards| connections_within(1_024, shards)), [887, 762, 1]);
+        assert_eq!(connections_within(128, 7), 7);
+    }
+
+    #[test]
+    fn locked_memory_has_a_minimum() {
+        assert_eq!([1, 2, 8].map(|shards| locked_bytes_needed(shards) >> 10), [512, 680, 2_720]);
+    }
+}

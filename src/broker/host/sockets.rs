@@ -1,0 +1,115 @@
+//! The broker's sockets. Addresses are bound first, so that a conflict leaves the data root untouched; `listen` is
+//! called only when the broker is ready to serve.
+
+use std::net::{SocketAddr, TcpListener};
+
+use streamcast_shards::{BoundListeners, ListenError, bind_listeners, inherited_listeners};
+
+use crate::broker::error::BrokerError;
+use crate::broker::preflight::addresses_conflict;
+use crate::broker::security;
+use crate::config::BrokerConfig;
+
+/// Sockets that are bound or inherited, before the broker accepts connections.
+pub(crate) struct BoundSockets {
+    /// The distinct addresses on which streams are served; never empty.
+    pub(crate) addresses: Vec<SocketAddr>,
+    origin: ListenerSource,
+    control: Option<BoundListeners>,
+}
+
+enum ListenerSource {
+    /// Listeners from socket activation, which outlive the broker.
+    Inherited(Vec<TcpListener>),
+    Bound(BoundListeners),
+}
+
+/// Listening sockets, ready to be handed to the shards and the HTTP server.
+pub(crate) struct ListeningSockets {
+    /// Listeners per shard: at least one, and more if a service manager passed more sockets than there are shards.
+    pub(crate) shards: Vec<Vec<TcpListener>>,
+    /// The control API's listener, if it has a separate address.
+    pub(crate) control: Option<TcpListener>,
+    /// Whether the listeners come from socket activation, where pending connections wait for the next broker process.
+    pub(crate) are_inherited: bool,
+}
+
+impl BoundSockets {
+    /// Adopts the sockets passed by a service manager, or binds the configured address.
+    ///
+    /// # Errors
+    /// Fails if an address is in use, or is not loopback and there is no policy.
+    pub(crate) fn open(config: &BrokerConfig, shards: usize) -> Result<Self, BrokerError> {
+        let mut addresses = Vec::new();
+        let origin = match inherited_listeners(shards) {
+            Some(inherited) => {
+                let listeners = inherited?;
+                for listener in &listeners {
+                    let refused = |source| ListenError::Io { address: config.listen, source };
+                    let address = listener.local_addr().map_err(refused)?;
+                    if !addresses.contains(&address) {
+                        addresses.push(address);
+                    }
+                }
+                ListenerSource::Inherited(listeners)
+            }
+            None => {
+                let bound = bind_listeners(config.listen, shards)?;
+                addresses.push(bound.address());
+                ListenerSource::Bound(bound)
+            }
+        };
+        security::check_addresses(config, addresses.iter().copied().chain(config.control_listen))?;
+        if let Some(address) = config.control_listen
+            && let Some(listen) = addresses.iter().copied().find(|listen| addresses_conflict(address, *listen))
+        {
+            return Err(BrokerError::AddressConflict { address, listen });
+        }
+        let control = config.control_listen.map(|address| bind_listeners(address, 1)).transpose();
+        Ok(Self { addresses, origin, control: control.map_err(BrokerError::ControlAddress)? })
+    }
+
+    /// The control API's address, if it has a separate one.
+    pub(crate) fn control_address(&self) -> Option<SocketAddr> {
+        self.control.as_ref().map(BoundListeners::address)
+    }
+
+    /// Starts listening. New connections wait in the accept queue from here on.
+    ///
+    /// # Errors
+    /// Fails if another process began to listen on the address first.
+    pub(crate) fn listen(self, shards: usize) -> Result<ListeningSockets, BrokerError> {
+        let are_inherited = matches!(self.origin, ListenerSource::Inherited(_));
+        let listeners = match self.origin {
+            ListenerSource::Inherited(listeners) => listeners,
+            ListenerSource::Bound(bound) => bound.listen()?,
+        };
+        let control = self.control.map(BoundListeners::listen).transpose().map_err(BrokerError::ControlAddress)?;
+        Ok(ListeningSockets {
+            shards: distribute(listeners, shards),
+            control: control.and_then(|mut one| one.pop()),
+            are_inherited,
+        })
+    }
+}
+
+/// Distributes listeners over the shards round-robin.
+fn distribute<T>(listeners: Vec<T>, shards: usize) -> Vec<Vec<T>> {
+    let mut distribute: Vec<Vec<T>> = (0..shards).map(|_| Vec::new()).collect();
+    for (index, listener) in listeners.into_iter().enumerate() {
+        distribute[index % shards].push(listener);
+    }
+    distribute
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listeners_are_distributed_round_robin() {
+        assert_eq!(distribute(vec![1, 2, 3], 1), [vec![1, 2, 3]]);
+        assert_eq!(distribute(vec![1, 2, 3], 2), [vec![1, 3], vec![2]]);
+        assert_eq!(distribute(vec![1, 2, 3], 3), [[1], [2], [3]]);
+    }
+}

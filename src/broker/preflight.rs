@@ -1,0 +1,167 @@
+//! Configuration checks that do not open the journal, as used by `--check`.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use streamcast_lake::{check_directory_unused, check_new_stream_location, default_table_prefix, file_uri_to_path};
+use streamcast_proto::{Schema, is_s3_uri};
+use streamcast_shards::{ListenError, bind_listeners};
+use streamcast_sys::PanicMonitor;
+
+use super::error::BrokerError;
+use super::host::directories;
+use super::security;
+use super::stream::{build, lake_setup};
+use crate::config::{BrokerConfig, ConfigKey, SettingError, StreamConfig};
+
+/// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
+/// anything.
+///
+/// # Errors
+/// Returns the first problem that would prevent the broker from starting.
+pub fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
+    directories::check_directories(config)?;
+    warn_of_ignored_keywords(config);
+    security::open_authenticator(config, || (), &PanicMonitor::default())?;
+    security::certificates(config, false)?;
+    let root = resolve_root(&config.root);
+    // Stream metadata stores the data root as a URI, so its path must be valid even without streams.
+    default_table_prefix(&root, "stream", "stream")?;
+    for declared in &config.streams {
+        build::check_name(declared)?;
+        let is_new = !root.join(&declared.name).exists();
+        build::compile_schema(declared, is_new)?;
+        if declared.durable {
+            default_table_prefix(&root, &declared.name, &declared.name)?;
+            if is_new {
+                check_new_stream_location(&root, &declared.name, declared.published.as_deref())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Warns of schema keywords that have no effect. In TOML, a stream key such as `published` becomes one if it is written
+/// below the schema's table header.
+pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
+    for declared in &config.streams {
+        let Some(mut document) = declared.schema.clone() else { continue };
+        if let Some(root) = document.as_object_mut() {
+            // `$schema` and `$id` are harmless annotations.
+            root.retain(|keyword, _| !keyword.starts_with('$'));
+        }
+        if let Err(error) = Schema::compile_strict(&document, declared.durable) {
+            tracing::warn!(
+                stream = declared.name,
+                %error,
+                "a part of a schema is passed over; keys of the stream or the broker have to stand above the schema's tables"
+            );
+        }
+    }
+}
+
+/// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
+/// manager may pass sockets and run the broker later, as another user or with other variables.
+pub fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let one_address =
+        config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
+            let error = BrokerError::AddressConflict { address, listen: config.listen };
+            SettingError {
+                key: ConfigKey::ControlListen,
+                message: format!("{error}, unless a service manager passes the sockets"),
+            }
+        });
+    let addresses = one_address.into_iter().chain(unavailable_addresses(config));
+    addresses
+        .chain(directories::unwritable_directories(config))
+        .chain(unusable_table_locations(config))
+        .chain(unusable_profiles(config))
+}
+
+/// Listen addresses that no local interface has. Ports are not checked: a broker that is about to be replaced may still
+/// hold them.
+fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let addresses = [(ConfigKey::Listen, Some(config.listen)), (ConfigKey::ControlListen, config.control_listen)];
+    addresses.into_iter().filter_map(|(setting, address)| {
+        let mut address = address?;
+        address.set_port(0);
+        let Err(ListenError::Io { source, .. }) = bind_listeners(address, 1) else { return None };
+        let message = format!("cannot listen on {} here and now: {source}; name an address of this host", address.ip());
+        Some(SettingError { key: setting, message })
+    })
+}
+
+/// `published` locations that are unusable: an object store with an invalid configuration, or a directory already in
+/// use. Only the journal knows whether the same stream is the user.
+fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    let root = resolve_root(&config.root);
+    config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
+        let published = published.as_deref()?;
+        let message = if is_s3_uri(published) {
+            lake_setup::s3_config(config).check().err()?.to_string()
+        } else if root.join(name).exists() {
+            return None;
+        } else {
+            let error = check_directory_unused(&root, name, published).err()?;
+            format!("unless the journal has this stream already, a start is refused: {error}")
+        };
+        Some(SettingError { key: ConfigKey::stream(name, "published"), message })
+    })
+}
+
+/// Storage profiles under which no stream could be created. They do not prevent a start, because existing streams may
+/// use other profiles.
+fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+    config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
+        let message = match file_uri_to_path(profile.published.as_deref()?) {
+            Some(path) => format!(
+                "{}: this user cannot keep tables there: {}",
+                path.display(),
+                directories::check_writable(&path).err()?
+            ),
+            None => lake_setup::s3_config(config).check().err()?.to_string(),
+        };
+        Some(SettingError { key: ConfigKey::Profile(profile.name.clone()), message })
+    })
+}
+
+/// Whether binding one address prevents binding the other.
+pub(crate) fn addresses_conflict(one: SocketAddr, other: SocketAddr) -> bool {
+    // `[::]` also accepts IPv4 connections.
+    let covers = |all: SocketAddr, ip: SocketAddr| all.ip().is_unspecified() && (all.is_ipv6() || ip.is_ipv4());
+    one.port() != 0
+        && one.port() == other.port()
+        && (one.ip() == other.ip() || covers(one, other) || covers(other, one))
+}
+
+/// The data root's path as stream metadata will store it: canonical if the directory exists, otherwise absolute.
+fn resolve_root(root: &Path) -> std::path::PathBuf {
+    root.canonicalize().or_else(|_| std::path::absolute(root)).unwrap_or_else(|_| root.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_addresses_conflict() {
+        for (one, other, excluded) in [
+            ("127.0.0.1:80", "127.0.0.1:80", true),
+            ("127.0.0.1:80", "127.0.0.1:81", false),
+            ("127.0.0.1:80", "127.0.0.2:80", false),
+            ("127.0.0.1:0", "127.0.0.1:0", false),
+            ("0.0.0.0:80", "127.0.0.1:80", true),
+            ("0.0.0.0:80", "[::1]:80", false),
+            ("[::]:80", "127.0.0.1:80", true),
+            ("[::]:80", "0.0.0.0:80", true),
+            ("[::]:80", "[::1]:80", true),
+        ] {
+            let (one, other) = (one.parse().unwrap(), other.parse().unwrap());
+            assert_eq!(
+                (addresses_conflict(one, other), addresses_conflict(other, one)),
+                (excluded, excluded),
+                "{one} {other}"
+            );
+        }
+    }
+}

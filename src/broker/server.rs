@@ -1,0 +1,597 @@
+//! The [`Broker`] and its startup sequence.
+//!
+//! Startup order: plan cores, probe the kernel, bind addresses, lock and recover the data root, declare streams, then
+//! start readers, writer, HTTP server and shards. The data root is not touched until the addresses are bound.
+
+mod shutdown;
+#[cfg(test)]
+mod tests;
+
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicIsize};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, SystemTime};
+
+use streamcast_api::{
+    BatchService, CommitWaiters, HTTP_SHARD_ID, HttpServerHandle, HttpSettings, HttpUpgradeRequest, REGISTRY_FILE,
+    StreamDirectory, StreamRegistry, is_internal_stream, start_http_server,
+};
+use streamcast_auth::{AuthAction, Authenticator};
+use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, RecordedStreamState};
+use streamcast_lake::{CATALOG_FILE, LakeService, reconcile_journal_for_serving, reconcile_with_catalog};
+use streamcast_proto::RowBatch;
+use streamcast_session::{
+    EstablishedTlsSession, KernelTls, LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext,
+    SessionMessage, SharedStreamTable,
+};
+use streamcast_shards::{
+    AcceptNotifier, HttpHandoff, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup,
+    UpgradeRequest, probe_io_uring, shard_inbox, spawn_shard,
+};
+use streamcast_sys::{
+    BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, format_core_list, lower_thread_priority, mind, now_us,
+    plan_cores, try_pin_current_thread,
+};
+
+use super::commit_dispatch::CommitDispatcher;
+use super::error::BrokerError;
+use super::host::sockets::BoundSockets;
+use super::host::{clock, directories, limits, memory, notify, signals};
+use super::root_watchdog::DataRootWatchdog;
+use super::stream::build::InitialStreams;
+use super::stream::manager::StreamManager;
+use super::stream::{build, cleanup, lake_setup, registry_runtime};
+use super::{awake, preflight, security};
+use crate::config::{BrokerConfig, ConfigFile};
+
+/// Maximum number of shards that a connection token can address.
+const MAX_SHARDS: usize = HTTP_SHARD_ID as usize;
+
+/// Interval at which a serving broker checks its threads and its data root.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+type ShardThread = JoinHandle<std::io::Result<()>>;
+
+/// A shard's listening sockets, and the channel on which it reports that it has started.
+struct ShardListeners {
+    listeners: Vec<TcpListener>,
+    are_inherited: bool,
+    doorbell: AcceptNotifier,
+    started: mpsc::Sender<()>,
+}
+
+/// A running broker. Call [`Broker::stop`] to shut it down gracefully.
+pub struct Broker {
+    addresses: Vec<SocketAddr>,
+    plan: CorePlan,
+    telemetry: Arc<BrokerTelemetry>,
+    http: HttpServerHandle,
+    peers: Vec<ShardHandle<SessionMessage>>,
+    threads: Vec<ShardThread>,
+    writer: JournalWriter,
+    readers: ReaderPool,
+    streams: Arc<StreamManager>,
+    registry: StreamRegistry,
+    control_address: Option<SocketAddr>,
+    authenticator: Authenticator,
+    lake: Arc<LakeService>,
+    certificates: Option<ReloadableTlsConfig>,
+    stop_timeout: Duration,
+    watchdog: DataRootWatchdog,
+}
+
+impl Broker {
+    /// Starts a broker and returns once it accepts connections.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid or cannot be applied. Threads that were already started exit when their
+    /// channels close. If an address is in use or the configuration is invalid, the data root is unchanged.
+    pub fn start(config: &BrokerConfig) -> Result<Self, BrokerError> {
+        memory::configure_malloc_arenas();
+        clock::check_clock(SystemTime::now())?;
+        let allowed = allowed_cores();
+        let plan = plan_cores(&config.cores, &allowed)?;
+        if plan.shards.len() > MAX_SHARDS {
+            return Err(BrokerError::TooManyShards { shards: plan.shards.len(), max: MAX_SHARDS });
+        }
+        directories::check_directories(config)?;
+        preflight::warn_of_ignored_keywords(config);
+        log_core_plan(&plan, &allowed);
+        let shards = plan.shards.len();
+        let telemetry = Arc::new(BrokerTelemetry::new(shards));
+        let auth_plan = plan.clone();
+        let gate = security::open_authenticator(
+            config,
+            move || enter_background(&auth_plan, BackgroundClass::Maintenance),
+            &telemetry.panic_monitor,
+        )?;
+        let kernel = security::kernel(config);
+        let certificates = security::certificates(config, kernel.is_some())?;
+        let config = &BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
+        memory::log_limits(&config.memory);
+        limits::raise_rlimits(shards)?;
+        let reader_threads = limits::reader_threads(config, &plan);
+        limits::check_thread_limit(config, &plan)?;
+        let max_connections = limits::max_connections(config, shards);
+        if max_connections < config.max_connections as usize {
+            tracing::info!(
+                max_connections,
+                "the limit of open files leaves room for fewer connections than max_connections"
+            );
+        }
+        probe_io_uring()?;
+        let sockets = BoundSockets::open(config, shards)?;
+        telemetry.max_connections.store(max_connections as u64, Relaxed);
+        for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
+            counters.core_plus_one.store(*core as u64 + 1, Relaxed);
+        }
+        let (max_group_rows, keep_awake) = (config.group_rows, awake::keeps_awake(config, Path::new("/")));
+        let (has_own_core, checkpoint_cores) = (!plan.shards.contains(&plan.writer), plan.background.clone());
+        let settings = JournalSettings {
+            max_group_rows,
+            keep_awake,
+            has_own_core,
+            checkpoint_cores,
+            ..JournalSettings::default()
+        };
+        lake_setup::migrate_declared(config)?;
+        let mut journal = streamcast_journal::open_journal(&config.root, settings)?;
+        let root = journal.root().to_owned();
+        let behind = reconcile_journal_for_serving(&root, &mut journal)?;
+        let registry = registry_runtime::open_registry(config, &root)?;
+        let names = registry.is_managed().then(|| registry.names());
+        registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
+        let path = journal.path().to_owned();
+        let lake = Arc::new(LakeService::open(&root, &path, &lake_setup::lake_settings(config, Some(&plan)))?);
+        let recorded = journal.recorded()?;
+        cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
+        cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
+        reconcile_with_catalog(&root, lake.catalog(), &mut journal)?;
+        let built =
+            build::build_initial_streams(config, names.as_deref(), &behind, &mut journal, &lake, &telemetry, shards)?;
+        let readers = ReaderPool::start(
+            &path,
+            &lake.archive(),
+            reader_threads,
+            {
+                let (plan, core) = (plan.clone(), journal.core());
+                move || {
+                    enter_background(&plan, BackgroundClass::Replay);
+                    mind(Arc::clone(&core));
+                }
+            },
+            Arc::clone(&telemetry),
+        )?;
+        let (peers, inboxes) = channels(shards).map_err(BrokerError::ThreadSpawn)?;
+        let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
+        let InitialStreams { table: catalog, console_index: console, unserved } = built;
+        let catalog = Arc::new(SharedStreamTable::new(catalog));
+        let waiters = CommitWaiters::default();
+        let dispatcher = CommitDispatcher::new(
+            Arc::clone(&catalog),
+            senders.clone(),
+            config.memory.max_inbox_bytes(),
+            waiters.clone(),
+        );
+        let writer = journal.start(Box::new(dispatcher), Arc::clone(&telemetry), Some(plan.writer))?;
+        lake.start(writer.sender(), Arc::clone(&telemetry));
+        let (jobs, all) = (writer.sender(), senders.clone());
+        let streams = Arc::new(StreamManager::new(
+            config.clone(),
+            Arc::clone(&catalog),
+            jobs,
+            all,
+            Arc::clone(&telemetry),
+            readers.handle(),
+            Arc::clone(&lake),
+        ));
+        streams.set_waiters(&waiters);
+        let batches = Arc::new(BatchService::new(
+            Arc::clone(&streams) as Arc<dyn StreamDirectory>,
+            writer.sender(),
+            readers.handle(),
+            waiters,
+            Arc::clone(&telemetry),
+            RecordedStreamState { unserved, ..recorded },
+            config.memory.max_http_bytes() as usize,
+        ));
+        let http = start_http(config, &registry, &telemetry, &plan, &peers, (&gate, &certificates, kernel), batches)?;
+        let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
+        let mut broker = Self {
+            addresses: sockets.addresses.clone(),
+            plan,
+            telemetry,
+            http,
+            peers,
+            threads: Vec::new(),
+            writer,
+            readers,
+            streams,
+            registry,
+            control_address: sockets.control_address(),
+            authenticator: gate,
+            lake,
+            certificates,
+            stop_timeout: config.stop_timeout,
+            watchdog: DataRootWatchdog::new(&path, databases),
+        };
+        if let Err(error) = broker.start_accepting(config, sockets, inboxes, &catalog) {
+            return Err(broker.abort_start(error));
+        }
+        let console_inbox = senders[0].clone();
+        broker.http.start_sampler(move |row| {
+            let rows = single_row_batch(row);
+            let live = LiveOnlyRows { stream: console, origin: LIVE_ORIGIN_NONE, rows, ts_us: now_us() };
+            console_inbox.send(ShardCommand::App(SessionMessage::Live(live)), 0);
+        });
+        broker.http.set_ready();
+        let address = broker.address();
+        let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
+        if streams == 0 {
+            tracing::warn!(
+                "there is no stream yet: declare some in the configuration file (--print-config shows how) or over HTTP"
+            );
+        }
+        tracing::info!(%address, streams, root = %config.root.display(), "serving");
+        Ok(broker)
+    }
+
+    /// Recovers the registry's streams, then starts the listeners and shards.
+    fn start_accepting(
+        &mut self,
+        config: &BrokerConfig,
+        sockets: BoundSockets,
+        inboxes: ShardInboxes,
+        catalog: &Arc<SharedStreamTable>,
+    ) -> Result<(), BrokerError> {
+        // Recover before accepting connections: clients treat "unknown stream" as permanent and would not reconnect.
+        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
+        registry_runtime::recover_registry(&self.registry, &self.streams, move || {
+            enter_background(&plan, BackgroundClass::Lowest);
+            panic_guard
+        })?;
+        let listening = sockets.listen(self.plan.shards.len())?;
+        if let Some((listener, address)) = listening.control.zip(self.control_address) {
+            let refused = |source| BrokerError::ControlAddress(ListenError::Io { address, source });
+            self.http.listen_for_control(listener).map_err(refused)?;
+        }
+        let senders = self.peers.iter().map(|peer| peer.inbox.clone()).collect();
+        let panic_guard = self.telemetry.panic_monitor.guard("the doorbell");
+        let doorbell = AcceptNotifier::start(senders, self.plan.background.clone(), panic_guard)
+            .map_err(BrokerError::ThreadSpawn)?;
+        let (started, all_started) = mpsc::channel();
+        let are_inherited = listening.are_inherited;
+        for (index, (listeners, receiver)) in listening.shards.into_iter().zip(inboxes).enumerate() {
+            let accept =
+                ShardListeners { listeners, are_inherited, doorbell: doorbell.clone(), started: started.clone() };
+            self.start_shard(config, index, accept, receiver, catalog)?;
+        }
+        drop(started);
+        // Each shard either reports that it has started or drops its sender.
+        let running = all_started.iter().count();
+        if running < self.threads.len() {
+            // A placeholder: joining the shard's thread yields the real error.
+            return Err(BrokerError::ShardFailed { shard: running, detail: "it did not begin".to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Tears down a partly started broker. The HTTP thread is joined so that it does not drop the last reference to the
+    /// lake, whose runtime cannot be shut down from async code.
+    fn abort_start(self, error: BrokerError) -> BrokerError {
+        let failed = join_shards(&self.peers, self.threads);
+        let _secondary_error = self.http.stop(Duration::ZERO);
+        failed.unwrap_or(error)
+    }
+
+    fn start_shard(
+        &mut self,
+        config: &BrokerConfig,
+        index: usize,
+        accept: ShardListeners,
+        receiver: ShardInbox<ShardCommand<SessionMessage>>,
+        catalog: &Arc<SharedStreamTable>,
+    ) -> Result<(), BrokerError> {
+        let shares_core = self.plan.shards[index] == self.plan.writer;
+        let links = SessionContext {
+            shard: index,
+            streams: Arc::clone(catalog),
+            jobs: self.writer.sender(),
+            shares_core,
+            readers: self.readers.handle(),
+            inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
+            authenticator: self.authenticator.clone(),
+            compression: config.compression,
+            max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
+            telemetry: Arc::clone(&self.telemetry),
+        };
+        let http = self.http.clone();
+        // Clients retry after a reset during the TLS handshake, but not if the handshake succeeds and shutdown cuts off
+        // their request.
+        let drains_accept_queue = !accept.are_inherited && self.certificates.is_none();
+        let setup = ShardSetup {
+            index,
+            core: self.plan.shards[index],
+            listeners: accept.listeners,
+            accept_notifier: accept.doorbell,
+            ready: accept.started,
+            settings: ShardSettings {
+                ping_s: seconds(config.keepalive.ping),
+                pong_timeout_s: seconds(config.keepalive.timeout),
+                max_connections: limits::max_connections(config, self.plan.shards.len()),
+                max_shutdown_connections: drains_accept_queue
+                    .then(|| limits::possible_connections(self.plan.shards.len())),
+                max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
+                max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
+                tls_listener: self.certificates.is_some(),
+                ..ShardSettings::default()
+            },
+            inbox: receiver,
+            peers: self.peers.clone(),
+            handoff: handoff(&self.http),
+            http_connections: Box::new(move || http.connections()),
+            shared: shares_core.then(|| self.writer.core()),
+        };
+        let thread = spawn_shard(setup, move |_| SessionApp::new(links)).map_err(BrokerError::ThreadSpawn)?;
+        self.threads.push(thread);
+        Ok(())
+    }
+
+    /// The address on which the broker listens; the first one if a service manager passed several sockets.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.addresses[0]
+    }
+
+    /// The control API's address, if `control_listen` gives it a separate one.
+    #[must_use]
+    pub fn control_address(&self) -> Option<SocketAddr> {
+        self.control_address
+    }
+
+    #[cfg(test)]
+    pub(crate) fn streams(&self) -> &Arc<StreamManager> {
+        &self.streams
+    }
+
+    /// Handle of the Tokio runtime that runs HTTP and other background work.
+    #[must_use]
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.http.runtime()
+    }
+
+    /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.
+    #[must_use]
+    pub fn failed_component(&self) -> Option<&'static str> {
+        match () {
+            () if self.has_dead_shard() => Some("a shard"),
+            () if !self.writer.is_running() => Some("the writer"),
+            () if self.http.has_ended() => Some("http"),
+            () => self.telemetry.panic_monitor.panicked_component(),
+        }
+    }
+
+    /// Returns the broker if it is still safe to write to its data root.
+    ///
+    /// # Errors
+    /// If the data root is gone or an `fsync` failed, the broker's threads are leaked and the process must exit at
+    /// once. If only a WAL, the catalog or the registry is gone, the broker has been stopped gracefully.
+    pub fn check_data_root(self) -> Result<Self, BrokerError> {
+        let unsynced = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
+        // Check the other files first, so that a data root removed between the two checks is not mistaken for a single
+        // missing file.
+        let others = self.watchdog.check_other_files();
+        if let Some(error) = self.watchdog.check_journal().err().or_else(unsynced) {
+            // A graceful stop, or dropping the threads' state, would write into whatever is now at the data root's
+            // path.
+            std::mem::forget(self);
+            return Err(error);
+        }
+        let Err(error) = others else { return Ok(self) };
+        // A graceful stop checkpoints every WAL, even an unlinked one, and publishes all rows.
+        tracing::error!(%error, "stopping");
+        self.stop().and(Err(error))
+    }
+
+    fn has_dead_shard(&self) -> bool {
+        self.threads.iter().any(JoinHandle::is_finished)
+    }
+}
+
+/// Prints `text` to standard output unless that would block. The broker keeps serving if its output is not read.
+pub fn announce(text: &str) {
+    if crate::logging::is_writable(&std::io::stdout()) {
+        let _ = std::io::stdout().write_all(text.as_bytes());
+    }
+}
+
+/// Runs a broker until SIGTERM or SIGINT.
+///
+/// SIGHUP reloads the policy and certificates, and warns if the configuration `file` has changed. With nothing to
+/// reload, SIGHUP stops the broker, except under `nohup`.
+///
+/// # Errors
+/// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
+pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
+    let is_serving = Arc::new(AtomicBool::new(false));
+    let signals = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
+    let mut broker = Broker::start(config)?;
+    is_serving.store(true, SeqCst);
+    let scheme = if broker.certificates.is_some() { "https" } else { "http" };
+    let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
+    let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
+    announce(&lines.chain(control).collect::<String>());
+    notify::notify("READY=1");
+    let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
+    while broker.failed_component().is_none() {
+        broker = broker.check_data_root().inspect_err(|_| notify::notify("STOPPING=1"))?;
+        // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
+        // for none.
+        if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
+            let plan = broker.plan.clone();
+            let enter_background = move || enter_background(&plan, BackgroundClass::Maintenance);
+            let file = file.cloned();
+            (is_reload_due, reloading) = (
+                false,
+                security::spawn_reload(
+                    &broker.authenticator,
+                    &broker.certificates,
+                    &broker.telemetry,
+                    file,
+                    enter_background,
+                ),
+            );
+        }
+        match signals.recv_timeout(HEALTH_CHECK_INTERVAL) {
+            Ok(signals::RELOAD) if security::can_reload(&broker.authenticator, &broker.certificates) => {
+                is_reload_due = true
+            }
+            Ok(signals::RELOAD) if signals::is_sighup_ignored() => {}
+            Ok(signal) => {
+                tracing::info!(signal, "stopping");
+                break;
+            }
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+            Err(mpsc::RecvTimeoutError::Disconnected) => break,
+        }
+    }
+    if let Some(component) = broker.failed_component() {
+        tracing::error!(component, "a thread that the broker cannot do without has ended; stopping");
+    }
+    notify::notify("STOPPING=1");
+    broker.stop()
+}
+
+fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
+    if !plan.unavailable.is_empty() {
+        tracing::warn!(
+            unavailable = format_core_list(&plan.unavailable),
+            allowed = format_core_list(allowed),
+            "some cores are not in this process's cpuset and are left out"
+        );
+    }
+    tracing::info!(
+        shards = format_core_list(&plan.shards),
+        writer = plan.writer,
+        background = format_core_list(&plan.background),
+        "cores"
+    );
+}
+
+type ShardInboxes = Vec<ShardInbox<ShardCommand<SessionMessage>>>;
+
+fn channels(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMessage>>, ShardInboxes)> {
+    (0..shards)
+        .map(|_| {
+            let (sender, receiver) = shard_inbox()?;
+            Ok((ShardHandle { inbox: sender, connections: Arc::new(AtomicIsize::new(0)) }, receiver))
+        })
+        .collect()
+}
+
+/// WebSockets that the control address accepts beyond `max_connections`, so that the console works on a saturated
+/// broker.
+const CONTROL_WEBSOCKETS: usize = 16;
+
+fn start_http(
+    config: &BrokerConfig,
+    registry: &StreamRegistry,
+    telemetry: &Arc<BrokerTelemetry>,
+    plan: &CorePlan,
+    peers: &[ShardHandle<SessionMessage>],
+    (gate, certificates, kernel): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
+    batches: Arc<BatchService>,
+) -> Result<HttpServerHandle, BrokerError> {
+    let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
+    let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
+    let has_capacity = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < max_connections as isize;
+    let shards = peers.to_vec();
+    let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
+    let (peers, tracks_grants) = (peers.to_vec(), gate.has_policy());
+    let on_upgrade = move |stream: TcpStream,
+                           head: HttpUpgradeRequest,
+                           rest: Vec<u8>,
+                           tls_session: Option<EstablishedTlsSession>| {
+        let is_subscriber = head.grant.action == AuthAction::DataRead;
+        let encryption = match security::encryption(kernel.as_ref(), &stream, tls_session, is_subscriber) {
+            Ok(encryption) => encryption,
+            Err(error) => {
+                tracing::error!(%error, "the kernel did not take the keys of a connection, which is lost; it gets no more");
+                return;
+            }
+        };
+        let peer = &peers[streamcast_shards::choose_shard(&peers, fastrand::usize(..peers.len()))];
+        peer.connections.fetch_add(1, Relaxed);
+        let head = UpgradeRequest {
+            target: head.target.into_bytes(),
+            headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
+            auth: tracks_grants.then(|| streamcast_session::attach_grant(head.grant)),
+            extension: head.extension,
+        };
+        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, encryption));
+    };
+    let settings = HttpSettings {
+        stats_path: config.stats.path().map(str::to_owned),
+        registry: registry.clone(),
+        has_control_listener: config.control_listen.is_some(),
+        batches: Some(batches),
+        authenticator: gate.clone(),
+        certificates: certificates.clone(),
+        compression: config.compression,
+        has_capacity: Box::new(has_capacity),
+        inbox_bytes: Box::new(inbox_bytes),
+        ..HttpSettings::new(Arc::new(on_upgrade))
+    };
+    let plan = plan.clone();
+    Ok(start_http_server(settings, Arc::clone(telemetry), move || enter_background(&plan, BackgroundClass::Lowest))?)
+}
+
+/// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority if a shard or the
+/// writer shares one of them.
+fn enter_background(plan: &CorePlan, class: BackgroundClass) {
+    try_pin_current_thread(&plan.background);
+    if plan.shares_background() {
+        lower_thread_priority(class);
+    }
+}
+
+/// Stops and joins all shards. Returns the error of the first shard that failed.
+fn join_shards(peers: &[ShardHandle<SessionMessage>], threads: Vec<ShardThread>) -> Option<BrokerError> {
+    for peer in peers {
+        peer.inbox.send_urgent(ShardCommand::App(SessionMessage::DiscardBlocks));
+        peer.inbox.send(ShardCommand::Quit, 0);
+    }
+    let mut failed = None;
+    for (shard, thread) in threads.into_iter().enumerate() {
+        let detail = match thread.join() {
+            Ok(Ok(())) => continue,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it panicked".to_owned(),
+        };
+        failed = failed.or(Some(BrokerError::ShardFailed { shard, detail }));
+    }
+    failed
+}
+
+fn handoff(http: &HttpServerHandle) -> HttpHandoff {
+    let http = http.clone();
+    Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
+        if let Err(refused) = http.adopt(stream, bytes) {
+            tracing::debug!(%refused, "an http connection is refused");
+        }
+    })
+}
+
+fn single_row_batch(mut row: Vec<u8>) -> RowBatch {
+    row.push(b'\n');
+    let ends = vec![row.len() as u32];
+    RowBatch { body: row, ends }
+}
+
+fn seconds(duration: Duration) -> u32 {
+    u32::try_from(duration.as_secs()).unwrap_or(u32::MAX).max(1)
+}

@@ -1,0 +1,159 @@
+//! Graceful shutdown: close the listeners, send pending replies and close code 1001 to every client, commit and publish
+//! the remaining rows, then join the threads.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use streamcast_api::{REGISTRY_FILE, StreamRegistry};
+use streamcast_lake::{CATALOG_FILE, LakeService, UnflushedStream};
+use streamcast_session::SessionMessage;
+use streamcast_shards::{ShardCommand, ShardHandle};
+
+use super::{Broker, BrokerError, join_shards};
+
+/// Interval at which shutdown polls for remaining connections.
+const STOP_POLL: Duration = Duration::from_millis(2);
+
+/// Time that in-flight HTTP requests get at the end of shutdown.
+const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time that connections in a TLS handshake get to send their request.
+const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Broker {
+    /// Stops the broker gracefully within `stop_timeout`, plus the last commit. A WAL that was deleted is checkpointed
+    /// first, without a time limit.
+    ///
+    /// # Errors
+    /// Fails if the writer could not commit everything in time, or if an essential thread had already failed.
+    pub fn stop(self) -> Result<(), BrokerError> {
+        let deadline = Instant::now() + self.stop_timeout;
+        let dead = self.telemetry.panic_monitor.panicked_component();
+        self.http.set_draining();
+        self.registry.begin_close();
+        let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
+        for done in closed {
+            // The shard drops its sender once its listener is closed.
+            let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        tracing::info!("no longer accepting; closing connections");
+        if !self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4) {
+            tracing::warn!("the last rows are late, and subscribers are closed without them; see stop_timeout_s");
+        }
+        for peer in &self.peers {
+            peer.inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), 0);
+        }
+        self.streams.end_watches();
+        // Clients get half of the remaining time; the writer needs the rest.
+        let limit = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        // A TLS connection moves from a shard to the HTTP server and back before it can be sent a close frame.
+        self.wait_while(limit, || self.connections() > 0);
+        self.wait_while(limit.min(Instant::now() + HANDSHAKE_DRAIN_TIMEOUT), || self.http.handshakes() > 0);
+        self.wait_while(limit, || self.connections() > 0);
+        let left = self.connections();
+        if left > 0 {
+            tracing::warn!(connections = left, "some peers did not close in time and are cut off");
+        }
+        // Finish the registry's current operation if time allows; otherwise it resumes at the next start.
+        if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
+            tracing::warn!("an operation of the registry is still under way; it is taken up at the next start");
+        }
+        self.flush_tables(deadline);
+        // An open read connection would block the final WAL checkpoint.
+        drop(self.readers);
+        // The catalog and the registry are shared too widely to be closed, so their WALs are checkpointed explicitly.
+        let committed = if self.watchdog.check_other_files().is_ok() {
+            let limit = deadline.saturating_duration_since(Instant::now()) / 2;
+            checkpoint_databases(Arc::clone(&self.lake), self.registry.clone(), limit);
+            self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)))
+        } else {
+            checkpoint_until_done(CATALOG_FILE, || self.lake.catalog().truncate_wal());
+            checkpoint_until_done(REGISTRY_FILE, || self.registry.truncate_wal());
+            self.writer.stop_and_checkpoint()
+        };
+        self.streams.fail_pending_requests();
+        let failed = join_shards(&self.peers, self.threads);
+        let answered = self.http.stop(HTTP_DRAIN_TIMEOUT);
+        committed?;
+        failed.map_or(Ok(()), Err)?;
+        answered?;
+        dead.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
+    }
+
+    fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
+        while condition() && Instant::now() < deadline && !self.has_dead_shard() {
+            std::thread::sleep(STOP_POLL);
+        }
+    }
+
+    /// Seals and publishes all committed rows before `deadline`.
+    fn flush_tables(&self, deadline: Instant) {
+        // Queued rows are committed before the command runs. Streams are closed because HTTP connections are still
+        // served and could insert more.
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
+            tracing::warn!(%error, "the last rows may stay in the journal");
+        }
+        for left in self.lake.stop(deadline) {
+            let UnflushedStream { stream, unsealed_rows, unpublished_rows, error } = left;
+            if unpublished_rows == 0 {
+                tracing::warn!(
+                    stream,
+                    error,
+                    "the table has all rows; what is left to write beside it waits for the next start"
+                );
+                continue;
+            }
+            tracing::warn!(
+                stream,
+                unsealed_rows,
+                unpublished_rows,
+                error,
+                "rows are not in the table yet; they are left in the data root for the next start"
+            );
+        }
+    }
+
+    fn connections(&self) -> isize {
+        self.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum()
+    }
+}
+
+/// Checkpoints the WALs of the catalog and the registry, as far as time and other readers allow. SQLite would replay a
+/// leftover WAL into any database restored to the same path.
+fn checkpoint_databases(lake: Arc<LakeService>, registry: StreamRegistry, timeout: Duration) {
+    let (done, emptied) = mpsc::channel();
+    // Use a separate thread, so that a hung disk cannot block shutdown.
+    let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
+        let (catalog, declared) = (lake.catalog().truncate_wal(), registry.truncate_wal());
+        drop((lake, registry));
+        done.send(matches!((catalog, declared), (Ok(true), Ok(true))))
+    });
+    if emptied.recv_timeout(timeout) != Ok(true) {
+        tracing::info!("{CATALOG_FILE} or {REGISTRY_FILE} still needs its write-ahead log");
+    }
+}
+
+/// Checkpoints a database's WAL, retrying while another process is reading it.
+fn checkpoint_until_done<E: std::fmt::Display>(database: &str, checkpoint: impl Fn() -> Result<bool, E>) {
+    loop {
+        match checkpoint() {
+            Ok(true) => return,
+            Ok(false) => {
+                tracing::warn!(
+                    database,
+                    "another process reads it; its write-ahead log cannot be saved until that is through"
+                );
+            }
+            Err(error) => return tracing::error!(database, %error, "its newest part is not saved"),
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
+fn close_listener(peer: &ShardHandle<SessionMessage>) -> mpsc::Receiver<()> {
+    let (done, closed) = mpsc::channel();
+    peer.inbox.send_urgent(ShardCommand::CloseListener(done));
+    closed
+}

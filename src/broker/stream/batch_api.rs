@@ -1,0 +1,372 @@
+//! Implements the batch API's [`StreamDirectory`]: creating, deleting and retaining streams over HTTP.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use serde_json::Value;
+use streamcast_api::{
+    BatchApiError, InitialValidator, RegistryRecord, RetentionStatus, StreamCreation, StreamDirectory,
+};
+use streamcast_journal::{DeletedStream, JournalError};
+use streamcast_lake::{
+    DeletionTarget, LifecycleError, MetadataError, check_stream_deletable, delete_published_data, set_retention,
+};
+use streamcast_proto::{CompiledFilter, StreamRecord};
+use streamcast_session::{ServedStream, StreamTable};
+use streamcast_sys::now_us;
+use streamcast_table::TableError;
+
+use super::manager::{StreamManager, wait_for_disconnect};
+use super::name_locks::StreamNameGuard;
+use super::validate::with_stored_schema;
+use super::{build, cleanup, lake_setup};
+use crate::broker::error::BrokerError;
+use crate::config::StreamConfig;
+
+/// Time that publishers of a stream being deleted get to receive their pending replies. Frames still in flight
+/// afterwards are rejected; the rows are about to be deleted anyway.
+const DELETE_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Maximum wait for another operation on the same stream name, which may be blocked on an object store. The waiting
+/// request occupies one of a few blocking threads.
+pub(crate) const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Parameters of a request to create a stream, kept to recognise a retry of the same request.
+#[derive(Clone, PartialEq)]
+pub(crate) struct CreateStreamRequest {
+    declared: StreamConfig,
+    validator: Option<String>,
+}
+
+impl StreamDirectory for StreamManager {
+    fn allows_local_admin(&self) -> bool {
+        !self.config().auth.is_enabled() && self.config().listen.ip().to_canonical().is_loopback()
+    }
+
+    fn catalog(&self) -> Arc<StreamTable> {
+        StreamManager::catalog(self)
+    }
+
+    fn create(
+        &self,
+        name: &str,
+        schema: Option<&Value>,
+        validator: Option<InitialValidator>,
+    ) -> Result<StreamCreation, BatchApiError> {
+        let taken = || BatchApiError::new(409, "stream_exists", format!("there is a stream {name:?} already"));
+        // Wait for a concurrent deletion of a stream with this name to finish.
+        let _name_lock = self.lock_name_for_request(name)?;
+        // A name declared in the registry is taken even while its stream is not served. An unreadable registry blocks
+        // only irreversible operations, so errors are ignored here.
+        let is_declared =
+            self.is_managed(name) || matches!(lake_setup::ignored_declaration(self.config(), name), Ok(Some(_)));
+        let is_held = StreamManager::catalog(self).is_reserved(name) && !self.unfinished().contains_key(name);
+        if is_declared || StreamManager::catalog(self).find(name).is_some() || is_held {
+            return Err(taken());
+        }
+        let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
+        let request = CreateStreamRequest { declared, validator: validator.as_ref().map(|first| first.source.clone()) };
+        if self.record(name).map_err(|error| change_failed(&error))?.is_some() {
+            // A stream that is in the journal but not served was stopped on purpose, unless its creation failed midway.
+            let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
+            let served = self.start_locked(&first.declared, None).map_err(|error| change_failed(&error))?;
+            self.unfinished().remove(name);
+            return if first == request { Ok(StreamCreation::Served(served)) } else { Err(taken()) };
+        }
+        // A new stream must not take the name of a stream whose history is guarded.
+        self.check_unguarded(name)?;
+        let started = self.start_locked(&request.declared, validator).map_err(|error| match error {
+            BrokerError::AlreadyServed { .. } => taken(),
+            BrokerError::Lake(MetadataError::PathOccupied { .. }) => {
+                tracing::warn!(%error, "a stream is not made");
+                BatchApiError::new(
+                    409,
+                    "stream_exists",
+                    format!("the name {name:?} is taken by files on the broker's disk"),
+                )
+            }
+            BrokerError::DeletionPending { .. } => BatchApiError::unavailable(error.to_string()),
+            BrokerError::ReservedName { .. } | BrokerError::Journal(JournalError::InvalidName(_)) => {
+                BatchApiError::new(400, "invalid_name", error.to_string())
+            }
+            BrokerError::Schema { .. } | BrokerError::Table { .. } => {
+                BatchApiError::new(422, "invalid_schema", error.to_string())
+            }
+            other => change_failed(&other),
+        });
+        match started {
+            Err(error) if !matches!(self.record(name), Ok(None)) => {
+                self.unfinished().insert(name.to_owned(), request);
+                self.hold(&[name.to_owned()]);
+                Ok(StreamCreation::NotServed(error))
+            }
+            started => {
+                self.unfinished().remove(name);
+                started.map(StreamCreation::Served)
+            }
+        }
+    }
+
+    fn delete(
+        &self,
+        stream: &ServedStream,
+        recorded: Box<dyn FnOnce(&DeletedStream) + Send>,
+    ) -> Result<DeletedStream, BatchApiError> {
+        let name = &stream.name;
+        if self.config().streams.iter().any(|declared| declared.name == *name) {
+            return Err(BatchApiError::new(
+                409,
+                "stream_is_configured",
+                format!(
+                    "the stream {name:?} is declared in the broker's configuration, which decides about it; take it out \
+                     of there and start the broker again, then it can be deleted"
+                ),
+            ));
+        }
+        if self.config().has_history_guard(name) {
+            return Err(BatchApiError::new(
+                409,
+                "stream_is_configured",
+                format!("the broker's configuration guards the history of the stream {name:?}"),
+            ));
+        }
+        let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
+            return Err(BatchApiError::new(409, "stream_not_durable", "the stream has no log"));
+        };
+        let _name_lock = self.lock_served_stream(stream)?;
+        let is_bound = |record: RegistryRecord| record.stream_id == stream.stream_id;
+        let ignored_declaration = lake_setup::ignored_declaration(self.config(), name)
+            .map_err(|error| change_failed(&BrokerError::from(error)))?;
+        if self.is_managed(name) || ignored_declaration.is_some_and(is_bound) {
+            // Deleting the stream would leave its declaration bound to a missing stream and block the name.
+            return Err(BatchApiError::new(
+                409,
+                "stream_is_declared",
+                format!(
+                    "the stream {name:?} is declared through the control API; retire it there, or erase its entries. To \
+                     delete it, stop the broker and `undeclare` it first"
+                ),
+            ));
+        }
+        self.lake().block_on(check_stream_deletable(self.lake().store(), self.root(), name)).map_err(|error| {
+            if !matches!(error, LifecycleError::Table(TableError::OwnerMismatch { .. })) {
+                return BatchApiError::unavailable(format!(
+                    "cannot tell whose tables the directory of {name:?} has: {error}"
+                ));
+            }
+            let message = format!(
+                "the directory of {name:?} has a table of another data root; delete the stream there first: {error}"
+            );
+            BatchApiError::new(409, "stream_is_taken_over", message)
+        })?;
+        // Hold the name so that clients see "unavailable" instead of "unknown" until the deletion is committed or the
+        // stream is served again.
+        self.hold(std::slice::from_ref(name));
+        // The caller wakes long-polling readers once the outcome of the deletion is committed.
+        self.disconnect_clients(stream);
+        wait_for_disconnect(stream, DELETE_DRAIN_TIMEOUT);
+        let deleted =
+            DeletedStream { stream_id, stream: journal_id, name: name.clone(), deleted_us: now_us(), purged_us: None };
+        let change = self.admin_permit();
+        let entry = deleted.clone();
+        let outcome = self.on_writer(move |writer| {
+            writer.detach(entry.stream);
+            writer.delete(&entry)
+        });
+        drop(change);
+        let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
+        if outcome.is_ok() {
+            // Update statistics and release the name first: stopping file maintenance below may take seconds.
+            self.remove_from_telemetry(stream);
+            self.release(name);
+            recorded(&deleted);
+        }
+        self.release_resources(stream);
+        outcome.map_err(|error| change_failed(&error))?;
+        tracing::info!(stream = name, "a stream was deleted");
+        // The deletion is committed, so a cleanup failure is only logged. Creating a stream of the same name retries
+        // the cleanup.
+        if let Err(error) = self.vacate_name(name) {
+            tracing::warn!(%error, stream = name, "what is left of a deleted stream is still in its place");
+        }
+        Ok(deleted)
+    }
+
+    fn reopen(&self, name: &str) -> Result<(), BatchApiError> {
+        let _name_lock = self.lock_name_for_request(name)?;
+        // The registry starts and stops its own streams, and may have declared this one while the name lock was
+        // awaited.
+        if self.is_managed(name) {
+            return Ok(());
+        }
+        let Some(record) = self.record(name).map_err(|error| change_failed(&error))? else {
+            self.release(name);
+            return Ok(());
+        };
+        // A rejected deletion leaves the stream in service. The caller logs a failure to start it.
+        if self.find(name).is_none() {
+            self.start_recorded(record).map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        }
+        self.unfinished().remove(name);
+        Ok(())
+    }
+
+    fn find_in_tables(
+        &self,
+        stream: u32,
+        filter: Arc<CompiledFilter>,
+        limit: usize,
+    ) -> Result<Vec<i64>, BatchApiError> {
+        self.lake().find_unreplayable(stream, filter, limit).map_err(|error| match error {
+            streamcast_lake::MaintenanceError::StreamNotRegistered(_) => BatchApiError::not_served(),
+            error => storage_failed(&error),
+        })
+    }
+
+    fn wait_published(
+        &self,
+        stream: u32,
+        end: i64,
+        until: Instant,
+    ) -> Option<BoxFuture<'static, Result<(), BatchApiError>>> {
+        let published = self.lake().wait_until_published(stream, end, until)?;
+        let mapped = published.map_err(|error| {
+            BatchApiError::unavailable(format!(
+                "the entries are stored on this machine and not in the published table yet; insert them again with the same \
+                 idempotency key to learn when they are: {error}"
+            ))
+        });
+        Some(mapped.boxed())
+    }
+
+    fn request_purge(&self, stream: u32) {
+        self.lake().schedule_purge(stream);
+    }
+
+    fn purged_through(&self, stream: u32) -> Option<i64> {
+        self.lake().purged_through(stream)
+    }
+
+    fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError> {
+        let metadata_store = self.lake().storage().metadata_store(&stream.name);
+        let current = self.lake().block_on(metadata_store.current()).map_err(|error| storage_failed(&error))?;
+        let missing =
+            || BatchApiError::unavailable(format!("the documents of the stream {:?} are missing", stream.name));
+        let metadata = current.ok_or_else(missing)?.metadata;
+        let first = metadata.sealed_logs.first().map_or(metadata.live_log.start_offset, |log| log.start_offset);
+        Ok(RetentionStatus {
+            max_age_us: metadata.retention,
+            first_offset: first,
+            pending: metadata.pending.map(|pending| (pending.floor, pending.at)),
+        })
+    }
+
+    fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError> {
+        if self.config().has_history_guard(name) {
+            let message = format!("the whole history of {name:?} is guarded by the broker's configuration");
+            return Err(BatchApiError::new(409, "history_is_guarded", message));
+        }
+        Ok(())
+    }
+
+    fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), BatchApiError> {
+        if max_age_us.is_some() {
+            self.check_unguarded(&stream.name)?;
+        }
+        let _name_lock = self.lock_served_stream(stream)?;
+        self.lake()
+            .check_before_metadata_write(&stream.name)
+            .map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        let metadata_store = self.lake().storage().metadata_store(&stream.name);
+        let outcome = self.lake().block_on(set_retention(&metadata_store, &stream.name, max_age_us));
+        match stream.journal_id {
+            Some(journal_id) if outcome.is_ok() => self.lake().schedule_retention(journal_id),
+            Some(journal_id) => self.lake().mark_metadata_dirty(journal_id),
+            None => {}
+        }
+        outcome.map_err(|error| {
+            tracing::error!(%error, "a retention cannot be set");
+            BatchApiError::unavailable(format!(
+                "{error}; the retention may be in effect all the same: ask for it, or set it again"
+            ))
+        })
+    }
+
+    fn remove_storage(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
+        let name_lock = self.lock_name_for_request(&deleted.name)?;
+        let (deletions, is_recorded) = self.name_history(&deleted.name).map_err(|error| change_failed(&error))?;
+        cleanup::move_to_trash(self.root(), &deletions, is_recorded).map_err(|error| change_failed(&error))?;
+        drop(name_lock);
+        let trash = cleanup::trash(self.root(), deleted);
+        let gone = DeletionTarget {
+            stream: &deleted.name,
+            stream_id: &deleted.stream_id,
+            trash_dir: &trash,
+            root: self.root(),
+        };
+        let published = self.lake().block_on(delete_published_data(self.lake().store(), &gone));
+        published.map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        cleanup::remove_trash(&trash, &deleted.name)
+            .map_err(|source| MetadataError::Io { action: "delete", path: trash.clone(), source })
+            .map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        // The catalog holds each file's minimum and maximum values, so it must be purged too. That comes last, because
+        // on a full disk it needs the space freed by deleting the files.
+        let name_lock = self.lock_name_for_request(&deleted.name)?;
+        if self.record(&deleted.name).map_err(|error| change_failed(&error))?.is_none() {
+            cleanup::remove_from_catalog(self.lake().catalog(), deleted).map_err(|error| change_failed(&error))?;
+        }
+        drop(name_lock);
+        let is_wiped =
+            self.lake().catalog().truncate_wal().map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        if is_wiped { Ok(()) } else { Err(BatchApiError::unavailable("another process reads lake.db")) }
+    }
+}
+
+impl StreamManager {
+    /// Starts a stream that exists in the journal with the settings that a broker start would use. The caller holds the
+    /// name lock.
+    fn start_recorded(&self, record: StreamRecord) -> Result<Arc<ServedStream>, BrokerError> {
+        let record = super::lifecycle::current_record(self, record)?;
+        let Some(configured) = self.config().streams.iter().find(|declared| declared.name == record.name) else {
+            return self.start_locked(&build::config_from_record(record)?, None);
+        };
+        let declared = with_stored_schema(configured, Some(&record))?;
+        self.set_exactly_once(&record, declared.exactly_once == Some(true))?;
+        self.start_locked(&declared, None)
+    }
+
+    fn lock_name_for_request(&self, name: &str) -> Result<StreamNameGuard<'_>, BatchApiError> {
+        let busy =
+            || BatchApiError::unavailable(format!("another change of the stream {name:?} is under way; try again"));
+        self.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or_else(busy)
+    }
+
+    /// Locks the name of `stream` and verifies that the name still refers to that stream.
+    fn lock_served_stream(&self, stream: &ServedStream) -> Result<StreamNameGuard<'_>, BatchApiError> {
+        let name_lock = self.lock_name_for_request(&stream.name)?;
+        let is_same_stream = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
+        if is_same_stream {
+            return Ok(name_lock);
+        }
+        // Distinguish a deleted stream from one that was only stopped or whose deletion failed.
+        let record = self.record(&stream.name).map_err(|error| change_failed(&error))?;
+        let is_recorded = record.is_some_and(|record| stream.stream_id.as_ref() == Some(&record.stream_id));
+        Err(if is_recorded { BatchApiError::not_served() } else { BatchApiError::stream_not_found(&stream.name) })
+    }
+}
+
+fn change_failed(error: &BrokerError) -> BatchApiError {
+    // The HTTP server outlives the writer during every shutdown, so this is not logged. A writer crash is reported
+    // elsewhere.
+    if matches!(error, BrokerError::WriterStopped) {
+        return BatchApiError::unavailable("the broker stops");
+    }
+    tracing::error!(%error, "a stream cannot be created or deleted");
+    BatchApiError::unavailable(error.to_string())
+}
+
+fn storage_failed(error: &dyn std::error::Error) -> BatchApiError {
+    tracing::error!(%error, "what is kept of a stream cannot be read or written");
+    BatchApiError::unavailable(error.to_string())
+}

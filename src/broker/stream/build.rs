@@ -1,0 +1,308 @@
+//! Builds the served streams from the configuration: compiles schemas, declares logs in the journal and writes stream
+//! metadata.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
+use streamcast_journal::Journal;
+use streamcast_lake::LakeService;
+use streamcast_proto::{FIRST_OFFSET, Schema, StreamRecord, StreamSpec, check_durable_name, json};
+use streamcast_session::{ServedStream, StreamSettings, StreamTable, StreamTableLimits};
+use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_table::TableLayout;
+
+use super::lake_setup::{StreamLakeSetup, StreamMetadataSummary, has_metadata};
+use super::validate::{MigrationPhase, ValidatedStream, validate_stream, validate_streams};
+use crate::broker::error::BrokerError;
+use crate::config::{BrokerConfig, SlowSubscriberMode, StreamConfig};
+
+/// Per-subscriber backlog limit of the internal console stream, in bytes.
+const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
+
+/// The streams that a broker serves at startup.
+pub(crate) struct InitialStreams {
+    pub(crate) table: StreamTable,
+    pub(crate) console_index: u32,
+    /// Streams whose creation or migration cannot be completed because the disk is full.
+    pub(crate) unserved: Vec<String>,
+}
+
+/// Declares all configured streams, the streams that exist only in the journal, and the console stream.
+///
+/// `managed` names the registry's streams, which the registry starts itself. `behind` names streams whose journal
+/// record lags their metadata; they are served later.
+pub(crate) fn build_initial_streams(
+    config: &BrokerConfig,
+    managed: Option<&[String]>,
+    behind: &[String],
+    journal: &mut Journal,
+    lake: &LakeService,
+    telemetry: &Arc<BrokerTelemetry>,
+    shards: usize,
+) -> Result<InitialStreams, BrokerError> {
+    let counters = Arc::clone(telemetry);
+    let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
+    let mut bounds = StreamTableLimits::new(
+        config.transport_max_bytes,
+        config.memory.max_inbound_bytes(),
+        Box::new(queued_bytes),
+        is_internal_stream,
+    );
+    bounds.lists_names = managed.is_none();
+    let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
+    let mut unserved: Vec<String> = behind.iter().filter(|name| !managed.contains(name)).cloned().collect();
+    let mut admitted = validate_streams(config, behind, journal, lake.store(), MigrationPhase::Done)?;
+    for recorded in undeclared(config, managed, journal)? {
+        if !behind.contains(&recorded.name) {
+            admitted.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
+        }
+    }
+    // Open existing streams first. Opening one may reveal that the data root is a stale copy, and a rejected start must
+    // not have claimed a table location for a new stream.
+    let mut ordered: Vec<_> = admitted.into_iter().enumerate().collect();
+    ordered.sort_by_cached_key(|(_, admitted)| has_no_table_location(journal, &admitted.declared.name));
+    let mut ready = Vec::new();
+    for (position, ValidatedStream { declared: config_entry, schema }) in ordered {
+        let declared = &*config_entry;
+        let record = match spec(declared, schema.as_ref()) {
+            Some(spec) => Some(recorded(journal, spec)?),
+            None => None,
+        };
+        if declared.durable_unspecified && record.is_none() {
+            tracing::info!(
+                stream = declared.name,
+                "live only: its rows are not stored; give it a schema or `durable = true` to keep them"
+            );
+        }
+        let counters = new_counters(declared, record.as_ref());
+        let metadata = match (&record, &schema) {
+            (Some(record), Some(schema)) => {
+                let setup = StreamLakeSetup { config, declared, root: journal.root() };
+                match setup.attach(lake, record, schema, &counters) {
+                    Err(error) if error.is_disk_full() && may_be_incomplete(config, record) => {
+                        tracing::warn!(%error, stream = declared.name, "a stream whose log has no rows is served when there is room");
+                        unserved.push(declared.name.clone());
+                        continue;
+                    }
+                    settled => Some(settled?),
+                }
+            }
+            _ => None,
+        };
+        ready.push((position, config_entry, ServedStreamParts { schema, record, metadata, counters }));
+    }
+    ready.sort_by_key(|(position, ..)| *position);
+    for (_, declared, parts) in ready {
+        if let Some(record) = &parts.record {
+            journal.attach_counters(record.id, Arc::clone(&parts.counters));
+        }
+        telemetry.add_stream(Arc::clone(&parts.counters));
+        let settings = settings(config, &declared);
+        streams.push(Arc::new(served(&declared, settings, streams.len() as u32, shards, parts)));
+    }
+    let console = streams.len() as u32;
+    streams.push(Arc::new(console_stream(console, config)));
+    Ok(InitialStreams {
+        table: StreamTable::new(bounds).with(streams).with_reserved(&unserved),
+        console_index: console,
+        unserved,
+    })
+}
+
+/// Runs the checks of [`build_initial_streams`] on existing streams, using their stored schemas. A full disk is not an
+/// error here.
+pub(crate) fn check_existing_streams(
+    config: &BrokerConfig,
+    managed: &[String],
+    journal: &Journal,
+    lake: &LakeService,
+) -> Result<(), BrokerError> {
+    let others = undeclared(config, managed, journal)?;
+    for declared in
+        config.streams.iter().chain(&others).filter(|declared| !has_no_table_location(journal, &declared.name))
+    {
+        let Some(record) = journal.record(&declared.name) else { continue };
+        let Some(schema) = compile_schema(&config_from_record(record.clone())?, false)? else { continue };
+        let setup = StreamLakeSetup { config, declared, root: journal.root() };
+        if let Err(error) = setup.attach(lake, record, &schema, &new_counters(declared, Some(record)))
+            && !error.is_disk_full()
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// Whether a stream has neither rows nor metadata yet, so that opening it claims a table location.
+fn has_no_table_location(journal: &Journal, name: &str) -> bool {
+    journal
+        .record(name)
+        .is_none_or(|record| record.end_offset == record.first_offset && !has_metadata(journal.root(), record))
+}
+
+/// Whether a stream's creation or migration may have been interrupted: either its current log follows a migration and
+/// is empty, or the stream is not configured and has never had a row.
+fn may_be_incomplete(config: &BrokerConfig, record: &StreamRecord) -> bool {
+    let is_configured = || config.streams.iter().any(|declared| declared.name == record.name);
+    record.floor == Some(record.end_offset) || (record.end_offset == record.first_offset && !is_configured())
+}
+
+/// Creates or opens a stream in the journal. `exactly_once` may change at every start, so it is updated instead of
+/// compared.
+fn recorded(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord, BrokerError> {
+    let exactly_once = spec.exactly_once;
+    if let Some(existing) = journal.record(&spec.name) {
+        spec.exactly_once = existing.exactly_once;
+    }
+    let record = journal.declare(&spec)?;
+    if record.exactly_once != exactly_once {
+        journal.set_exactly_once(record.id, exactly_once)?;
+    }
+    Ok(StreamRecord { exactly_once: exactly_once, ..record })
+}
+
+/// Streams that exist in the journal but in neither the configuration nor the registry, such as those from the `create`
+/// command. They are served with their stored schema and default limits.
+fn undeclared(config: &BrokerConfig, managed: &[String], journal: &Journal) -> Result<Vec<StreamConfig>, BrokerError> {
+    let mut named: HashSet<&str> = config.streams.iter().map(|stream| stream.name.as_str()).collect();
+    named.extend(managed.iter().map(String::as_str));
+    let recorded = journal.streams().into_iter().filter(|record| !named.contains(record.name.as_str()));
+    let is_valid = |record: &StreamRecord| {
+        let is_valid = check_durable_name(&record.name).is_ok();
+        if !is_valid {
+            tracing::warn!(stream = record.name, "a stream is not served: its name is the broker's own");
+        }
+        is_valid
+    };
+    recorded.filter(is_valid).map(config_from_record).collect()
+}
+
+/// Builds a stream configuration from the stream's journal record.
+pub(crate) fn config_from_record(record: StreamRecord) -> Result<StreamConfig, BrokerError> {
+    let schema = json::deserialize(&record.schema_canonical)
+        .map_err(|error| BrokerError::InvalidStoredSchema { name: record.name.clone(), detail: error.to_string() })?;
+    Ok(StreamConfig {
+        exactly_once: Some(record.exactly_once),
+        sort_by: record.sort_by,
+        ..StreamConfig::new(record.name, Some(schema))
+    })
+}
+
+/// Rejects stream names that are reserved for the broker's internal streams.
+pub(crate) fn check_name(declared: &StreamConfig) -> Result<(), BrokerError> {
+    if is_internal_stream(&declared.name) {
+        return Err(BrokerError::ReservedName { name: declared.name.clone() });
+    }
+    Ok(())
+}
+
+/// Compiles the stream's schema and checks that it maps to a Parquet table. Returns `None` for a live-only stream
+/// without a schema.
+pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Option<Schema>, BrokerError> {
+    let fail = |source| BrokerError::Schema { name: declared.name.clone(), source };
+    let compile_schema = |document| Schema::compile(document, declared.durable).map_err(fail);
+    let schema = match &declared.schema {
+        Some(document) => Some(compile_schema(document)?),
+        // A durable stream without a schema accepts any JSON object.
+        None => declared.durable.then(Schema::any_object),
+    };
+    if let Some(schema) = schema.as_ref().filter(|_| declared.durable) {
+        // Check the table layout before anything is written: a log without a valid layout could never be sealed.
+        let layout = if is_new { TableLayout::for_new_log(schema) } else { TableLayout::new(schema) };
+        layout
+            .and_then(|layout| layout.sort_indices(&declared.sort_by))
+            .map_err(|source| BrokerError::Table { name: declared.name.clone(), source })?;
+    }
+    Ok(schema)
+}
+
+/// The journal specification of a durable stream, or `None` for a live-only stream.
+pub(crate) fn spec(declared: &StreamConfig, schema: Option<&Schema>) -> Option<StreamSpec> {
+    let schema = schema.filter(|_| declared.durable)?;
+    Some(StreamSpec {
+        name: declared.name.clone(),
+        schema_canonical: schema.canonical().to_owned(),
+        sort_by: declared.sort_by.clone(),
+        exactly_once: declared.exactly_once == Some(true),
+        group_commit: declared.group_commit,
+    })
+}
+
+/// Creates the telemetry counters of a stream that enters service.
+pub(crate) fn new_counters(declared: &StreamConfig, record: Option<&StreamRecord>) -> Arc<StreamCounters> {
+    Arc::new(StreamCounters::new(&declared.name, record.is_some(), record.map(|record| record.end_offset)))
+}
+
+/// The components from which a [`ServedStream`] is assembled.
+pub(crate) struct ServedStreamParts {
+    pub(crate) schema: Option<Schema>,
+    pub(crate) record: Option<StreamRecord>,
+    pub(crate) metadata: Option<StreamMetadataSummary>,
+    pub(crate) counters: Arc<StreamCounters>,
+}
+
+/// Assembles the [`ServedStream`] for slot `index` of the stream table.
+pub(crate) fn served(
+    declared: &StreamConfig,
+    settings: StreamSettings,
+    index: u32,
+    shards: usize,
+    parts: ServedStreamParts,
+) -> ServedStream {
+    let record = parts.record.as_ref();
+    parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
+    ServedStream {
+        index: index,
+        name: declared.name.clone(),
+        schema: parts.schema.filter(|schema| !schema.is_any_object()),
+        journal_id: record.map(|record| record.id),
+        stream_id: record.map(|record| record.stream_id.clone()),
+        first_offset: record.map_or(FIRST_OFFSET, |record| record.first_offset),
+        created_us: record.map_or(0, |record| record.created_us),
+        floor: record.and_then(|record| record.floor),
+        retired: parts.metadata.as_ref().and_then(|documents| documents.retired),
+        metadata: parts.metadata.map(|documents| documents.uris),
+        settings,
+        home_shard: index as usize % shards,
+        counters: parts.counters,
+        waiting_shards: Default::default(),
+        long_polls: AtomicUsize::new(0),
+        erased: Default::default(),
+        fanout_bytes: AtomicUsize::new(0),
+        is_stopped: AtomicBool::new(false),
+    }
+}
+
+/// Derives a stream's runtime settings from its own and the broker's configuration.
+pub(crate) fn settings(config: &BrokerConfig, declared: &StreamConfig) -> StreamSettings {
+    StreamSettings {
+        exactly_once: declared.exactly_once == Some(true),
+        group_commit: declared.group_commit,
+        max_replay: declared.max_replay,
+        replay_when_slow: declared.slow == SlowSubscriberMode::Replay,
+        max_backlog_frames: declared.limits.max_backlog_frames,
+        max_backlog_bytes: config.memory.max_backlog_bytes(),
+        max_inbound_rows: declared.limits.max_inbound_rows,
+        max_in_flight_frames: declared.limits.max_in_flight_frames,
+        max_message_bytes: declared.limits.max_message_bytes.unwrap_or(u32::MAX),
+        inserts_wait: declared.lake.as_ref().unwrap_or(&config.lake).acknowledge_after_publish,
+    }
+}
+
+/// The live-only stream that feeds the console page.
+fn console_stream(index: u32, config: &BrokerConfig) -> ServedStream {
+    let declared = StreamConfig::new(CONSOLE_STREAM, None);
+    let settings = StreamSettings {
+        max_backlog_bytes: CONSOLE_BACKLOG_BYTES,
+        // Only the broker publishes to the console stream: any client frame exceeds this limit.
+        max_message_bytes: 0,
+        ..settings(config, &declared)
+    };
+    let counters = Arc::new(StreamCounters::new(CONSOLE_STREAM, false, None));
+    let parts = ServedStreamParts { schema: None, record: None, metadata: None, counters };
+    ServedStream { home_shard: 0, ..served(&declared, settings, index, 1, parts) }
+}

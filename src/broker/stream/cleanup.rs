@@ -1,0 +1,233 @@
+//! Garbage collection of deleted streams. A stream's directory is first moved to the trash, which frees its name, and
+//! removed later. The deletion is committed to the journal before any file is touched, so every step can be retried
+//! after a crash or on a full disk.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use streamcast_journal::{DeletedStream, Journal};
+use streamcast_lake::{
+    FileCatalog, LakeService, MaintenanceError, MetadataError, MetadataStore, StreamMetadata, TABLE_SUBDIRS,
+    check_stream_directory_owner, file_uri_to_path, join_uri, vacate_stream_directory,
+};
+use streamcast_proto::TRASH_DIRECTORY;
+use streamcast_sys::{block_on, ignore_not_found, may_exist, remove_durable, sync_directory};
+use streamcast_table::{ObjectStoreClient, StoreConfig};
+
+use crate::broker::error::BrokerError;
+use crate::config::BrokerConfig;
+
+/// Name of a trashed stream directory while it is being removed.
+const REMOVING_DIR: &str = ".doomed";
+
+/// The trash directory of a deleted stream: `<root>/.deleted/<stream id>`.
+pub(crate) fn trash(root: &Path, deleted: &DeletedStream) -> PathBuf {
+    root.join(TRASH_DIRECTORY).join(&deleted.stream_id)
+}
+
+/// Frees a name from what its deleted streams left in the catalog and the data root. `is_recorded` says whether the
+/// journal already has a new stream of that name.
+pub(crate) fn vacate_name<'a>(
+    root: &Path,
+    catalog: &FileCatalog,
+    deletions: impl IntoIterator<Item = &'a DeletedStream>,
+    is_recorded: bool,
+) -> Result<(), BrokerError> {
+    let deletions: Vec<_> = deletions.into_iter().collect();
+    if !is_recorded {
+        deletions.iter().try_for_each(|deleted| remove_from_catalog(catalog, deleted))?;
+    }
+    move_to_trash(root, deletions, is_recorded)
+}
+
+/// Removes a deleted stream's logs from the catalog. Logs are matched by stream id, so those of a later stream, unknown
+/// to a restored older journal, are kept.
+pub(crate) fn remove_from_catalog(catalog: &FileCatalog, deleted: &DeletedStream) -> Result<(), BrokerError> {
+    for log in catalog.logs_of(&deleted.name, &deleted.stream_id) {
+        catalog.remove_log(log.id).map_err(MaintenanceError::from)?;
+    }
+    Ok(())
+}
+
+/// Moves a deleted stream's directory to the trash so that an offline command can reuse `name`. The journal must have
+/// no stream of that name.
+///
+/// # Errors
+/// Fails on I/O errors, and while the deleted stream may still have tables under `published`.
+pub fn vacate_name_offline(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
+    let (root, deletions) = (journal.root(), unfinished(journal, name)?);
+    move_to_trash(root, &deletions, false)?;
+    check_location_free(root, &deletions, name, published)
+}
+
+/// Rejects a new stream called `name` while one of `deletions` may still have tables under `published`.
+pub(crate) fn check_location_free(
+    root: &Path,
+    deletions: &[DeletedStream],
+    name: &str,
+    published: Option<&str>,
+) -> Result<(), BrokerError> {
+    if published.is_some_and(|published| deletions.iter().any(|deleted| may_have_tables_at(root, deleted, published))) {
+        return Err(BrokerError::DeletionPending { name: name.to_owned() });
+    }
+    Ok(())
+}
+
+/// The deleted streams called `name` whose files have not been purged yet.
+pub(crate) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<DeletedStream>, BrokerError> {
+    let deletions = journal.recorded()?.deleted.into_iter();
+    Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
+}
+
+/// Whether a trashed stream may still have tables under `published`. Its metadata is deleted after its tables, so it is
+/// a reliable witness.
+fn may_have_tables_at(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
+    let (trash, location) = (trash(root, deleted), join_uri(published, &deleted.name));
+    deleted.purged_us.is_none()
+        && match MetadataStore::read_local_if_valid(&trash, &deleted.name) {
+            Ok(Some(metadata)) => {
+                metadata.tables().any(|(prefix, _)| prefix == location) || contains_new_table(&metadata, published)
+            }
+            Ok(None) => may_exist(&trash.join(&deleted.name)),
+            Err(_) => true,
+        }
+}
+
+/// Whether a pending deletion conflicts with a new stream of the same name under `published`, even if that location
+/// looks empty: the purge would delete the new table, or is waiting for that location to be mounted.
+pub(crate) fn blocks_location(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
+    let Ok(Some(metadata)) = MetadataStore::read_local_if_valid(&trash(root, deleted), &deleted.name) else {
+        return false;
+    };
+    let location = join_uri(published, &deleted.name);
+    let same_location =
+        metadata.has_directory && metadata.has_copy(root) && metadata.tables().any(|(prefix, _)| prefix == location);
+    contains_new_table(&metadata, published)
+        || same_location && file_uri_to_path(&location).is_some_and(|directory| !may_exist(&directory))
+}
+
+/// Whether a new table under `published` would lie inside a directory that is deleted with one of the old tables. This
+/// happens for a stream called `data` with the locations `PREFIX` and `PREFIX/data`.
+fn contains_new_table(metadata: &StreamMetadata, published: &str) -> bool {
+    let next = Path::new(published).join(&metadata.stream).join(&metadata.stream);
+    let is_in = |table: PathBuf| TABLE_SUBDIRS.iter().any(|part| next.starts_with(table.join(part)));
+    metadata.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
+}
+
+/// Runs [`vacate_name`] for every deleted name at startup. A failure is fatal only for names that `config` declares;
+/// others are logged.
+pub(crate) fn vacate_all_names(
+    config: &BrokerConfig,
+    lake: &LakeService,
+    journal: &Journal,
+    deletions: &[DeletedStream],
+) -> Result<(), BrokerError> {
+    let mut by_name: BTreeMap<&str, Vec<&DeletedStream>> = BTreeMap::new();
+    for deleted in deletions {
+        by_name.entry(&deleted.name).or_default().push(deleted);
+    }
+    for (name, same) in by_name {
+        let cleared = vacate_name(lake.root(), lake.catalog(), same, journal.record(name).is_some());
+        if config.streams.iter().any(|declared| declared.name == name) {
+            cleared?;
+        } else if let Err(error) = cleared {
+            tracing::warn!(%error, stream = name, "what is left of a deleted stream is still in its place");
+        }
+    }
+    Ok(())
+}
+
+/// Warns of streams that have metadata in the data root but are unknown to the journal. The directory is the only trace
+/// of a stream whose creation was lost with the WAL.
+pub(crate) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) {
+    let names =
+        journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
+    let recorded: HashSet<String> = journal.streams().into_iter().map(|record| record.name).collect();
+    for stream in names.filter(|name| !recorded.contains(name)) {
+        if let Ok(Some(found)) = MetadataStore::read_local(journal.root(), &stream)
+            && !deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id)
+        {
+            let error = MetadataError::NotInJournal { stream, path: found.source.into() };
+            tracing::warn!(%error, "a stream is not served; if journal.db-wal was lost, so are its rows that were in no file");
+        }
+    }
+}
+
+/// Moves the directory of a deleted stream to the trash, unless it already belongs to a newer stream. In a running
+/// broker the caller holds the name lock.
+///
+/// # Errors
+/// Fails on I/O errors, and if the directory holds tables owned by another data root.
+pub(crate) fn move_to_trash<'a>(
+    root: &Path,
+    deletions: impl IntoIterator<Item = &'a DeletedStream>,
+    is_recorded: bool,
+) -> Result<(), BrokerError> {
+    let mut unfinished = deletions.into_iter().filter(|deleted| deleted.purged_us.is_none()).peekable();
+    let Some(&DeletedStream { name, .. }) = unfinished.peek() else { return Ok(()) };
+    let owner = match MetadataStore::read_local_if_valid(root, name) {
+        Ok(Some(metadata)) => unfinished.find(|deleted| deleted.stream_id == metadata.stream_id),
+        // Without metadata, assume the latest deletion: each earlier directory was moved before the next stream was
+        // created.
+        _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
+    };
+    let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
+        return Ok(());
+    };
+    let failed = |source| MetadataError::Io { action: "move away", path: root.join(name), source };
+    if may_exist(&root.join(name)) && !root.join(name).is_file() {
+        // Another data root may have restored the stream since the deletion began. The check reads only local files, so
+        // a default store suffices.
+        block_on(check_stream_directory_owner(&ObjectStoreClient::new(StoreConfig::default()), root, name))
+            .map_err(failed)??;
+    }
+    Ok(vacate_stream_directory(root, name, &trash).map_err(failed)?)
+}
+
+/// Durably deletes the directory that [`move_to_trash`] moved.
+pub(crate) fn remove_trash(trash: &Path, name: &str) -> io::Result<()> {
+    // Rename first so that the metadata disappears atomically. Partly deleted metadata would look corrupt to every
+    // retry.
+    let removing = trash.join(REMOVING_DIR);
+    ignore_not_found(fs::remove_dir_all(&removing))?;
+    ignore_not_found(fs::rename(trash.join(name), &removing).and_then(|()| sync_directory(trash)))?;
+    remove_durable(trash, fs::remove_dir_all)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd as _;
+
+    use super::*;
+
+    #[test]
+    fn directory_without_metadata_belongs_to_latest_deletion() {
+        let root = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(root.path().join("t/t/data")).expect("made");
+        let deleted = |stream: u32| DeletedStream {
+            stream_id: stream.to_string(),
+            stream,
+            name: "t".to_owned(),
+            deleted_us: 1,
+            purged_us: None,
+        };
+        move_to_trash(root.path(), &[deleted(1), deleted(3), deleted(2)], false).expect("moved");
+        assert!(trash(root.path(), &deleted(3)).join("t/t/data").is_dir());
+    }
+
+    #[test]
+    fn metadata_is_renamed_before_it_is_deleted() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (trash, versions) = (root.path().join("id"), root.path().join("id/t/t.metadata"));
+        for directory in [&versions, &trash.join(REMOVING_DIR).join("of an earlier attempt")] {
+            fs::create_dir_all(directory).expect("made");
+        }
+        let hint = fs::File::create(versions.join("version-hint.text")).expect("made");
+        remove_trash(&trash, "t").expect("removed");
+        assert!(!trash.exists());
+        let last_seen = fs::read_link(format!("/proc/self/fd/{}", hint.as_raw_fd())).expect("it is open");
+        assert!(!last_seen.to_string_lossy().contains("/id/t/"), "{}", last_seen.display());
+        remove_trash(&trash, "t").expect("nothing is left");
+    }
+}

@@ -1,0 +1,264 @@
+//! Connects configured streams to the lake: stream metadata, startup migrations and maintenance settings.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use streamcast_api::{REGISTRY_FILE, RegistryError, RegistryRecord, read_declaration, read_declarations};
+use streamcast_journal::JOURNAL_FILE;
+use streamcast_lake::{
+    DataLossReport, LakeService, LakeSettings, LifecycleError, MaintenanceSettings, MetadataBackend,
+    MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration,
+    StreamRegistration, ensure_metadata, metadata_uris,
+};
+use streamcast_proto::{Schema, StreamRecord};
+use streamcast_sys::{CorePlan, StreamCounters};
+use streamcast_table::{S3Config, StoreConfig};
+
+use super::validate::{MigrationPhase, validate_streams};
+use super::{build, cleanup, registry_runtime};
+use crate::broker::error::BrokerError;
+use crate::config::{self, BrokerConfig, ConfigKey, SettingError, StreamConfig};
+
+/// The parts of a stream's metadata that client sessions need.
+pub(crate) struct StreamMetadataSummary {
+    /// URIs of the metadata file and of its version hint.
+    pub(crate) uris: (String, String),
+    /// Retirement time in Unix microseconds and the final end offset, if the stream is retired.
+    pub(crate) retired: Option<(i64, i64)>,
+}
+
+/// The configuration needed to attach one stream to the lake.
+pub(crate) struct StreamLakeSetup<'a> {
+    pub(crate) config: &'a BrokerConfig,
+    pub(crate) declared: &'a StreamConfig,
+    pub(crate) root: &'a Path,
+}
+
+impl StreamLakeSetup<'_> {
+    /// Creates or verifies the stream's metadata and registers the stream for maintenance.
+    pub(crate) fn attach(
+        &self,
+        lake: &LakeService,
+        record: &StreamRecord,
+        schema: &Schema,
+        counters: &Arc<StreamCounters>,
+    ) -> Result<StreamMetadataSummary, BrokerError> {
+        let published = self.declared.published.as_deref();
+        let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
+        let declared = MetadataInitOptions {
+            published,
+            table: lake.table_location(record),
+            first_ts_us: lake.first_ts_us(record),
+            has_missing_files: lake.has_missing_files(record),
+            bucket,
+        };
+        let metadata = ensure_metadata(self.root, record, &declared)?;
+        let live = &metadata.live_log;
+        let retired = metadata.retirement.is_some();
+        let settings = maintenance_settings(self.declared.lake.as_ref().unwrap_or(&self.config.lake));
+        lake.register(&StreamRegistration {
+            record,
+            schema,
+            published: live.published.as_deref().unwrap_or_default(),
+            start_offset: live.start_offset,
+            replay_published: self.declared.replay_published || retired,
+            // A retired stream needs no maintenance, except purging erased rows.
+            settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
+            counters: Arc::clone(counters),
+        })?;
+        Ok(StreamMetadataSummary {
+            uris: metadata_uris(self.root, &metadata),
+            retired: metadata.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
+        })
+    }
+}
+
+/// Whether the data root has metadata for this stream id. Unreadable metadata counts as present.
+pub(crate) fn has_metadata(root: &Path, record: &StreamRecord) -> bool {
+    if root.join(&record.name).is_file() {
+        // An unrelated file has the stream's name.
+        return false;
+    }
+    MetadataStore::read_local(root, &record.name)
+        .map_or(true, |found| found.is_some_and(|found| found.metadata.stream_id == record.stream_id))
+}
+
+/// Migrates the streams configured with `migrate = true` to their configured schema and sort order.
+pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError> {
+    let wanted: Vec<_> = config.streams.iter().filter(|declared| declared.may_migrate()).collect();
+    if wanted.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
+        return Ok(());
+    }
+    let mut root = match open_data_root(&config.root, config) {
+        // On a full disk, streams that already match can be served. A mismatch then fails the start, as without
+        // `migrate`.
+        Err(LifecycleError::Journal(error)) if error.is_disk_full() => {
+            tracing::warn!(%error, "this start migrates no stream");
+            return Ok(());
+        }
+        opened => opened?,
+    };
+    let (known, mut due, mut begins_log) = (root.stream_names(), Vec::new(), false);
+    for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
+        let Some(schema) = build::compile_schema(declared, false)? else { continue };
+        let outstanding = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
+        match outstanding {
+            PendingMigration::UpToDate => continue,
+            PendingMigration::MaybeInterrupted => {}
+            PendingMigration::NewLog if config.has_history_guard(&declared.name) => {
+                let message = format!(
+                    "the whole history of {:?} is guarded, so it is not migrated; declare it as it is, or take its guard out",
+                    declared.name
+                );
+                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
+            }
+            PendingMigration::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
+                let message = format!(
+                    "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
+                     and use `streamcast-uring remote migrate`",
+                    declared.name
+                );
+                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
+            }
+            PendingMigration::NewLog => begins_log = true,
+        }
+        due.push((declared, schema, outstanding));
+    }
+    if begins_log {
+        let (journal, lake) = (root.journal(), root.lake());
+        let has_registry = config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists();
+        // Open the registry now, because it too may fail the start.
+        let names =
+            if has_registry { registry_runtime::open_registry(config, journal.root())?.names() } else { Vec::new() };
+        cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
+        validate_streams(config, &[], journal, lake.store(), MigrationPhase::Pending)?;
+        // Any stream may reveal that the data root is a stale copy. Migrating it would end a log before rows that only
+        // the newer copy has.
+        build::check_existing_streams(config, &names, journal, lake)?;
+    }
+    for (declared, schema, outstanding) in due {
+        match root.migrate(&declared.name, &schema, declared.sort_order()) {
+            Ok(MigrationOutcome { changed: true, log, start_offset: offset }) => {
+                tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");
+            }
+            Ok(_) => {}
+            // The schema is already migrated, so a failed cleanup, such as on tables now owned by another data root,
+            // does not fail the start.
+            Err(error) if outstanding == PendingMigration::MaybeInterrupted => {
+                tracing::warn!(stream = declared.name, %error, "what its last migration may have left is not done");
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// A stream's declaration in a registry file that is ignored because the configuration has no `[registry]`.
+pub(crate) fn ignored_declaration(
+    config: &BrokerConfig,
+    stream: &str,
+) -> Result<Option<RegistryRecord>, RegistryError> {
+    if config.registry.is_some() { Ok(None) } else { read_declaration(&config.root, stream) }
+}
+
+/// Opens the data root at `root` for offline operations, with the stream settings from `config`.
+///
+/// # Errors
+/// Fails if the data root is locked by another process, missing or corrupt.
+pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
+    Ok(configured(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
+}
+
+/// Accepts the loss of rows in the data root of `config`, so that a broker can start again. Calls `report` for each
+/// loss.
+///
+/// # Errors
+/// Fails if the data root cannot be opened or repaired.
+pub fn accept_loss(config: &BrokerConfig, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
+    let root = configured(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
+    // Streams unknown to the journal cannot be repaired here, but the operator must learn of them.
+    if let Ok(recorded) = root.journal().recorded() {
+        cleanup::warn_of_orphaned_streams(root.journal(), &recorded.deleted);
+    }
+    root.accept_loss(report)
+}
+
+fn configured(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
+    let chosen = config.streams.iter().map(|stream| {
+        let maintenance = maintenance_settings(stream.lake.as_ref().unwrap_or(&config.lake));
+        (stream.name.clone(), OfflineStreamSettings { published: stream.published.clone(), maintenance })
+    });
+    let managed = profile_settings(root.journal().root(), config);
+    root.with_settings(managed.into_iter().chain(chosen).collect(), maintenance_settings(&config.lake))
+}
+
+/// Table locations of the streams declared through the control API, taken from their storage profiles.
+fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
+    let Some(registry) = &config.registry else { return Vec::new() };
+    let records = read_declarations(root).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the profiles of declared streams are not known: one without a document yet gets its table in the data root");
+        Vec::new()
+    });
+    let chosen = |record: RegistryRecord| {
+        let profile = registry.profile(&record.definition.storage_profile)?;
+        Some((
+            record.name,
+            OfflineStreamSettings {
+                published: profile.published.clone(),
+                maintenance: maintenance_settings(&config.lake),
+            },
+        ))
+    };
+    records.into_iter().filter_map(chosen).collect()
+}
+
+/// Converts the `[lake]` configuration to maintenance settings.
+pub fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
+    MaintenanceSettings {
+        maintain: lake.maintain,
+        // Purging erased rows stays automatic even if other maintenance is manual.
+        purge: true,
+        flush_every: lake.flush_every,
+        seal_every: lake.seal_every,
+        publish_every: lake.publish_every,
+        compact_every: lake.compact_every,
+        clean_every: lake.clean_every,
+        target_seal_bytes: lake.target_seal_bytes,
+        target_seal_rows: lake.target_seal_rows,
+        target_compact_bytes: lake.target_compact_bytes,
+        compact_min_files: lake.compact_min_files as usize,
+        local_max_bytes: lake.local_max_bytes,
+        local_retention: lake.local_retention,
+        snapshot_retention: lake.snapshot_retention,
+    }
+}
+
+/// Converts the `[s3]` configuration to object store settings.
+#[must_use]
+pub fn s3_config(config: &BrokerConfig) -> S3Config {
+    let config::S3AccessConfig { endpoint, region, profile, path_style, allow_http, conditional_put } =
+        config.s3.clone();
+    S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
+}
+
+/// Lake-wide settings. Offline commands pass no core `plan` and may use all cores.
+pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&CorePlan>) -> LakeSettings {
+    let (cores, shares_cores) =
+        plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
+    // A broker has already fitted the memory limits to its cgroup.
+    let memory =
+        plan.map_or_else(|| crate::broker::host::memory::effective_limits(config, 1), |_| config.memory.clone());
+    LakeSettings {
+        store: StoreConfig { s3: s3_config(config) },
+        cores,
+        shares_cores,
+        max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),
+        max_row_group_bytes: Some(memory.max_row_group_bytes()),
+        guarded_streams: config
+            .registry
+            .iter()
+            .flat_map(|it| &it.history_guards)
+            .map(|guard| guard.name.clone())
+            .collect(),
+    }
+}

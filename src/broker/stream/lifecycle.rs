@@ -1,0 +1,160 @@
+//! Lifecycle operations (retire, migrate) on stopped streams of a running broker. Journal changes go through the writer
+//! thread.
+
+use std::sync::Arc;
+
+use streamcast_journal::{AdoptedStream, JournalError, WriterContext};
+use streamcast_lake::{
+    JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError, LiveLog, MetadataStore, MetadataVersion,
+    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream, register_unserved_stream, retire_stream,
+};
+use streamcast_proto::{Schema, StreamRecord};
+
+use super::lake_setup::maintenance_settings;
+use super::manager::StreamManager;
+use crate::broker::error::BrokerError;
+
+/// Gives lifecycle operations access to the journal of a running broker, through its writer thread.
+struct OnlineJournalAdmin<'a>(&'a StreamManager);
+
+impl OnlineJournalAdmin<'_> {
+    /// Runs `work` on the writer thread between two transactions.
+    fn on_writer<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+    ) -> Result<T, JournalError> {
+        self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.to_string() })?
+    }
+
+    fn name(&self, stream: u32) -> Result<String, JournalError> {
+        let found = self.on_writer(move |writer| writer.name_of(stream))?;
+        found.ok_or(JournalError::UnknownStream { stream })
+    }
+}
+
+impl JournalAdmin for OnlineJournalAdmin<'_> {
+    fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
+        let stream = stream.to_owned();
+        self.on_writer(move |writer| writer.record(&stream))
+    }
+
+    fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
+        let name = self.name(stream)?;
+        loop {
+            let name = name.clone();
+            // Evict in small steps, so that other streams' commits are not delayed.
+            if !self.on_writer(move |writer| writer.evict(&name, below))? {
+                return Ok(());
+            }
+        }
+    }
+
+    fn begin_log(
+        &mut self,
+        stream: u32,
+        log: &str,
+        schema_canonical: &str,
+        sort_by: &[String],
+        floor: Option<i64>,
+    ) -> Result<(), JournalError> {
+        let (name, log, schema) = (self.name(stream)?, log.to_owned(), schema_canonical.to_owned());
+        let sort_by = sort_by.to_vec();
+        self.on_writer(move |writer| writer.begin_log(&name, &log, &schema, &sort_by, floor))
+    }
+
+    fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
+        while self.on_writer(move |writer| writer.clear_marks(stream))? {}
+        Ok(())
+    }
+
+    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
+        Err(JournalError::Unavailable { reason: format!("stream {:?} is taken up while no broker runs", adopted.name) })
+    }
+}
+
+/// Returns the record of a stream about to be served, first completing a log rollover that its metadata shows but the
+/// journal missed, for example on a full disk.
+pub(crate) fn current_record(streams: &StreamManager, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
+    match MetadataStore::read_local(streams.root(), &record.name)? {
+        Some(current) if is_journal_behind(&record, &current.metadata) => Ok(catch_up(streams, &record, current)?.0),
+        _ => Ok(record),
+    }
+}
+
+/// Completes an interrupted lifecycle operation according to the stream metadata. Returns the updated record and
+/// metadata.
+fn catch_up(
+    streams: &StreamManager,
+    record: &StreamRecord,
+    current: MetadataVersion,
+) -> Result<(StreamRecord, MetadataVersion), BrokerError> {
+    let current = reconcile_stream(streams.root(), &mut OnlineJournalAdmin(streams), record, current)?;
+    let record =
+        streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;
+    evict_finished_logs(streams.root(), streams.lake().catalog(), &record)?;
+    Ok((record, current))
+}
+
+/// Retires a stopped stream.
+pub(crate) fn retire(streams: &Arc<StreamManager>, name: &str) -> Result<(), BrokerError> {
+    run_lifecycle_operation(streams, name, async |context| retire_stream(context, name).await.map(|_| true))
+}
+
+/// Migrates a stopped stream to a new log with `schema`.
+pub(crate) fn migrate(
+    streams: &Arc<StreamManager>,
+    name: &str,
+    schema: &Schema,
+    sort_by: Option<&[String]>,
+) -> Result<(), BrokerError> {
+    run_lifecycle_operation(streams, name, async |context| {
+        Ok(migrate_stream(context, name, schema, sort_by).await?.changed)
+    })
+}
+
+/// Reads the stored JSON of one row of a stopped stream, from the journal or from its Parquet files.
+pub(crate) fn row(
+    streams: &Arc<StreamManager>,
+    record: &StreamRecord,
+    live: &LiveLog,
+    offset: i64,
+) -> Result<Option<String>, BrokerError> {
+    let lake = streams.lake();
+    register_unserved_stream(lake, record, live, &maintenance_settings(&streams.config().lake), true)?;
+    let row = streams.row(record.id, offset);
+    lake.unregister(record.id);
+    row
+}
+
+/// Runs `work` on a stopped stream. If `work` returns `true`, the current log has ended and its rows are evicted
+/// locally, leaving them only in the Iceberg table.
+fn run_lifecycle_operation(
+    streams: &Arc<StreamManager>,
+    name: &str,
+    work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<bool, LifecycleError>,
+) -> Result<(), BrokerError> {
+    let lake = Arc::clone(streams.lake());
+    let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
+    let record = streams.record(name)?.ok_or_else(missing)?;
+    let current = MetadataStore::read_local(streams.root(), name)?.ok_or_else(missing)?;
+    let (record, current) = catch_up(streams, &record, current)?;
+    register_unserved_stream(
+        &lake,
+        &record,
+        &current.metadata.live_log,
+        &maintenance_settings(&streams.config().lake),
+        false,
+    )?;
+    let flusher = LakeFlusher(Arc::clone(&lake));
+    let mut context =
+        LifecycleContext { storage: lake.storage(), journal: &mut OnlineJournalAdmin(streams), flusher: &flusher };
+    let outcome = lake
+        .check_before_metadata_write(name)
+        .map_err(LifecycleError::from)
+        .and_then(|()| lake.block_on(work(&mut context)));
+    let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
+    lake.unregister(record.id);
+    outcome?;
+    evicted.transpose()?;
+    Ok(())
+}

@@ -1,0 +1,487 @@
+//! Starts and stops streams while the broker runs.
+//!
+//! To start a stream, the writer attaches it, its metadata is written, and finally it is added to the stream table,
+//! where connections find it. Stopping reverses this: the stream leaves the table, publishers and then subscribers are
+//! closed, and the writer detaches it.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::time::{Duration, Instant};
+
+use streamcast_api::{CommitWaiters, InitialValidator, StreamRegistry};
+use streamcast_journal::{
+    AdminCommand, DeletedStream, JobSender, ReaderPoolHandle, ReplayPage, ReplayPageRequest, WriterContext, WriterJob,
+};
+use streamcast_lake::{LakeService, check_new_stream_location, may_own_directory_claim};
+use streamcast_proto::{StreamRecord, row_of_frame};
+use streamcast_session::{ServedStream, SessionMessage, SharedStreamTable, StreamTable};
+use streamcast_shards::{ShardCommand, ShardInboxSender};
+use streamcast_sys::{BrokerTelemetry, ErasedResult};
+
+use super::batch_api::CreateStreamRequest;
+use super::build::{self, ServedStreamParts};
+use super::lake_setup::StreamLakeSetup;
+use super::name_locks::{StreamNameGuard, StreamNameLocks};
+use super::throttle::{AdminPermit, AdminThrottle};
+use super::{cleanup, lake_setup};
+use crate::broker::error::BrokerError;
+use crate::config::{BrokerConfig, StreamConfig};
+
+/// Timeout for reading a single row through the reader pool.
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum time that a stopping stream's subscribers stay open for the last rows to reach their shards.
+const LAST_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which a stopping stream is polled for remaining clients.
+const STOP_POLL: Duration = Duration::from_millis(2);
+
+/// Starts and stops the streams of a running broker. Methods block on the writer, the disk and clients, so call them
+/// from a background thread.
+pub struct StreamManager {
+    config: BrokerConfig,
+    root: PathBuf,
+    catalog: Arc<SharedStreamTable>,
+    jobs: JobSender,
+    inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+    telemetry: Arc<BrokerTelemetry>,
+    readers: ReaderPoolHandle,
+    lake: Arc<LakeService>,
+    /// Number of streams started in this process.
+    started: AtomicU64,
+    /// The control API's registry; set when its streams are recovered.
+    registry: OnceLock<StreamRegistry>,
+    /// HTTP requests that wait for new rows or for a commit.
+    waiters: OnceLock<CommitWaiters>,
+    /// Serialises operations per stream name.
+    name_locks: StreamNameLocks,
+    throttle: AdminThrottle,
+    unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
+}
+
+impl std::fmt::Debug for StreamManager {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Streams").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+impl StreamManager {
+    pub(crate) fn new(
+        config: BrokerConfig,
+        catalog: Arc<SharedStreamTable>,
+        jobs: JobSender,
+        inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+        telemetry: Arc<BrokerTelemetry>,
+        readers: ReaderPoolHandle,
+        lake: Arc<LakeService>,
+    ) -> Self {
+        let started = AtomicU64::new(config.streams.len() as u64);
+        let root = lake.root().to_owned();
+        let throttle = AdminThrottle::new(Arc::clone(&telemetry));
+        let (registry, waiters, name_locks) = (OnceLock::new(), OnceLock::new(), StreamNameLocks::default());
+        Self {
+            config,
+            root,
+            catalog,
+            jobs,
+            inboxes,
+            telemetry,
+            readers,
+            lake,
+            started,
+            registry,
+            waiters,
+            name_locks,
+            throttle,
+            unfinished: Mutex::default(),
+        }
+    }
+
+    /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request,
+    /// `serve_again` or the next broker start completes the creation.
+    pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
+        self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers the registry. The batch API can no longer create or delete the streams that it declares.
+    pub(crate) fn set_registry(&self, registry: &StreamRegistry) {
+        // A broker has one registry, so this is set only once.
+        let _already_set = self.registry.set(registry.clone());
+    }
+
+    /// Registers the waiting HTTP requests, so that they are woken when their stream stops.
+    pub(crate) fn set_waiters(&self, waiters: &CommitWaiters) {
+        // A broker has one set of waiters, so this is set only once.
+        let _already_set = self.waiters.set(waiters.clone());
+    }
+
+    /// Ends all long-polling and streaming reads at shutdown.
+    pub(crate) fn end_watches(&self) {
+        self.waiters.get().into_iter().for_each(CommitWaiters::stop_watches);
+    }
+
+    /// Fails the HTTP requests whose jobs the stopped writer did not process.
+    pub(crate) fn fail_pending_requests(&self) {
+        self.waiters.get().into_iter().for_each(CommitWaiters::close);
+    }
+
+    /// Whether `name` is declared through the control API, served or not.
+    pub(crate) fn is_managed(&self, name: &str) -> bool {
+        self.registry.get().is_some_and(|registry| registry.declares(name))
+    }
+
+    /// Number of streams started in this process, including the configured ones.
+    #[must_use]
+    pub fn started(&self) -> u64 {
+        self.started.load(Relaxed)
+    }
+
+    /// Marks names as temporarily unavailable: until they are served or released, connections are closed with 1001
+    /// instead of 4404 (docs/reference/protocol.md#close-codes).
+    pub fn hold(&self, names: &[String]) {
+        self.catalog.change(|catalog| catalog.with_reserved(names));
+    }
+
+    /// Undoes [`Self::hold`]: unless it is served, the name is reported as unknown again.
+    pub fn release(&self, name: &str) {
+        self.catalog.change(|catalog| catalog.without_reserved(name));
+    }
+
+    /// Reads a stream's journal record, whether or not the stream is served.
+    ///
+    /// # Errors
+    /// Fails if the writer has stopped or the journal cannot be read.
+    pub fn record(&self, name: &str) -> Result<Option<StreamRecord>, BrokerError> {
+        let name = name.to_owned();
+        Ok(self.on_writer(move |writer| writer.record(&name))??)
+    }
+
+    /// Reads the stored JSON of the row at `offset`, or `None` if there is no such row.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read.
+    pub fn row(&self, stream: u32, offset: i64) -> Result<Option<String>, BrokerError> {
+        let (reply_tx, reply_rx) = mpsc::sync_channel(1);
+        self.readers.page(ReplayPageRequest {
+            stream,
+            from: offset,
+            until: offset.saturating_add(1),
+            max_bytes: usize::MAX,
+            budget: None,
+            filter: None,
+            requester: None,
+            reply: Box::new(move |page| {
+                // The receiver is gone if the read timed out.
+                let _ = reply_tx.send(page);
+            }),
+        });
+        match reply_rx.recv_timeout(ROW_TIMEOUT).map_err(|_| BrokerError::ReadersUnresponsive)? {
+            ReplayPage::Failed(detail) => Err(BrokerError::LogUnreadable { detail }),
+            ReplayPage::Rows { frames, rows, .. } if rows > 0 => {
+                Ok(Some(String::from_utf8_lossy(row_of_frame(&frames)).into_owned()))
+            }
+            ReplayPage::Rows { .. } => Ok(None),
+        }
+    }
+
+    /// A snapshot of the streams in service.
+    #[must_use]
+    pub fn catalog(&self) -> Arc<StreamTable> {
+        self.catalog.current()
+    }
+
+    /// Looks up a served stream by name.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
+        self.catalog.current().find(name).cloned()
+    }
+
+    /// The lake that maintains the streams' Parquet files and Iceberg tables.
+    #[must_use]
+    pub fn lake(&self) -> &Arc<LakeService> {
+        &self.lake
+    }
+
+    #[cfg(test)]
+    pub(crate) fn jobs(&self) -> &JobSender {
+        &self.jobs
+    }
+
+    /// The configuration that the broker was started with.
+    #[must_use]
+    pub fn config(&self) -> &BrokerConfig {
+        &self.config
+    }
+
+    /// Path of the data root.
+    #[must_use]
+    pub fn root(&self) -> &std::path::Path {
+        &self.root
+    }
+
+    /// Locks a stream name, waiting for any other operation on it.
+    pub(crate) fn lock_name(&self, name: &str) -> StreamNameGuard<'_> {
+        self.name_locks.lock(name)
+    }
+
+    /// Locks a stream name, or returns `None` after `timeout`.
+    pub(crate) fn lock_name_within(&self, name: &str, timeout: Duration) -> Option<StreamNameGuard<'_>> {
+        self.name_locks.lock_within(name, timeout)
+    }
+
+    /// Waits until the throttle admits another admin operation.
+    pub(crate) fn admin_permit(&self) -> AdminPermit<'_> {
+        self.throttle.begin()
+    }
+
+    /// Starts serving a stream, creating its log if it has none.
+    ///
+    /// # Errors
+    /// Fails if the name is already served, if the configuration is invalid or differs from the log, or on an I/O
+    /// error. A new stream is then rolled back unless it has already written metadata or claimed a table location.
+    pub fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
+        let _name_lock = self.lock_name(&declared.name);
+        self.start_locked(declared, None)
+    }
+
+    /// Like [`Self::start`], for a caller that holds the name lock. A newly created durable stream gets `validator` in
+    /// the same transaction.
+    pub(crate) fn start_locked(
+        &self,
+        declared: &StreamConfig,
+        validator: Option<InitialValidator>,
+    ) -> Result<Arc<ServedStream>, BrokerError> {
+        build::check_name(declared)?;
+        let _permit = self.admin_permit();
+        if self.find(&declared.name).is_some() {
+            return Err(BrokerError::AlreadyServed { name: declared.name.clone() });
+        }
+        let (deletions, is_new) =
+            if declared.durable { self.vacate_name(&declared.name)? } else { (Vec::new(), false) };
+        cleanup::check_location_free(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
+        if is_new {
+            check_new_stream_location(&self.root, &declared.name, declared.published.as_deref())?;
+        }
+        let schema = build::compile_schema(declared, is_new)?;
+        let (record, counters) = match build::spec(declared, schema.as_ref()) {
+            None => (None, build::new_counters(declared, None)),
+            Some(spec) => {
+                let declaration = declared.clone();
+                let (source, recorded) = validator.map(|first| (first.source, first.on_recorded)).unzip();
+                let (record, counters) = self.on_writer(move |writer| {
+                    let mut counters = None;
+                    let record = writer.attach(&spec, source.as_deref(), |record| {
+                        let made = build::new_counters(&declaration, Some(record));
+                        Arc::clone(counters.insert(made))
+                    });
+                    record.map(|record| (record, counters))
+                })??;
+                if let Some(recorded) = recorded {
+                    recorded(record.id);
+                }
+                let counters = counters.unwrap_or_else(|| build::new_counters(declared, Some(&record)));
+                (Some(record), counters)
+            }
+        };
+        let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
+            let location = StreamLakeSetup { config: &self.config, declared, root: &self.root };
+            location.attach(&self.lake, record, schema, &counters)
+        });
+        let metadata = match opened.transpose() {
+            Ok(metadata) => metadata,
+            Err(error) => {
+                if let Some(record) = record {
+                    // Roll back a new stream that has neither metadata nor a claimed table location, so that its name
+                    // stays free.
+                    let has_claim = declared
+                        .published
+                        .as_deref()
+                        .is_some_and(|location| may_own_directory_claim(&record, location));
+                    let forgets = is_new && !has_claim && !lake_setup::has_metadata(&self.root, &record);
+                    let forgotten = self.on_writer(move |writer| {
+                        writer.detach(record.id);
+                        if forgets { writer.undo_create(record.id) } else { Ok(()) }
+                    })?;
+                    if let Err(error) = forgotten {
+                        tracing::warn!(%error, stream = declared.name, "a stream that cannot be served stays recorded");
+                    }
+                }
+                return Err(error);
+            }
+        };
+        let parts = ServedStreamParts { schema, record, metadata, counters: Arc::clone(&counters) };
+        let settings = build::settings(&self.config, declared);
+        let catalog = self.catalog.change(|catalog| {
+            let location = catalog.next_index();
+            let mut served = build::served(declared, settings, location, self.inboxes.len(), parts);
+            let before = served.journal_id.and_then(|id| catalog.find_by_journal_id(id));
+            if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
+                // Share the erasure watermark: a slow shard may still hold blocks from before the restart.
+                served.erased = Arc::clone(&before.erased);
+            }
+            catalog.with([Arc::new(served)])
+        });
+        self.telemetry.add_stream(counters);
+        self.started.fetch_add(1, Relaxed);
+        tracing::info!(stream = declared.name, "a stream came into service");
+        catalog.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
+    }
+
+    /// Stores the `exactly_once` setting of a stream that is about to be served.
+    pub(crate) fn set_exactly_once(&self, record: &StreamRecord, exactly_once: bool) -> Result<(), BrokerError> {
+        let id = record.id;
+        if record.exactly_once != exactly_once {
+            self.on_writer(move |writer| writer.set_exactly_once(id, exactly_once))??;
+        }
+        Ok(())
+    }
+
+    /// Moves the leftovers of deleted streams called `name` to the trash. Returns those deletions, and whether the name
+    /// is free.
+    pub(crate) fn vacate_name(&self, name: &str) -> Result<(Vec<DeletedStream>, bool), BrokerError> {
+        let (deletions, is_recorded) = self.name_history(name)?;
+        cleanup::vacate_name(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
+        Ok((deletions, !is_recorded))
+    }
+
+    /// Returns the deleted streams called `name`, and whether the journal has a current stream of that name.
+    pub(crate) fn name_history(&self, name: &str) -> Result<(Vec<DeletedStream>, bool), BrokerError> {
+        let known = name.to_owned();
+        let (deletions, recorded) =
+            self.on_writer(move |writer| (writer.deletions_of(&known), writer.record(&known)))?;
+        Ok((deletions?, recorded?.is_some()))
+    }
+
+    /// Stops serving a stream. New connections get "unknown stream"; existing ones are closed with 1001, publishers
+    /// after their pending replies. Returns once the clients are gone or `timeout` has passed; frames still in flight
+    /// are then rejected.
+    ///
+    /// # Errors
+    /// Fails if the stream is not served, the writer has stopped, or rows could not be published. In the last case the
+    /// stream is stopped anyway.
+    pub fn stop(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
+        let _name_lock = self.lock_name(name);
+        let Some(stream) = self.find(name) else { return Err(BrokerError::NotServed { name: name.to_owned() }) };
+        self.disconnect_clients(&stream);
+        if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {
+            stream.is_stopped.store(true, SeqCst);
+            waiters.wake(journal_id);
+        }
+        if !wait_for_disconnect(&stream, timeout) {
+            tracing::warn!(stream = name, "some peers did not close in time; the stream stops without them");
+        }
+        let _permit = self.admin_permit();
+        if let Some(id) = stream.journal_id {
+            // An empty command acts as a barrier: all earlier jobs are committed before it runs.
+            self.on_writer(|_| ())?;
+            // Rows that cannot be published now stay in the journal; the stream stops regardless.
+            let flushed = self.lake.flush_and_unregister(id, timeout);
+            self.release_resources(&stream);
+            self.on_writer(move |writer| writer.detach(id))?;
+            flushed?;
+        } else {
+            self.release_resources(&stream);
+        }
+        tracing::info!(stream = name, "a stream went out of service");
+        Ok(())
+    }
+
+    /// Removes a stream from the stream table and closes its connections.
+    pub(crate) fn disconnect_clients(&self, stream: &ServedStream) {
+        self.catalog.change(|catalog| catalog.without(&stream.name));
+        // HTTP inserts may have looked the stream up already and still be reading their bodies.
+        stream.counters.is_stopping.store(true, SeqCst);
+        if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
+            // Wait for the writer: with a slow disk the stream cannot stop sooner anyway. A stopped writer acknowledges
+            // nothing, so the error is ignored.
+            let _ = self.on_writer(|_| ());
+        }
+        for inbox in &self.inboxes {
+            inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: Some(stream.index) }), 0);
+        }
+    }
+
+    /// Closes the publishers of one stream, or of all, and waits until their last rows are queued for every shard.
+    /// Returns `false` on timeout.
+    ///
+    /// Subscribers closed after this have received the whole stream. That matters for live-only streams and migrations,
+    /// where they cannot replay the rest.
+    pub(crate) fn stop_publishers(&self, stream: Option<&ServedStream>, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        if stream.is_none_or(ServedStream::durable) {
+            // Send errors are ignored here and below: a stopped writer has no rows to deliver.
+            let _ = self.jobs.send(WriterJob::Drain(stream.and_then(|stream| stream.journal_id)));
+        }
+        let stream = stream.map(|stream| stream.index);
+        // Two barriers: after the first, rows have reached the writer or their home shard; after the second, they have
+        // been forwarded to all shards.
+        let round = || {
+            let (done, all_done) = mpsc::channel();
+            for inbox in &self.inboxes {
+                inbox.send(ShardCommand::App(SessionMessage::StopPublishers { stream, done: done.clone() }), 0);
+            }
+            let _ = self.jobs.send(WriterJob::Admin(AdminCommand::new(move |_| drop(done))));
+            all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                != Err(mpsc::RecvTimeoutError::Timeout)
+        };
+        round();
+        round()
+    }
+
+    /// Removes a stopped stream from maintenance and telemetry. Waits for a maintenance step in progress.
+    pub(crate) fn release_resources(&self, stream: &ServedStream) {
+        if let Some(id) = stream.journal_id {
+            self.lake.unregister(id);
+            self.catalog.change(|catalog| catalog.with_tombstone(stream));
+        }
+        self.remove_from_telemetry(stream);
+    }
+
+    /// Removes a stream from statistics and metrics. Idempotent.
+    pub(crate) fn remove_from_telemetry(&self, stream: &ServedStream) {
+        self.telemetry.remove_stream(&stream.counters);
+    }
+
+    /// Runs `work` on the writer thread between two transactions and waits for the result. There is no timeout, because
+    /// the work would still run and the caller must handle its outcome.
+    ///
+    /// # Errors
+    /// [`BrokerError::WriterStopped`] if the writer has stopped.
+    pub fn on_writer<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        self.on_writer_within(Duration::MAX, work)
+    }
+
+    /// Like [`Self::on_writer`], but stops waiting after `timeout`. The work may still run afterwards.
+    pub(crate) fn on_writer_within<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let (reply_tx, reply_rx) = mpsc::sync_channel(1);
+        let command = AdminCommand::new(move |writer| {
+            // The receiver is gone if the caller timed out.
+            let _ = reply_tx.send(ErasedResult::new(work(writer)));
+        });
+        self.jobs.send(WriterJob::Admin(command)).map_err(|_| BrokerError::WriterStopped)?;
+        reply_rx.recv_timeout(timeout).map(ErasedResult::downcast).map_err(|_| BrokerError::WriterStopped)
+    }
+}
+
+/// Waits until a stream has no publishers or subscribers. Returns `false` if some remain after `timeout`.
+pub(crate) fn wait_for_disconnect(stream: &ServedStream, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    let counters = &stream.counters;
+    while counters.subscribers.load(Relaxed) > 0 || counters.publishers.load(Relaxed) > 0 {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(STOP_POLL);
+    }
+    true
+}

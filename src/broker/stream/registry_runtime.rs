@@ -1,0 +1,405 @@
+//! Implements the registry's [`StreamRuntime`]: applies control API decisions to the streams of a running broker.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamcast_api::{
+    ControlApiError, DeclaredStreamSpec, HistoryGuard, REGISTRY_FILE, RegistrySettings, StartedStream, StorageProfile,
+    StreamAdmission, StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
+};
+use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
+use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
+use streamcast_proto::json::JsonValue;
+use streamcast_proto::{Schema, StreamRecord, is_s3_uri, json};
+use streamcast_sys::StreamCounters;
+use streamcast_table::TableLayout;
+
+use super::batch_api::NAME_LOCK_TIMEOUT;
+use super::lake_setup::StreamLakeSetup;
+use super::manager::StreamManager;
+use crate::broker::error::BrokerError;
+use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
+
+/// Time that clients get to disconnect from a stream that is being stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Opens the data root's stream registry, or a disabled one if the configuration has no `[registry]`.
+pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<StreamRegistry, BrokerError> {
+    let mut settings = RegistrySettings::new(config.transport_max_bytes);
+    settings.static_names = config.streams.iter().map(|stream| stream.name.clone()).collect::<BTreeSet<_>>();
+    let Some(registry_config) = &config.registry else {
+        if root.join(REGISTRY_FILE).exists() {
+            tracing::warn!(
+                "the configuration has no [registry], so {REGISTRY_FILE} is passed over: streams that it has as stopped take rows, and all have the usual limits"
+            );
+        }
+        return Ok(StreamRegistry::disabled(settings));
+    };
+    settings.broker_id = registry_config.broker_id.clone();
+    settings.control_max_bytes = registry_config.control_max_bytes as usize;
+    settings.max_pending = registry_config.max_pending as usize;
+    for profile in &registry_config.profiles {
+        let storage = StorageProfile { revision: profile.revision.clone(), published: profile.published.clone() };
+        settings.rules.profiles.insert(profile.name.clone(), storage);
+    }
+    for guard in &registry_config.history_guards {
+        settings.history_guards.insert(guard.name.clone(), history_guard(guard));
+    }
+    Ok(StreamRegistry::open(root, settings)?)
+}
+
+/// Warns of history guards without effect: only streams `declared` through the control API are checked against a guard.
+pub(crate) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) {
+    let guards = config.registry.iter().flat_map(|registry| &registry.history_guards);
+    for guard in guards.filter(|guard| !declared.contains(&guard.name)) {
+        tracing::warn!(
+            stream = guard.name,
+            "a history guard names no stream that is declared over the control API; its stream_id and known_row are not checked"
+        );
+    }
+}
+
+fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {
+    // serde_json output always parses; the `Null` fallback would match no row.
+    let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(JsonValue::Null);
+    HistoryGuard { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
+}
+
+/// Starts the registry's streams and its worker thread. The worker calls `init_thread` first and keeps the returned
+/// guard alive.
+pub(crate) fn recover_registry<ThreadGuard>(
+    registry: &StreamRegistry,
+    streams: &Arc<StreamManager>,
+    init_thread: impl FnOnce() -> ThreadGuard + Send + 'static,
+) -> Result<(), BrokerError> {
+    if registry.is_managed() {
+        streams.set_registry(registry);
+        registry.recover(Arc::new(RegistryRuntime { streams: Arc::clone(streams) }), init_thread)?;
+    }
+    Ok(())
+}
+
+struct RegistryRuntime {
+    streams: Arc<StreamManager>,
+}
+
+impl RegistryRuntime {
+    /// Reads a stream's journal record and checks that it has the stream id to which the declaration is bound.
+    fn record(&self, stream: &DeclaredStreamSpec) -> Result<Option<StreamRecord>, TransitionError> {
+        let record = self.streams.record(&stream.name).map_err(TransitionError::new)?;
+        match (&record, &stream.stream_id) {
+            (Some(record), Some(bound)) if record.stream_id != *bound => Err(TransitionError(format!(
+                "the stream {:?} is bound to {bound} and the journal has {}; restore the journal that belongs to it",
+                stream.name, record.stream_id
+            ))),
+            (None, Some(bound)) => Err(TransitionError(format!(
+                "the stream {:?} is bound to {bound} and the journal does not have it; restore the journal",
+                stream.name
+            ))),
+            _ => Ok(record),
+        }
+    }
+
+    /// Reads a stream's metadata from the data root. Read errors are ignored here and reported when the stream starts.
+    fn metadata(&self, name: &str) -> Option<StreamMetadata> {
+        MetadataStore::read_local(self.streams.root(), name).ok()?.map(|current| current.metadata)
+    }
+
+    /// Verifies a history guard: the stream has the expected id and known row, is complete from offset 1, and is
+    /// configured to stay complete.
+    fn check_history(
+        &self,
+        stream: &DeclaredStreamSpec,
+        record: &StreamRecord,
+        guard: &HistoryGuard,
+    ) -> Result<(), TransitionError> {
+        let fail = |problem: &str| Err(TransitionError(format!("the guarded stream {:?} {problem}", stream.name)));
+        if record.stream_id != guard.stream_id {
+            return fail("is another one than its guard says");
+        }
+        let definition = &stream.definition;
+        if !definition.exactly_once || !definition.replay_published || definition.max_replay.is_some() {
+            return fail("needs exactly_once, replay_published and max_replay = null");
+        }
+        if record.first_offset != 1 || record.floor.is_some_and(|floor| floor > 1) {
+            return fail("does not begin at offset 1");
+        }
+        let current = MetadataStore::read_local(self.streams.root(), &stream.name).map_err(TransitionError::new)?;
+        let intact = current.map(|current| current.metadata).filter(|metadata| {
+            metadata.stream_id == guard.stream_id
+                && metadata.sealed_logs.is_empty()
+                && metadata.live_log.start_offset == 1
+                && metadata.pending.is_none()
+        });
+        let Some(metadata) = intact else { return fail("was migrated, trimmed, or has no documents") };
+        if metadata.retention.is_some() {
+            return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
+        }
+        let reader = JournalRowReader::open(&self.streams.root().join(JOURNAL_FILE));
+        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(TransitionError::new)?.is_some() {
+            return fail("has offsets without rows, from an erasure, `restore` or `accept-loss`; take its guard out");
+        }
+        let row = match super::lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
+            // The log ends before the known row, as it does after restoring an old backup.
+            Err(_) if guard.known_offset >= record.end_offset => None,
+            read => read.map_err(TransitionError::new)?,
+        };
+        match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
+            Some(row) if same_row(&row, &guard.known_row) => Ok(()),
+            _ => fail("does not have the known row"),
+        }
+    }
+}
+
+impl StreamRuntime for RegistryRuntime {
+    fn hold(&self, names: &[String]) {
+        self.streams.hold(names);
+    }
+
+    fn release(&self, name: &str) {
+        self.streams.release(name);
+    }
+
+    fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
+        Ok(Box::new(self.streams.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(ControlApiError::BrokerUnavailable)?))
+    }
+
+    fn check_adoptable(
+        &self,
+        name: &str,
+        definition: &StreamDefinition,
+        profile: &StorageProfile,
+    ) -> Result<(), ControlApiError> {
+        let wanted =
+            Schema::compile(&definition.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
+        let metadata = self.metadata(name);
+        // The canonical schema of an existing stream with this name. A declared but stopped stream is found only in the
+        // journal.
+        let existing = match self.streams.find(name) {
+            Some(served) => Some(served.schema.as_ref().map(|existing| existing.canonical().to_owned())),
+            None => {
+                let unknown = |error| {
+                    tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
+                    ControlApiError::BrokerUnavailable
+                };
+                self.streams.record(name).map_err(unknown)?.map(|record| columns(record, metadata.as_ref()))
+            }
+        };
+        let differs = existing.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
+        if differs && TableLayout::for_new_log(&wanted).is_err() {
+            return Err(ControlApiError::InvalidDeclaration);
+        }
+        if existing.is_none() {
+            return Ok(());
+        }
+        if differs {
+            return Err(ControlApiError::MigrationRequired);
+        }
+        let Some(metadata) = metadata else { return Ok(()) };
+        let order = metadata.live_log.sort_by.as_ref();
+        // An empty `sort_by` means "keep the stored order".
+        if !definition.sort_by.is_empty() && order.is_some_and(|existing| *existing != definition.sort_by) {
+            return Err(ControlApiError::MigrationRequired);
+        }
+        check_table_location(&metadata, profile)
+    }
+
+    fn check_location(&self, name: &str, profile: &StorageProfile) -> Result<(), ControlApiError> {
+        self.metadata(name).map_or(Ok(()), |metadata| check_table_location(&metadata, profile))
+    }
+
+    fn can_migrate(&self, name: &str, present: &StreamDefinition, target: &StreamDefinition) -> bool {
+        let Ok(schema) = Schema::compile(&target.schema_value(), true) else { return false };
+        let outcome = check_migration(self.streams.root(), name, &schema, changed_order(present, target));
+        if let Err(error) = &outcome {
+            tracing::warn!(stream = name, %error, "a migration is refused");
+        }
+        outcome.is_ok()
+    }
+
+    fn is_retired(&self, name: &str) -> bool {
+        self.metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
+    }
+
+    fn has_bucket(&self, name: &str) -> bool {
+        self.metadata(name)
+            .and_then(|metadata| metadata.live_log.published)
+            .is_some_and(|location| is_s3_uri(&location))
+    }
+
+    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
+        // The name lock keeps the checks below valid until the stream is served.
+        let _name_lock = self.streams.lock_name(&stream.name);
+        let record = self.record(stream)?.map(|record| super::lifecycle::current_record(&self.streams, record));
+        let record = record.transpose().map_err(TransitionError::new)?;
+        if record.is_none() && !stream.create {
+            return Err(TransitionError(format!(
+                "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
+                 `restore` or `create` the stream, without a history guard, then ask for it to be served again; \
+                 or `undeclare` it",
+                stream.name
+            )));
+        }
+        if let Some(guard) = &stream.guard {
+            let record =
+                record.as_ref().ok_or_else(|| TransitionError("a guarded stream is never created".to_owned()))?;
+            self.check_history(stream, record, guard)?;
+        }
+        if let Some(record) = &record {
+            self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(TransitionError::new)?;
+        }
+        let served = self.streams.start_locked(&declared(stream), None).map_err(TransitionError::new)?;
+        let stream_id = served.stream_id.clone().ok_or_else(|| TransitionError("the stream has no log".to_owned()))?;
+        Ok(StartedStream { stream_id, generation: self.streams.started() })
+    }
+
+    fn stop(&self, name: &str) -> Result<(), TransitionError> {
+        if self.streams.find(name).is_none() {
+            return Ok(());
+        }
+        self.streams.stop(name, STOP_TIMEOUT).map_err(TransitionError::new)
+    }
+
+    fn finish_stop(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+        let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
+        if is_journal_behind(&record, &metadata) {
+            // A migration has already published the whole log.
+            return Ok(());
+        }
+        let schema = Schema::compile(&metadata.live_log.schema, true).map_err(TransitionError::new)?;
+        let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
+        let setup =
+            StreamLakeSetup { config: self.streams.config(), declared: &declared(stream), root: self.streams.root() };
+        let lake = self.streams.lake();
+        setup.attach(lake, &record, &schema, &counters).map_err(TransitionError::new)?;
+        lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(TransitionError::new)
+    }
+
+    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+        self.record(stream).map(drop)
+    }
+
+    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+        self.record(stream)?;
+        if stream.guard.is_some() && !self.is_retired(&stream.name) {
+            return Err(guarded_error(stream, "retired"));
+        }
+        super::lifecycle::retire(&self.streams, &stream.name).map_err(TransitionError::new)
+    }
+
+    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
+        self.record(stream)?;
+        // A migration that has already created its new log is completed despite the guard.
+        if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
+            return Err(guarded_error(stream, "migrated"));
+        }
+        let schema = Schema::compile(&target.schema_value(), true).map_err(TransitionError::new)?;
+        let sort_by = changed_order(&stream.definition, target);
+        super::lifecycle::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(TransitionError::new)
+    }
+
+    fn admission(&self, name: &str) -> Option<StreamAdmission> {
+        self.streams.find(name).map(|stream| StreamAdmission { read: true, write: stream.retired.is_none() })
+    }
+
+    fn maintenance_ready(&self) -> bool {
+        true
+    }
+}
+
+/// The error for an operation that was accepted before the stream got its history guard.
+fn guarded_error(stream: &DeclaredStreamSpec, done: &str) -> TransitionError {
+    TransitionError(format!(
+        "the whole history of {:?} is guarded by now, so it is not {done}; a start without the guard does it",
+        stream.name
+    ))
+}
+
+/// The new sort order of a migration, or `None` to keep the stored one.
+fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -> Option<&'t [String]> {
+    (target.sort_by != present.sort_by).then_some(&target.sort_by)
+}
+
+/// Converts a registry declaration to the broker's stream configuration.
+fn declared(stream: &DeclaredStreamSpec) -> StreamConfig {
+    let definition = &stream.definition;
+    // Clamping is harmless: byte limits are reached long before `u32::MAX` items.
+    let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
+    StreamConfig {
+        exactly_once: Some(definition.exactly_once),
+        group_commit: definition.group_commit,
+        sort_by: definition.sort_by.clone(),
+        max_replay: definition.max_replay,
+        published: stream.profile.published.clone(),
+        replay_published: definition.replay_published,
+        limits: StreamLimitsConfig {
+            max_backlog_frames: count(definition.limits.max_backlog),
+            max_inbound_rows: count(definition.limits.max_inbound),
+            max_in_flight_frames: count(definition.limits.max_in_flight),
+            max_message_bytes: Some(definition.limits.max_message_bytes),
+        },
+        ..StreamConfig::new(stream.name.clone(), Some(definition.schema_value()))
+    }
+}
+
+/// The canonical schema with which a stream will be served. The metadata takes precedence if the journal has not caught
+/// up with a migration.
+fn columns(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
+    match metadata.filter(|metadata| is_journal_behind(&record, metadata)) {
+        Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
+        None => Some(record.schema_canonical),
+    }
+}
+
+/// Checks that a storage profile matches the stream's existing table location, if it has one.
+fn check_table_location(metadata: &StreamMetadata, profile: &StorageProfile) -> Result<(), ControlApiError> {
+    if metadata.live_log.published.is_none() {
+        return Ok(());
+    }
+    check_published_prefix(metadata, profile.published.as_deref()).map_err(|_| ControlApiError::ImmutableStorage)
+}
+
+/// Compares two rows regardless of column order. A missing column equals null, which TOML cannot express.
+fn same_row(a: &JsonValue, b: &JsonValue) -> bool {
+    match (a, b) {
+        (JsonValue::Object(a), JsonValue::Object(b)) => {
+            let mut values = a.iter().filter(|(_, value)| *value != JsonValue::Null);
+            let known = b.iter().filter(|(_, value)| *value != JsonValue::Null).count();
+            values.clone().count() == known
+                && values.all(|(name, value)| b.iter().any(|(other, known)| other == name && same_row(value, known)))
+        }
+        (JsonValue::Array(a), JsonValue::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_row(a, b))
+        }
+        // A `number` column stores 2 as 2.0.
+        (JsonValue::Int(integer), JsonValue::Float(float)) | (JsonValue::Float(float), JsonValue::Int(integer)) => {
+            float.fract() == 0.0 && *float as i128 == i128::from(*integer)
+        }
+        _ => a == b,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_row_may_omit_null_columns() {
+        let row = |text: &str| json::parse(text.as_bytes()).expect("a row");
+        let stored = row(r#"{"id":2,"price":1.5,"name":null}"#);
+        for (known, matches) in [
+            (r#"{"price":1.5,"id":2}"#, true),
+            (r#"{"id":2,"price":1.5,"name":null}"#, true),
+            (r#"{"id":2.0,"price":1.5}"#, true),
+            (r#"{"id":2.5,"price":1.5}"#, false),
+            (r#"{"id":2}"#, false),
+            (r#"{"id":2,"price":1.5,"name":"a"}"#, false),
+            (r#"{"id":2,"price":2.5}"#, false),
+        ] {
+            assert_eq!(same_row(&stored, &row(known)), matches, "{known}");
+            assert_eq!(same_row(&row(known), &stored), matches, "{known}");
+        }
+    }
+}

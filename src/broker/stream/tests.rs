@@ -1,0 +1,427 @@
+//! Tests that start, stop and delete streams in a running broker, observed through clients.
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+use streamcast_api::{BatchApiError, StreamCreation, StreamDirectory};
+use streamcast_client::{
+    ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
+};
+use streamcast_faults::FaultyCall;
+use streamcast_journal::{AdminCommand, DeletedStream, JournalError, WriterJob};
+use streamcast_lake::MetadataError;
+use streamcast_session::ServedStream;
+
+use crate::broker::Broker;
+use crate::broker::error::BrokerError;
+use crate::config::{self, BrokerConfig, StreamConfig};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn delete(streams: &dyn StreamDirectory, served: &ServedStream) -> Result<DeletedStream, BatchApiError> {
+    streams.delete(served, Box::new(|_| {}))
+}
+
+fn declared(name: &str) -> StreamConfig {
+    let schema = json!({"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]});
+    StreamConfig::new(name, Some(schema))
+}
+
+struct TestBroker {
+    broker: Option<Broker>,
+    clients: tokio::runtime::Runtime,
+    root: tempfile::TempDir,
+}
+
+impl TestBroker {
+    fn start() -> Self {
+        let root = tempfile::tempdir().expect("a directory");
+        let clients = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let mut running = Self { broker: None, clients, root };
+        running.restart(Vec::new()).expect("a broker");
+        running
+    }
+
+    /// Restarts the broker on the same data root with these streams.
+    fn restart(&mut self, streams: Vec<StreamConfig>) -> Result<(), BrokerError> {
+        if let Some(broker) = self.broker.take() {
+            broker.stop()?;
+        }
+        let listen = "127.0.0.1:0".parse().expect("an address");
+        let config = BrokerConfig { root: self.root.path().to_owned(), listen, streams, ..BrokerConfig::default() };
+        self.broker = Some(Broker::start(&config)?);
+        Ok(())
+    }
+
+    fn streams(&self) -> &crate::broker::StreamManager {
+        self.broker.as_ref().expect("it runs").streams()
+    }
+
+    fn address(&self, name: &str) -> StreamAddress {
+        let address = self.broker.as_ref().expect("it runs").address();
+        StreamAddress::parse(&format!("ws://{address}/{name}")).expect("an address")
+    }
+
+    fn publish(&self, name: &str, id: i64) -> i64 {
+        let address = self.address(name);
+        self.clients.block_on(async {
+            let mut publisher =
+                PublisherConnection::open(&address, &ConnectionOptions::default(), None).await.expect("a publisher");
+            publisher.send(json!({ "id": id }).to_string());
+            let reply = publisher.reply().await.expect("a reply");
+            publisher.close().await;
+            match reply {
+                PublishReply::Ok { offsets, .. } => offsets[0].expect("an offset") as i64,
+                other => panic!("{other:?}"),
+            }
+        })
+    }
+
+    fn close_code(&self, name: &str) -> u16 {
+        let address = self.address(name);
+        let opened =
+            self.clients.block_on(SubscriberConnection::open(&address, &ConnectionOptions::default(), None, None));
+        match opened.err().expect("it is refused") {
+            ClientError::Closed(closed) => closed.code,
+            other => panic!("{other}"),
+        }
+    }
+}
+
+impl Drop for TestBroker {
+    fn drop(&mut self) {
+        if let Some(broker) = self.broker.take() {
+            broker.stop().expect("it stops in order");
+        }
+    }
+}
+
+#[test]
+fn bind_failure_leaves_the_data_root_untouched() {
+    let other = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let taken = other.local_addr().expect("an address");
+    let free = SocketAddr::from(([127, 0, 0, 1], 0));
+    // The last case uses one address for both listeners.
+    let own = TcpListener::bind(free).and_then(|listener| listener.local_addr()).expect("an address");
+    for (listen, control_listen) in [(taken, None), (free, Some(taken)), (own, Some(own))] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let root = directory.path().join("data");
+        let refused =
+            Broker::start(&BrokerConfig { root: root.clone(), listen, control_listen, ..BrokerConfig::default() });
+        let error = refused.err().expect("the address is taken");
+        let expected = [taken, own].iter().any(|address| error.to_string().contains(&address.to_string()));
+        assert!(expected, "{error}");
+        assert!(!root.exists(), "{error}");
+    }
+}
+
+#[test]
+fn writer_panic_is_detected_and_fails_the_stop() {
+    let mut running = TestBroker::start();
+    let broker = running.broker.take().expect("it runs");
+    assert_eq!(broker.failed_component(), None);
+    assert!(matches!(broker.streams().on_writer::<()>(|_| panic!("for this test")), Err(BrokerError::WriterStopped)));
+    while broker.failed_component().is_none() {
+        std::thread::yield_now();
+    }
+    assert_eq!(broker.failed_component(), Some("the writer"));
+    assert!(matches!(broker.stop(), Err(BrokerError::Journal(JournalError::WriterPanicked))));
+}
+
+#[test]
+fn deletion_waits_for_a_stalled_writer() {
+    let running = TestBroker::start();
+    let streams = running.streams();
+    let Ok(StreamCreation::Served(served)) = StreamDirectory::create(streams, "h", None, None) else {
+        panic!("not created")
+    };
+    let stall = AdminCommand::new(|_| std::thread::sleep(Duration::from_secs(31)));
+    assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
+    delete(streams, &served).expect("it is carried out, so its caller has to hear of it");
+}
+
+#[test]
+fn config_without_schema_keeps_the_existing_log() {
+    let mut running = TestBroker::start();
+    let objects = StreamConfig { durable: true, ..StreamConfig::new("notes", None) };
+    for declared in [declared("r"), objects.clone()] {
+        running.streams().start(&declared).expect("started");
+        assert_eq!(running.publish(&declared.name, 1), 1);
+    }
+    let with_limits = |name: &str| {
+        let mut declared = StreamConfig::new(name, None);
+        declared.limits.max_in_flight_frames = 3;
+        declared
+    };
+    running.restart(vec![with_limits("r"), with_limits("notes"), with_limits("live")]).expect("started again");
+    for (name, logged, has_columns) in [("r", true, true), ("notes", true, false), ("live", false, false)] {
+        let served = running.streams().find(name).expect("served");
+        assert_eq!((served.journal_id.is_some(), served.schema.is_some()), (logged, has_columns), "{name}");
+        assert_eq!(served.settings.max_in_flight_frames, 3, "{name}");
+    }
+    assert_eq!((running.publish("r", 2), running.publish("notes", 2)), (2, 2));
+    for refused in [
+        StreamConfig { durable_unspecified: false, ..with_limits("r") },
+        StreamConfig { durable: false, ..declared("r") },
+    ] {
+        assert!(matches!(running.restart(vec![refused]), Err(BrokerError::HasLog { name }) if name == "r"));
+    }
+    let migrating = StreamConfig { durable: true, migrate: true, ..with_limits("r") };
+    running.restart(vec![objects, migrating]).expect("started again");
+    assert!(running.streams().find("r").is_some_and(|served| served.schema.is_some()), "it has its columns still");
+    assert_eq!(running.publish("r", 3), 3);
+}
+
+#[test]
+fn restarted_stream_continues_at_its_end_offset() {
+    let running = TestBroker::start();
+    assert_eq!(running.close_code("late"), 4404);
+    let first = running.streams().start(&declared("late")).expect("started");
+    assert_eq!(running.publish("late", 1), 1);
+    assert!(matches!(running.streams().start(&declared("late")), Err(BrokerError::AlreadyServed { .. })));
+
+    let address = running.address("late");
+    let ended = running.clients.block_on(async {
+        let options = ConnectionOptions::default();
+        let mut subscription =
+            SubscriberConnection::open(&address, &options, Some(1), None).await.expect("a subscription");
+        assert_eq!(subscription.next().await.expect("the row").json(), r#"{"id":1}"#);
+        let streams = Arc::clone(running.broker.as_ref().expect("it runs").streams());
+        let stop = tokio::task::spawn_blocking(move || streams.stop("late", TIMEOUT));
+        let ended = subscription.next().await.expect_err("the end");
+        stop.await.expect("no panic").expect("stopped");
+        ended
+    });
+    assert!(matches!(ended, ClientError::Closed(closed) if closed.code == 1001));
+    assert_eq!(running.close_code("late"), 4404);
+    assert!(matches!(running.streams().stop("late", TIMEOUT), Err(BrokerError::NotServed { .. })));
+
+    let again = running.streams().start(&declared("late")).expect("started again");
+    assert_eq!(first.stream_id, again.stream_id);
+    assert_eq!(running.publish("late", 2), 2);
+    running.streams().start(&declared("other")).expect("another");
+    assert_eq!(running.publish("other", 1), 1);
+    assert_eq!(running.publish("late", 3), 3);
+}
+
+#[test]
+fn mismatched_schema_is_rejected_without_side_effects() {
+    let running = TestBroker::start();
+    running.streams().start(&declared("one")).expect("started");
+    running.streams().stop("one", TIMEOUT).expect("stopped");
+    let other = StreamConfig {
+        schema: Some(json!({"type": "object", "properties": {"x": {"type": "string"}}, "required": ["x"]})),
+        ..declared("one")
+    };
+    assert!(matches!(running.streams().start(&other), Err(BrokerError::Journal(_))));
+    assert_eq!(running.close_code("one"), 4404);
+    running.streams().start(&declared("one")).expect("as it was");
+    assert_eq!(running.publish("one", 1), 1);
+}
+
+#[test]
+fn failed_creation_leaves_the_name_free() {
+    let running = TestBroker::start();
+    let refused = running.streams().start(&declared("lake.db"));
+    assert!(matches!(refused, Err(BrokerError::Journal(JournalError::InvalidName(_)))));
+    // A regular file occupies the path of the stream's directory.
+    let file = running.streams().root().join("copy.db");
+    std::fs::write(&file, "mine").expect("written");
+    for _ in 0..2 {
+        assert!(matches!(running.streams().start(&declared("copy.db")), Err(BrokerError::Lake(_))));
+        assert_eq!(running.streams().record("copy.db").expect("asked"), None);
+    }
+    std::fs::remove_file(&file).expect("still there");
+    running.streams().start(&declared("copy.db")).expect("started");
+    assert_eq!(running.publish("copy.db", 1), 1);
+}
+
+#[test]
+fn retry_completes_an_interrupted_creation() {
+    let running = TestBroker::start();
+    let schema = declared("a").schema;
+    let create = |name, schema| match running.streams().create(name, schema, None) {
+        Ok(StreamCreation::Served(_)) => Ok(()),
+        Ok(StreamCreation::NotServed(error)) | Err(error) => Err(error.status),
+    };
+    for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
+        let fault = streamcast_faults::inject_fault(
+            FaultyCall::Sync,
+            &running.root.path().join("lake.db-wal"),
+            libc::EIO,
+            usize::MAX,
+        );
+        assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(503); 2]);
+        drop(fault);
+        assert_eq!(create(name, asked_again), answer);
+        assert_eq!((running.publish(name, 7), create(name, schema.as_ref())), (1, Err(409)));
+    }
+}
+
+#[test]
+fn deletion_removes_only_the_streams_own_table() {
+    let running = TestBroker::start();
+    let elsewhere = tempfile::tempdir().expect("a directory");
+    let prefix = format!("file://{}", elsewhere.path().display());
+    let declared = |name: &str| StreamConfig { published: Some(prefix.clone()), ..declared(name) };
+    let table_exists = |name: &str| elsewhere.path().join(name).join(name).join("metadata/version-hint.text").exists();
+    for name in ["x", "x-v2", "x2"] {
+        running.streams().start(&declared(name)).expect("started");
+        running.publish(name, 1);
+        running.streams().lake().flush(name).expect("published");
+        assert!(table_exists(name), "{name}");
+    }
+    // An unrelated file next to the table must survive.
+    let other = elsewhere.path().join("x/other.txt");
+    std::fs::write(&other, "mine").expect("written");
+    let served = running.streams().find("x").expect("served");
+    let streams: &dyn StreamDirectory = running.streams();
+    let deleted = delete(streams, &served).expect("deleted");
+    assert!(table_exists("x"), "its table goes in the background");
+    let again = running.streams().start(&declared("x"));
+    assert!(matches!(again, Err(BrokerError::DeletionPending { .. })), "its table is still there");
+    for _ in 0..2 {
+        streams.remove_storage(&deleted).expect("cleared");
+        assert!(!elsewhere.path().join("x/x").exists() && table_exists("x-v2") && table_exists("x2") && other.exists());
+    }
+    let stream_id = deleted.stream_id.clone();
+    running
+        .streams()
+        .on_writer(move |writer| writer.mark_deletion_purged(&stream_id, 1))
+        .expect("asked")
+        .expect("noted");
+    running.streams().start(&declared("x")).expect("the place is free");
+    assert_eq!(running.publish("x", 1), 1);
+    // A late, repeated purge must not touch the new stream.
+    streams.remove_storage(&deleted).expect("cleared");
+    running.streams().lake().flush("x").expect("published");
+    assert!(table_exists("x"));
+}
+
+#[test]
+fn stream_is_served_again_after_failed_deletion() {
+    let running = TestBroker::start();
+    running.streams().start(&declared("x")).expect("started");
+    running.publish("x", 1);
+    let served = running.streams().find("x").expect("served");
+    let streams: &dyn StreamDirectory = running.streams();
+    // Holding SQLite's write lock makes every commit fail.
+    let other = rusqlite::Connection::open(running.streams().root().join("journal.db")).expect("opens");
+    other.execute_batch("BEGIN IMMEDIATE").expect("locked");
+    let refused = delete(streams, &served).expect_err("the journal is locked");
+    assert_eq!(refused.status, 503);
+    assert!(running.streams().find("x").is_none());
+    other.execute_batch("ROLLBACK").expect("unlocked");
+    for offset in [2, 3] {
+        streams.reopen("x").expect("the disk is well");
+        assert_eq!(running.publish("x", 1), offset);
+    }
+}
+
+#[test]
+fn leftover_directory_does_not_block_name_reuse() {
+    let mut running = TestBroker::start();
+    let root = running.streams().root().to_owned();
+    // Simulates a crash or a full disk: the deletion is committed, but the directory was not moved.
+    let leave = |running: &TestBroker| {
+        let (streams, served): (&dyn StreamDirectory, _) =
+            (running.streams(), running.streams().find("x").expect("served"));
+        let deleted = delete(streams, &served).expect("deleted");
+        std::fs::rename(root.join(".deleted").join(&deleted.stream_id).join("x"), root.join("x")).expect("moved back");
+    };
+    running.streams().start(&declared("x")).expect("started");
+    for _ in 0..2 {
+        assert_eq!(running.publish("x", 1), 1);
+        running.streams().lake().flush("x").expect("published");
+        leave(&running);
+        running.streams().start(&declared("x")).expect("its name is free");
+    }
+    assert_eq!(running.publish("x", 1), 1);
+    leave(&running);
+    running.broker.take().expect("it runs").stop().expect("it stops in order");
+    let listen = "127.0.0.1:0".parse().expect("an address");
+    let config = BrokerConfig { root: root.clone(), listen, streams: vec![declared("x")], ..BrokerConfig::default() };
+    running.broker = Some(Broker::start(&config).expect("it starts with another stream of the name"));
+    assert_eq!(running.publish("x", 1), 1);
+}
+
+#[test]
+fn foreign_stream_directory_is_rejected_without_a_record() {
+    let (running, other) = (TestBroker::start(), TestBroker::start());
+    other.streams().start(&declared("x")).expect("started");
+    std::fs::rename(other.streams().root().join("x"), running.streams().root().join("x")).expect("moved");
+    for _ in 0..2 {
+        assert!(matches!(
+            running.streams().start(&declared("x")),
+            Err(BrokerError::Lake(MetadataError::StreamMismatch { .. }))
+        ));
+        assert_eq!(running.streams().record("x").expect("asked"), None);
+    }
+}
+
+#[test]
+fn hung_operation_does_not_block_other_streams() {
+    let running = TestBroker::start();
+    let streams = running.streams();
+    streams.start(&declared("x")).expect("started");
+    // Simulates an operation that is blocked on clients or an unreachable bucket.
+    let (_name_lock, _permit) = (streams.lock_name("x"), streams.admin_permit());
+    streams.start(&declared("y")).expect("started");
+    assert_eq!(running.publish("y", 1), 1);
+    let served = streams.find("y").expect("served");
+    delete(streams, &served).expect("deleted");
+    streams.start(&declared("y")).expect("started");
+    streams.stop("y", TIMEOUT).expect("stopped");
+}
+
+#[test]
+fn deletion_does_not_seal_rows() {
+    let running = TestBroker::start();
+    let streams = running.streams();
+    for name in ["x", "y"] {
+        // Disable time-based sealing.
+        let lake =
+            Some(config::LakeMaintenanceConfig { flush_every: None, ..config::LakeMaintenanceConfig::default() });
+        streams.start(&StreamConfig { lake, ..declared(name) }).expect("started");
+        running.publish(name, 1);
+    }
+    let sealed_end = |name: &str| streams.find(name).expect("served").counters.lake.sealed_end();
+    assert_eq!((sealed_end("x"), sealed_end("y")), (Some(1), Some(1)));
+    let (stopped, deleted) = (streams.find("x").expect("served"), streams.find("y").expect("served"));
+    streams.stop("x", TIMEOUT).expect("stopped");
+    delete(streams, &deleted).expect("deleted");
+    assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "a stop does it");
+    assert_eq!(deleted.counters.lake.sealed_end(), Some(1));
+}
+
+#[test]
+fn stale_handle_cannot_delete_a_recreated_stream() {
+    let running = TestBroker::start();
+    let streams = running.streams();
+    streams.start(&declared("x")).expect("started");
+    let first = streams.find("x").expect("served");
+    delete(streams, &first).expect("deleted");
+    streams.start(&declared("x")).expect("the name is free");
+    assert_eq!(delete(streams, &first).expect_err("it is gone").status, 404);
+    assert_eq!(running.publish("x", 1), 1);
+}
+
+#[test]
+fn deleted_stream_is_deallocated() {
+    let running = TestBroker::start();
+    running.streams().start(&declared("a")).expect("served");
+    running.publish("a", 1);
+    let served = running.streams().find("a").expect("found");
+    let weak = Arc::downgrade(&served);
+    delete(running.streams(), &served).expect("deleted");
+    drop(served);
+    // Shards and the writer refresh their stream table on their next message.
+    running.streams().start(&declared("b")).expect("served");
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while weak.strong_count() > 0 {
+        assert!(std::time::Instant::now() < deadline, "it is still held");
+        running.publish("b", 1);
+    }
+}

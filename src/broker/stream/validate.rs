@@ -1,0 +1,121 @@
+//! Validates the configured streams against the data root. All streams are checked before any is created or migrated,
+//! so a rejected start leaves the data root usable with the previous configuration.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use streamcast_journal::Journal;
+use streamcast_lake::{
+    MetadataError, MetadataInitOptions, MetadataStore, check_migration, check_published_prefix,
+    prepare_new_stream_location,
+};
+use streamcast_proto::{Schema, StreamRecord, StreamSpec};
+use streamcast_table::ObjectStoreClient;
+
+use super::build::{check_name, compile_schema, config_from_record, spec};
+use super::cleanup::{blocks_location, unfinished};
+use crate::broker::error::BrokerError;
+use crate::config::{BrokerConfig, StreamConfig};
+
+/// A stream configuration that is compatible with the data root, with its compiled schema.
+pub(crate) struct ValidatedStream<'c> {
+    pub(crate) declared: Cow<'c, StreamConfig>,
+    pub(crate) schema: Option<Schema>,
+}
+
+/// Whether the streams configured with `migrate = true` have been migrated yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MigrationPhase {
+    /// Migrations have yet to run, so a compatible schema change is allowed.
+    Pending,
+    /// Migrations have run, so schemas must match the journal.
+    Done,
+}
+
+/// Validates every configured stream except those in `behind`, whose journal record lags their metadata.
+pub(crate) fn validate_streams<'c>(
+    config: &'c BrokerConfig,
+    behind: &[String],
+    journal: &Journal,
+    store: &ObjectStoreClient,
+    migrations: MigrationPhase,
+) -> Result<Vec<ValidatedStream<'c>>, BrokerError> {
+    let mut names = HashSet::new();
+    let each = |declared: &'c StreamConfig| {
+        if !names.insert(declared.name.as_str()) {
+            return Err(BrokerError::DuplicateStream { name: declared.name.clone() });
+        }
+        let migrates = migrations == MigrationPhase::Pending && declared.may_migrate();
+        validate_stream(with_stored_schema(declared, journal.record(&declared.name))?, journal, store, migrates)
+    };
+    config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
+}
+
+/// Validates one stream. The only side effect is creating the table directory of a new stream.
+pub(crate) fn validate_stream<'c>(
+    declared: Cow<'c, StreamConfig>,
+    journal: &Journal,
+    store: &ObjectStoreClient,
+    migrates: bool,
+) -> Result<ValidatedStream<'c>, BrokerError> {
+    check_name(&declared)?;
+    let (root, name, published) = (journal.root(), &declared.name, declared.published.as_deref());
+    let record = journal.record(name);
+    let schema = compile_schema(&declared, record.is_none())?;
+    if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
+        match record {
+            Some(_) if migrates => check_migration(root, name, schema, declared.sort_order())?,
+            // `exactly_once` may change at every start, so it is not compared.
+            Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
+            None => {
+                journal.check(&spec)?;
+                if let Some(published) = published
+                    && unfinished(journal, name)?.iter().any(|deleted| blocks_location(root, deleted, published))
+                {
+                    return Err(BrokerError::DeletionPending { name: name.clone() });
+                }
+                let declared = MetadataInitOptions {
+                    published,
+                    bucket: Some(Arc::new(store.clone())),
+                    ..MetadataInitOptions::default()
+                };
+                match prepare_new_stream_location(root, name, &declared) {
+                    Err(
+                        MetadataError::TableExists { .. }
+                        | MetadataError::StrayCopy { .. }
+                        | MetadataError::DirectoryClaimed { .. },
+                    ) if !unfinished(journal, name)?.is_empty() => {
+                        return Err(BrokerError::DeletionPending { name: name.clone() });
+                    }
+                    prepared => prepared?,
+                }
+            }
+        }
+        if published.is_some()
+            && let Some(current) = MetadataStore::read_local(root, name)?
+            // Metadata in the oldest format has no table location; it is checked once the location is filled in.
+            && current.metadata.live_log.published.is_some()
+        {
+            check_published_prefix(&current.metadata, published)?;
+        }
+    }
+    Ok(ValidatedStream { declared, schema })
+}
+
+/// Fills in the stored schema if the configuration gives none. A stream that has a log is always served as durable.
+pub(crate) fn with_stored_schema<'c>(
+    declared: &'c StreamConfig,
+    record: Option<&StreamRecord>,
+) -> Result<Cow<'c, StreamConfig>, BrokerError> {
+    let Some(record) = record else { return Ok(Cow::Borrowed(declared)) };
+    if !declared.durable && !declared.durable_unspecified {
+        return Err(BrokerError::HasLog { name: declared.name.clone() });
+    }
+    if declared.schema.is_some() {
+        return Ok(Cow::Borrowed(declared));
+    }
+    let exactly_once = declared.exactly_once.or(Some(record.exactly_once));
+    let recorded = config_from_record(record.clone())?;
+    Ok(Cow::Owned(StreamConfig { schema: recorded.schema, durable: true, exactly_once, ..declared.clone() }))
+}

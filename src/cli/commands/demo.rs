@@ -1,0 +1,102 @@
+//! The `demo` command: a broker with two streams of generated rows.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::cli::exit::CliExit;
+use crate::cli::options::{CpuCoreArgs, LogFormatArg, ShutdownSignals, runtime, start_logging};
+use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
+use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, DemoRoot, RunningBrokerInfo};
+
+/// Interval at which the demo checks for a shutdown signal or a failed broker thread.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Run a broker with sample data
+///
+/// Serves two streams: `trades`, a simulated market, and `host`, this machine's telemetry.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DemoArgs {
+    /// Data root to keep; must be new or from an earlier demo [default: a temporary directory]
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+    /// Listen address; port 0 picks a free port
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8765", value_parser = config::parse_listen)]
+    listen: SocketAddr,
+    /// Average trades per second, 1 to 100000
+    #[arg(long, value_name = "ROWS/S", default_value_t = DEFAULT_RATE_ROWS_PER_S)]
+    rate: f64,
+    /// Random seed of the simulated market [default: random]
+    #[arg(long, value_name = "NUMBER")]
+    seed: Option<u64>,
+    #[command(flatten)]
+    cores: CpuCoreArgs,
+    /// Allow a non-loopback address without authentication
+    #[arg(long)]
+    insecure: bool,
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = config::parse_level)]
+    log: LogLevel,
+    /// Log format [default: text on a terminal, otherwise json]
+    #[arg(long, value_name = "FORM")]
+    log_format: Option<LogFormatArg>,
+}
+
+/// Runs `demo` until a shutdown signal arrives.
+pub(crate) fn run(args: DemoArgs) -> CliExit {
+    let log = LoggingConfig { level: args.log, json: args.log_format.map(|form| form == LogFormatArg::Json) };
+    let mut options = DemoOptions {
+        root: args.root,
+        listen: args.listen,
+        rate_rows_per_s: args.rate,
+        seed: args.seed,
+        insecure: args.insecure,
+        log,
+        ..DemoOptions::default()
+    };
+    args.cores.apply(&mut options.cores);
+    if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
+        return CliExit::Usage.with_error(format_args!(
+            "not listening on {}: the demo asks nobody for a password; listen on 127.0.0.1, or accept that with --insecure",
+            options.listen
+        ));
+    }
+    if let Err(error) = start_logging(log) {
+        return CliExit::Usage.with_error(error);
+    }
+    // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
+    // broker's runtime delivers signals that arrive in between.
+    let signals = match runtime() {
+        Ok(early) => early.block_on(async { ShutdownSignals::listen().with_hangup() }),
+        Err(error) => return CliExit::Failed.with_error(error),
+    };
+    let serve = |config: BrokerConfig, root: Arc<DemoRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
+        let mut broker = Broker::start(&config)?;
+        let runtime = broker.runtime().clone();
+        ready(RunningBrokerInfo { address: broker.address(), runtime: runtime.clone() });
+        let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
+        while !shutdown.is_finished() && broker.failed_component().is_none() {
+            std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
+            broker = broker.check_data_root()?;
+        }
+        broker.stop()
+    };
+    match demo::run(&options, serve) {
+        Ok(()) => CliExit::Done,
+        Err(error @ (DemoError::InvalidRate(_) | DemoError::RootInUse(_))) => CliExit::Usage.with_error(error),
+        Err(error @ DemoError::TempDir(_)) => CliExit::File.with_error(error),
+        Err(DemoError::Broker(error)) => CliExit::broker(&error, None),
+    }
+}
+
+/// Waits for SIGTERM, SIGINT or SIGHUP. A second signal removes the temporary data root and exits immediately.
+async fn wait_for_shutdown(mut signals: ShutdownSignals, root: Arc<DemoRoot>) {
+    signals.next().await;
+    tokio::spawn(async move {
+        signals.next().await;
+        root.remove();
+        std::process::exit(CliExit::Interrupted.code().into());
+    });
+}

@@ -1,0 +1,66 @@
+//! The `doctor` command: checks whether this host can run a broker well, and suggests fixes.
+
+mod bucket;
+mod cpu;
+mod disk;
+mod host;
+mod kernel;
+mod limits;
+mod network;
+mod report;
+
+use streamcast_sys::{allowed_cores, plan_cores};
+
+use self::host::HostFiles;
+use self::report::{DoctorFinding, FindingSeverity};
+use crate::cli::data_root::DataRootArgs;
+use crate::cli::exit::CliExit;
+use crate::cli::options::CpuCoreArgs;
+use crate::cli::print::print_stdout;
+use crate::config::BrokerConfig;
+
+/// Check the kernel, limits, cores, network, disk and buckets
+///
+/// Each finding is ok, warn (the broker runs slower or with less capacity) or fail (it cannot run, or is not durable).
+/// Exits with 1 if a check fails. Writes and deletes a small file in the data root and a small object in each
+/// configured bucket.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DoctorArgs {
+    #[command(flatten)]
+    place: DataRootArgs,
+    #[command(flatten)]
+    cores: CpuCoreArgs,
+    /// Print one JSON document
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `doctor` and prints the findings.
+pub(crate) fn run(args: DoctorArgs) -> CliExit {
+    let mut config = match args.place.config() {
+        Ok(config) => config,
+        Err(exit) => return exit,
+    };
+    args.cores.apply(&mut config.cores);
+    let findings = run_checks(&HostFiles::new("/"), &config);
+    let printed =
+        if args.json { print_stdout(report::as_json(&findings)) } else { print_stdout(report::as_text(&findings)) };
+    match report::worst(&findings) {
+        FindingSeverity::Fail => CliExit::Failed,
+        FindingSeverity::Ok | FindingSeverity::Warn => printed,
+    }
+}
+
+fn run_checks(host: &HostFiles, config: &BrokerConfig) -> Vec<DoctorFinding> {
+    let allowed = allowed_cores();
+    let mut findings = kernel::check(host);
+    // An invalid core list is reported by the CPU checks below.
+    findings.extend(limits::check(host, config, plan_cores(&config.cores, &allowed).ok().as_ref()));
+    findings.extend(cpu::check(host, &config.cores, &allowed));
+    findings.extend(network::check(host));
+    findings.extend(disk::check(&config.root));
+    // Check buckets last: the S3 client may leave threads running, which would receive the signals that are blocked
+    // during the disk measurement.
+    findings.extend(bucket::check(config));
+    findings
+}

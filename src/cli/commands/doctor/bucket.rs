@@ -1,0 +1,88 @@
+//! Checks that each configured bucket location is writable and supports the conditional writes that fencing needs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use streamcast_proto::is_s3_uri;
+use streamcast_sys::block_on;
+use streamcast_table::{ObjectStoreClient, PreconditionSupport, S3Config, StoreConfig, StoreError};
+
+use super::report::DoctorFinding;
+use crate::broker::{s3_config, with_signals_blocked};
+use crate::config::BrokerConfig;
+
+const NAME: &str = "bucket";
+/// Timeout of one S3 request. Shorter than the broker's, because signals are blocked during the check.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const FIX_ACCESS: &str = "look at [s3], and run this with the broker's keys and environment; the keys need s3:GetObject, \
+                      s3:ListBucket, s3:PutObject and s3:DeleteObject below the prefix";
+const FIX_CONDITIONAL_WRITES: &str = "use a store that has conditional writes; with `conditional_put = false` in [s3], see to it \
+                          yourself that no two data roots of a stream ever run at once";
+
+pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
+    let stream_locations = config.streams.iter().filter_map(|stream| stream.published.as_deref());
+    let profiles = config.registry.iter().flat_map(|registry| &registry.profiles);
+    let profile_locations = profiles.filter_map(|profile| profile.published.as_deref());
+    let locations: BTreeSet<&str> =
+        stream_locations.chain(profile_locations).filter(|location| is_s3_uri(location)).collect();
+    if locations.is_empty() {
+        return Vec::new();
+    }
+    let settings = S3Config { request_timeout: REQUEST_TIMEOUT, retry_timeout: REQUEST_TIMEOUT, ..s3_config(config) };
+    let store = ObjectStoreClient::new(StoreConfig { s3: settings });
+    let all =
+        join_all(locations.into_iter().map(|location| check_location(&store, location, config.s3.conditional_put)));
+    with_signals_blocked(|| block_on(all))
+        .unwrap_or_else(|error| vec![DoctorFinding::warn(NAME, format!("unknown: {error}"), "run this again")])
+}
+
+async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorFinding {
+    // The leading dot avoids stream names, and the UUID avoids `doctor` runs on other hosts.
+    let uri = format!("{location}/.streamcast-doctor-{}", uuid::Uuid::new_v4().simple());
+    if let Err(error) = check_access(store, &uri).await {
+        return DoctorFinding::fail(NAME, error.to_string(), FIX_ACCESS);
+    }
+    let finding = match store.put(&uri, Bytes::from_static(b"first")).await {
+        Ok(()) if is_conditional => conditional_write_finding(location, store.probe_preconditions(&uri).await),
+        Ok(()) => DoctorFinding::warn(
+            NAME,
+            format!("{location}: written without conditions, as [s3] says"),
+            FIX_CONDITIONAL_WRITES,
+        ),
+        Err(error) => DoctorFinding::fail(NAME, error.to_string(), FIX_ACCESS),
+    };
+    match store.delete(&uri).await {
+        Ok(()) => finding,
+        Err(error) => DoctorFinding::fail(NAME, error.to_string(), format!("delete {uri} by hand, and run this again")),
+    }
+}
+
+/// Tries get, list and delete before the probe object exists, so that credentials without delete permission leave
+/// nothing behind.
+async fn check_access(store: &ObjectStoreClient, uri: &str) -> Result<(), StoreError> {
+    store.get(uri).await?;
+    store.list(uri)?.next_page().await?;
+    store.delete(uri).await
+}
+
+fn conditional_write_finding(location: &str, conditions: Result<PreconditionSupport, StoreError>) -> DoctorFinding {
+    match conditions {
+        Ok(PreconditionSupport { if_none_match: true, if_match: true }) => {
+            DoctorFinding::ok(NAME, format!("{location}: goes by If-None-Match and If-Match"))
+        }
+        Ok(PreconditionSupport { if_none_match: true, if_match: false }) => {
+            let found = format!("{location}: does not go by If-Match, so a write that comes late can set a table back");
+            DoctorFinding::warn(NAME, found, "use a store, or a version of it, that has If-Match on a PUT")
+        }
+        Ok(PreconditionSupport { if_none_match: false, .. }) => {
+            let found =
+                format!("{location}: does not go by If-None-Match, so two writers of a table are not kept apart");
+            DoctorFinding::fail(NAME, found, FIX_CONDITIONAL_WRITES)
+        }
+        Err(error) => {
+            DoctorFinding::fail(NAME, format!("a write with a condition fails: {error}"), FIX_CONDITIONAL_WRITES)
+        }
+    }
+}

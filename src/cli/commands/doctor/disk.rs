@@ -1,0 +1,232 @@
+//! Checks of the data root's disk: file system type, free space and `fdatasync` latency.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::report::DoctorFinding;
+use crate::broker::{nearest_directory, with_signals_blocked};
+
+/// Number of `fdatasync` calls timed for appends, and again for overwrites.
+const SYNC_SAMPLES: usize = 200;
+/// Bytes written before each `fdatasync`, about the size of a small group commit.
+const WRITE_BYTES: usize = 4_096;
+/// Time limit of one series of `fdatasync` samples; a slow disk yields fewer samples.
+const MAX_MEASURE_TIME: Duration = Duration::from_secs(5);
+
+pub(super) fn check(root: &Path) -> Vec<DoctorFinding> {
+    let directory = match nearest_directory(root) {
+        Ok(directory) => directory,
+        Err(error) => {
+            let found = format!("{}: {error}", root.display());
+            return vec![DoctorFinding::fail("data root", found, "name a directory on a local disk with --root")];
+        }
+    };
+    let mut findings = match space(&directory) {
+        Ok(space) => [file_system_finding(&space), free_space_finding(&space)]
+            .into_iter()
+            .chain(space.free_inodes.and_then(inodes))
+            .collect(),
+        Err(error) => vec![DoctorFinding::warn("disk", format!("unknown: {error}"), "look at it with df")],
+    };
+    findings.extend(match with_signals_blocked(|| measure(&directory)) {
+        Ok(measured) => {
+            vec![
+                latency_finding("fdatasync append", &measured.append),
+                latency_finding("fdatasync overwrite", &measured.overwrite),
+            ]
+        }
+        Err(error) => {
+            let found = format!("{} cannot be written: {error}", directory.display());
+            let fix = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    "make room on that disk, in bytes and in inodes (`df`, `df -i`)".to_owned()
+                }
+                io::ErrorKind::ReadOnlyFilesystem => "mount it for writing, or name another with --root".to_owned(),
+                _ => format!("give the broker's user the directory: chown or mkdir -p {}", root.display()),
+            };
+            vec![DoctorFinding::fail("data root", found, fix)]
+        }
+    });
+    findings
+}
+
+struct FileSystemStats {
+    magic: i64,
+    free_bytes: u64,
+    total_bytes: u64,
+    /// Free inodes; `None` on file systems that allocate inodes dynamically.
+    free_inodes: Option<u64>,
+}
+
+fn space(directory: &Path) -> io::Result<FileSystemStats> {
+    let found = rustix::fs::statfs(directory)?;
+    let block = u64::try_from(found.f_bsize).unwrap_or(0);
+    Ok(FileSystemStats {
+        magic: found.f_type,
+        free_bytes: found.f_bavail.saturating_mul(block),
+        total_bytes: found.f_blocks.saturating_mul(block),
+        free_inodes: (found.f_files > 0).then_some(found.f_ffree),
+    })
+}
+
+/// Rates the durability of the file system by its statfs(2) magic number.
+fn file_system_finding(space: &FileSystemStats) -> DoctorFinding {
+    const NAME: &str = "file system";
+    const LOCAL: &str = "put the data root on a local disk, ext4 or xfs";
+    match space.magic {
+        0x0102_1994 => DoctorFinding::fail(NAME, "tmpfs: everything is gone with the power", LOCAL),
+        0x8584_58f6 => DoctorFinding::fail(NAME, "ramfs: everything is gone with the power", LOCAL),
+        0x6969 => DoctorFinding::warn(NAME, "nfs: locks and syncs depend on the server", LOCAL),
+        0xff53_4d42 | 0xfe53_4d42 => DoctorFinding::warn(NAME, "smb: locks and syncs depend on the server", LOCAL),
+        0x6573_5546 => DoctorFinding::warn(NAME, "fuse: syncs depend on the program behind it", LOCAL),
+        0x794c_7630 => {
+            DoctorFinding::warn(NAME, "overlayfs, as in a container's own layer", "mount a volume for the data root")
+        }
+        0xef53 => DoctorFinding::ok(NAME, "ext4"),
+        0x5846_5342 => DoctorFinding::ok(NAME, "xfs"),
+        0x9123_683e => DoctorFinding::warn(
+            NAME,
+            "btrfs: copying on write makes every commit slower",
+            "chattr +C on the empty data root",
+        ),
+        0x2fc1_2fc1 => DoctorFinding::ok(NAME, "zfs"),
+        0xf2f5_2010 => DoctorFinding::ok(NAME, "f2fs"),
+        other => DoctorFinding::ok(NAME, format!("type {other:#x}")),
+    }
+}
+
+fn free_space_finding(space: &FileSystemStats) -> DoctorFinding {
+    let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+    let found = format!("{:.1} of {:.1} GiB free", gib(space.free_bytes), gib(space.total_bytes));
+    const FIX: &str = "make room, or move the data root; without room commits fail and publishers wait";
+    match space.free_bytes {
+        bytes if bytes < 256 << 20 => DoctorFinding::fail("free space", found, FIX),
+        bytes if bytes < 4 << 30 || bytes < space.total_bytes / 50 => DoctorFinding::warn("free space", found, FIX),
+        _ => DoctorFinding::ok("free space", found),
+    }
+}
+
+/// Returns a finding only if the file system is low on inodes.
+fn inodes(free_inodes: u64) -> Option<DoctorFinding> {
+    const FIX: &str = "delete files on that disk, however small (`df -i`); without inodes no row gets into a table";
+    match free_inodes {
+        0..100 => Some(DoctorFinding::fail("free inodes", free_inodes.to_string(), FIX)),
+        100..10_000 => Some(DoctorFinding::warn("free inodes", free_inodes.to_string(), FIX)),
+        _ => None,
+    }
+}
+
+/// Measured write-plus-`fdatasync` latencies, each list in ascending order.
+struct SyncLatencies {
+    append: Vec<Duration>,
+    overwrite: Vec<Duration>,
+}
+
+/// Times `fdatasync` on a temporary file. The file stays linked until the end, because ZFS skips syncs of unlinked
+/// files.
+fn measure(directory: &Path) -> io::Result<SyncLatencies> {
+    let path = directory.join(format!(".streamcast-doctor-{}", uuid::Uuid::new_v4().simple()));
+    let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
+    let append = times(&mut file);
+    let overwrite = append.is_ok().then(|| file.seek(SeekFrom::Start(0)).and_then(|_| times(&mut file)));
+    std::fs::remove_file(&path)?;
+    Ok(SyncLatencies { append: append?, overwrite: overwrite.unwrap_or_else(|| Ok(Vec::new()))? })
+}
+
+fn times(file: &mut File) -> io::Result<Vec<Duration>> {
+    let bytes = [0x5a; WRITE_BYTES];
+    let started = Instant::now();
+    let mut times = Vec::with_capacity(SYNC_SAMPLES);
+    while times.len() < SYNC_SAMPLES && started.elapsed() < MAX_MEASURE_TIME {
+        let start = Instant::now();
+        file.write_all(&bytes)?;
+        file.sync_data()?;
+        times.push(start.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times)
+}
+
+fn latency_finding(name: &'static str, times: &[Duration]) -> DoctorFinding {
+    let at = |quantile: f64| {
+        let index = (times.len() as f64 * quantile) as usize;
+        times.get(index.min(times.len().saturating_sub(1))).copied().unwrap_or_default()
+    };
+    let (p50, p99) = (at(0.5), at(0.99));
+    let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let found = format!("p50 {:.3} ms, p99 {:.3} ms, of {}", ms(p50), ms(p99), times.len());
+    if p50 > Duration::from_millis(5) {
+        let fix = "every commit waits this long: use a disk with power-loss protection, or a battery-backed cache";
+        return DoctorFinding::warn(name, found, fix);
+    }
+    if p99 > Duration::from_millis(50) {
+        return DoctorFinding::warn(
+            name,
+            found,
+            "something else keeps the disk busy; give the data root one of its own",
+        );
+    }
+    if p50 < Duration::from_micros(5) {
+        let fix = "check that the disk really flushes; a write cache that lies loses acknowledged rows with the power";
+        return DoctorFinding::warn(name, found, fix);
+    }
+    DoctorFinding::ok(name, found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::report::FindingSeverity;
+    use super::*;
+
+    #[test]
+    fn missing_root_is_measured_in_its_nearest_ancestor() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let findings = check(&directory.path().join("a/b"));
+        let names: Vec<_> = findings.iter().map(|finding| finding.name).collect();
+        assert_eq!(names, ["file system", "free space", "fdatasync append", "fdatasync overwrite"]);
+        assert_eq!(std::fs::read_dir(directory.path()).map(Iterator::count).ok(), Some(0), "nothing is left behind");
+    }
+
+    #[test]
+    fn root_at_or_below_a_file_fails() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        for root in [file.path().to_owned(), file.path().join("below")] {
+            let findings = check(&root);
+            assert!(findings.iter().any(|finding| finding.level == FindingSeverity::Fail), "{findings:?}");
+        }
+    }
+
+    #[test]
+    fn disk_findings_follow_thresholds() {
+        let space =
+            |magic, free_bytes, total_bytes| FileSystemStats { magic, free_bytes, total_bytes, free_inodes: None };
+        assert_eq!(file_system_finding(&space(0xef53, 0, 0)).level, FindingSeverity::Ok);
+        assert_eq!(file_system_finding(&space(0x0102_1994, 0, 0)).level, FindingSeverity::Fail);
+        for (free_bytes, total, level) in [
+            (100 << 20, 1 << 40, FindingSeverity::Fail),
+            (1 << 30, 1 << 32, FindingSeverity::Warn),
+            (10 << 30, 1 << 40, FindingSeverity::Warn),
+            (100 << 30, 1 << 40, FindingSeverity::Ok),
+        ] {
+            assert_eq!(free_space_finding(&space(0xef53, free_bytes, total)).level, level, "{free_bytes}");
+        }
+        assert_eq!(
+            [0, 100, 10_000].map(|free_space_finding| inodes(free_space_finding).map(|it| it.level)),
+            [Some(FindingSeverity::Fail), Some(FindingSeverity::Warn), None]
+        );
+        let of = |micros: u64| vec![Duration::from_micros(micros); 100];
+        for (times, level) in [
+            (of(300), FindingSeverity::Ok),
+            (of(9_000), FindingSeverity::Warn),
+            (of(1), FindingSeverity::Warn),
+            (vec![], FindingSeverity::Warn),
+        ] {
+            assert_eq!(latency_finding("x", &times).level, level);
+        }
+        let mut spiky = of(300);
+        spiky[99] = Duration::from_millis(80);
+        assert_eq!(latency_finding("x", &spiky).level, FindingSeverity::Warn);
+    }
+}

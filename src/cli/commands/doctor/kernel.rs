@@ -1,0 +1,151 @@
+//! Kernel checks: version, io_uring, kernel TLS, clock and transparent huge pages.
+
+use streamcast_session::KernelTls;
+use streamcast_shards::probe_io_uring;
+
+use super::host::HostFiles;
+use super::report::DoctorFinding;
+
+/// Oldest Linux version with every io_uring feature that the shards use.
+const MIN_KERNEL_VERSION: (u32, u32) = (5, 19);
+
+pub(super) fn check(host: &HostFiles) -> Vec<DoctorFinding> {
+    let probed = probe_io_uring().map_err(|error| error.to_string());
+    vec![version(host), io_uring(host, probed), kernel_tls(), clock_source(host), clock_sync(), huge_pages(host)]
+}
+
+fn version(host: &HostFiles) -> DoctorFinding {
+    let Some(found) = host.sysctl("kernel.osrelease") else {
+        return DoctorFinding::ok("kernel", "not told by this machine");
+    };
+    let mut numbers = found.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    if version >= MIN_KERNEL_VERSION {
+        return DoctorFinding::ok("kernel", format!("Linux {found}"));
+    }
+    let (major, minor) = MIN_KERNEL_VERSION;
+    DoctorFinding::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
+}
+
+fn io_uring(host: &HostFiles, probed: Result<(), String>) -> DoctorFinding {
+    let disabled = host.sysctl("kernel.io_uring_disabled");
+    match (probed, disabled.as_deref()) {
+        (Ok(()), Some("1")) => DoctorFinding::warn(
+            "io_uring",
+            "available to this user only, kernel.io_uring_disabled is 1",
+            "run the broker as this user too, or: sysctl -w kernel.io_uring_disabled=0",
+        ),
+        (Ok(()), _) => DoctorFinding::ok("io_uring", "available"),
+        (Err(_), Some("2")) => DoctorFinding::fail(
+            "io_uring",
+            "switched off, kernel.io_uring_disabled is 2",
+            "sysctl -w kernel.io_uring_disabled=0, and in /etc/sysctl.d to keep it",
+        ),
+        (Err(error), _) => {
+            let (found, fix) = error.split_once("; ").unwrap_or((&error, "use a kernel with io_uring"));
+            DoctorFinding::fail("io_uring", found, fix)
+        }
+    }
+}
+
+/// Reports kernel TLS support. Never a warning, because shards can encrypt in user space.
+fn kernel_tls() -> DoctorFinding {
+    match KernelTls::probe() {
+        Ok(kernel) => DoctorFinding::ok("kernel tls", format!("{kernel}; used with `tls.kernel = \"auto\"`")),
+        Err(error) => DoctorFinding::ok("kernel tls", format!("not used, shards encrypt: {error}")),
+    }
+}
+
+fn clock_source(host: &HostFiles) -> DoctorFinding {
+    const FILE: &str = "sys/devices/system/clocksource/clocksource0/current_clocksource";
+    let found = host.read(FILE).unwrap_or_else(|| "unknown".to_owned());
+    // With these clock sources, every clock read is a slow system call instead of a vDSO call.
+    if matches!(found.as_str(), "hpet" | "acpi_pm" | "jiffies" | "xen") {
+        let fix = format!("boot with clocksource=tsc tsc=reliable, or: echo tsc > /{FILE}");
+        return DoctorFinding::warn("clock source", found, fix);
+    }
+    DoctorFinding::ok("clock source", found)
+}
+
+fn clock_sync() -> DoctorFinding {
+    // SAFETY: an all-zero `timex` is valid; its `modes` of 0 only queries the clock state.
+    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
+    clock_sync_finding(state)
+}
+
+fn clock_sync_finding(state: i32) -> DoctorFinding {
+    match state {
+        libc::TIME_ERROR => DoctorFinding::warn(
+            "clock sync",
+            "the clock is not synchronised; rows are stamped by it",
+            "run chrony or systemd-timesyncd",
+        ),
+        state if state < 0 => DoctorFinding::ok("clock sync", "unknown, this process may not ask"),
+        _ => DoctorFinding::ok("clock sync", "synchronised"),
+    }
+}
+
+fn huge_pages(host: &HostFiles) -> DoctorFinding {
+    let found = host.read("sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    let chosen = found.split(['[', ']']).nth(1).unwrap_or("not told by this machine").to_owned();
+    if chosen == "always" {
+        let fix = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
+        return DoctorFinding::warn("huge pages", "always: small buffers take 2 MiB of memory each", fix);
+    }
+    DoctorFinding::ok("huge pages", chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::host::fake_host;
+    use super::super::report::FindingSeverity;
+    use super::*;
+
+    #[test]
+    fn kernel_version_is_checked() {
+        for (release, level) in [
+            ("6.18.4-generic\n", FindingSeverity::Ok),
+            ("5.19.0", FindingSeverity::Ok),
+            ("10.0", FindingSeverity::Ok),
+            ("5.15.0-91", FindingSeverity::Fail),
+            ("4.9", FindingSeverity::Fail),
+            ("", FindingSeverity::Fail),
+        ] {
+            let (_directory, host) = fake_host(&[("proc/sys/kernel/osrelease", release)]);
+            assert_eq!(version(&host).level, level, "{release}");
+        }
+        assert_eq!(version(&fake_host(&[]).1).level, FindingSeverity::Ok, "/proc may hide it");
+    }
+
+    #[test]
+    fn io_uring_finding_names_the_restriction() {
+        let forbidden = || Err("io_uring is forbidden; allow it".to_owned());
+        for (setting, probed, level, found) in [
+            ("0", Ok(()), FindingSeverity::Ok, "available"),
+            ("1", Ok(()), FindingSeverity::Warn, "available to this user only"),
+            ("2", forbidden(), FindingSeverity::Fail, "switched off"),
+            ("0", forbidden(), FindingSeverity::Fail, "io_uring is forbidden"),
+        ] {
+            let (_directory, host) = fake_host(&[("proc/sys/kernel/io_uring_disabled", setting)]);
+            let finding = io_uring(&host, probed);
+            assert_eq!(finding.level, level);
+            assert!(finding.found.starts_with(found), "{finding:?}");
+        }
+    }
+
+    #[test]
+    fn clock_and_huge_page_findings() {
+        let clock = "sys/devices/system/clocksource/clocksource0/current_clocksource";
+        let pages = "sys/kernel/mm/transparent_hugepage/enabled";
+        for (source, huge, levels) in [
+            ("tsc\n", "always [madvise] never\n", (FindingSeverity::Ok, FindingSeverity::Ok)),
+            ("hpet", "[always] madvise never", (FindingSeverity::Warn, FindingSeverity::Warn)),
+            ("kvm-clock", "", (FindingSeverity::Ok, FindingSeverity::Ok)),
+        ] {
+            let (_directory, host) = fake_host(&[(clock, source), (pages, huge)]);
+            assert_eq!((clock_source(&host).level, huge_pages(&host).level), levels, "{source}");
+        }
+        assert_eq!(clock_sync_finding(libc::TIME_ERROR).level, FindingSeverity::Warn);
+        assert_eq!(clock_sync_finding(libc::TIME_OK).level, FindingSeverity::Ok);
+    }
+}

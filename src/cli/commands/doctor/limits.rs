@@ -1,0 +1,121 @@
+//! Checks of process limits: open files, locked memory, memory and threads.
+
+use rustix::process::{Resource, getrlimit};
+use streamcast_journal::DataRootLock;
+use streamcast_sys::{CgroupMemoryLimit, CorePlan, cgroup_memory_limit};
+
+use super::host::HostFiles;
+use super::report::DoctorFinding;
+use crate::broker::{check_thread_limit, locked_bytes_needed};
+use crate::config::{BrokerConfig, MemoryConfig};
+
+/// Open-file limit below which `doctor` warns; each connection takes one descriptor.
+const RECOMMENDED_NOFILE: u64 = 65_536;
+
+/// Checks the hard limits, because the broker raises its soft limits to them at startup.
+pub(super) fn check(host: &HostFiles, config: &BrokerConfig, plan: Option<&CorePlan>) -> Vec<DoctorFinding> {
+    let shards = plan.map_or(1, |plan| plan.shards.len());
+    let memory = memory(&config.memory, cgroup_memory_limit(host.root()), shards);
+    let limits = [files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory];
+    limits.into_iter().chain(plan.map(|plan| threads(config, plan))).collect()
+}
+
+fn threads(config: &BrokerConfig, plan: &CorePlan) -> DoctorFinding {
+    // A running broker may share the thread limit, and the probe could take threads that the broker needs.
+    if DataRootLock::is_held(&config.root) {
+        return DoctorFinding::ok("threads", "not tried beside the process that has the data root");
+    }
+    let Err(error) = check_thread_limit(config, plan) else {
+        return DoctorFinding::ok("threads", "there is room for those of a broker");
+    };
+    let error = error.to_string();
+    let (found, fix) = error.rsplit_once("; ").unwrap_or((&error, "raise the limit on processes"));
+    DoctorFinding::fail("threads", found, fix)
+}
+
+fn memory(configured: &MemoryConfig, cgroup: Option<CgroupMemoryLimit>, shards: usize) -> DoctorFinding {
+    let bounds = configured.within(cgroup.as_ref().map(|cgroup| cgroup.bytes), shards);
+    let Some(bytes) = bounds.max_memory_bytes() else { return DoctorFinding::ok("memory", "no limit is heeded") };
+    let source = cgroup.filter(|_| configured.max_memory_bytes.is_none());
+    let source = source.map_or_else(|| "max_memory_bytes".to_owned(), |cgroup| cgroup.file.display().to_string());
+    let found = format!("{source} allows {} MiB, and bounds that are not set are fitted into that", bytes >> 20);
+    if bytes >= bounds.needed_bytes() {
+        return DoctorFinding::ok("memory", found);
+    }
+    let fix = format!(
+        "give it {} MiB or more (max_memory_bytes, MemoryMax=, docker --memory, Kubernetes limits.memory), fewer shards, or lower bounds",
+        bounds.needed_bytes().div_ceil(1 << 20)
+    );
+    DoctorFinding::warn("memory", found, fix)
+}
+
+fn files(hard: u64) -> DoctorFinding {
+    const FIX: &str = "LimitNOFILE=1048576 in the systemd unit, or ulimit -Hn 1048576 in the shell that starts it";
+    let found = format!("up to {} descriptors, one a connection", format_limit(hard));
+    match hard {
+        0..1_024 => DoctorFinding::fail("nofile", found, FIX),
+        1_024..RECOMMENDED_NOFILE => DoctorFinding::warn("nofile", found, FIX),
+        _ => DoctorFinding::ok("nofile", found),
+    }
+}
+
+fn locked(hard: u64, shards: usize) -> DoctorFinding {
+    let found = format!("up to {} bytes of locked memory, {} needed", format_limit(hard), locked_bytes_needed(shards));
+    const FIX: &str = "LimitMEMLOCK=64M in the systemd unit, or ulimit -l 65536";
+    if hard < locked_bytes_needed(1) {
+        DoctorFinding::fail("memlock", found, FIX)
+    } else if hard < locked_bytes_needed(shards) {
+        // Only a warning: a process with `CAP_IPC_LOCK` may exceed the limit.
+        DoctorFinding::warn("memlock", found, FIX)
+    } else {
+        DoctorFinding::ok("memlock", found)
+    }
+}
+
+fn format_limit(limit: u64) -> String {
+    if limit == libc::RLIM_INFINITY { "unlimited".to_owned() } else { limit.to_string() }
+}
+
+fn hard_limit(resource: Resource) -> u64 {
+    getrlimit(resource).maximum.unwrap_or(libc::RLIM_INFINITY)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::report::FindingSeverity;
+    use super::*;
+
+    #[test]
+    fn limit_findings_follow_thresholds() {
+        for (hard, level) in [
+            (256, FindingSeverity::Fail),
+            (4_096, FindingSeverity::Warn),
+            (1 << 20, FindingSeverity::Ok),
+            (libc::RLIM_INFINITY, FindingSeverity::Ok),
+        ] {
+            assert_eq!(files(hard).level, level, "{hard}");
+        }
+        for (hard, shards, level) in [
+            (64 << 10, 1, FindingSeverity::Fail),
+            (512 << 10, 1, FindingSeverity::Ok),
+            (512 << 10, 2, FindingSeverity::Warn),
+            (libc::RLIM_INFINITY, 256, FindingSeverity::Ok),
+        ] {
+            assert_eq!(locked(hard, shards).level, level, "{hard} {shards}");
+        }
+        for (bytes, level) in [
+            (None, FindingSeverity::Ok),
+            (Some(256 << 20), FindingSeverity::Ok),
+            (Some(128 << 20), FindingSeverity::Warn),
+        ] {
+            let cgroup = bytes.map(|bytes| CgroupMemoryLimit { bytes, file: "/memory.max".into() });
+            assert_eq!(memory(&MemoryConfig::default(), cgroup, 1).level, level);
+            assert_eq!(
+                memory(&MemoryConfig { max_memory_bytes: bytes, ..MemoryConfig::default() }, None, 1).level,
+                level
+            );
+        }
+        let soft = getrlimit(Resource::Nofile).current.expect("descriptors have a limit");
+        assert!(soft > 0 && soft <= hard_limit(Resource::Nofile));
+    }
+}

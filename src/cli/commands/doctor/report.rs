@@ -1,0 +1,98 @@
+//! Findings of `doctor`, and their text and JSON output.
+
+use serde_json::{Value, json};
+
+/// Severity of a `doctor` finding, in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FindingSeverity {
+    /// No action is needed.
+    Ok,
+    /// The broker runs, but slower or with less capacity than it could.
+    Warn,
+    /// The broker cannot run on this host, or cannot guarantee durability.
+    Fail,
+}
+
+impl FindingSeverity {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warn => "warn",
+            Self::Fail => "fail",
+        }
+    }
+}
+
+/// Result of one `doctor` check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DoctorFinding {
+    /// Name of the check, such as `memlock`.
+    pub name: &'static str,
+    /// Severity of the result.
+    pub level: FindingSeverity,
+    /// Description of the observed state.
+    pub found: String,
+    /// Suggested fix; empty if the check passed.
+    pub fix: String,
+}
+
+impl DoctorFinding {
+    /// A check that passed.
+    pub(super) fn ok(name: &'static str, found: impl Into<String>) -> Self {
+        Self { name, level: FindingSeverity::Ok, found: found.into(), fix: String::new() }
+    }
+
+    /// A warning, with its suggested fix.
+    pub(super) fn warn(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { name, level: FindingSeverity::Warn, found: found.into(), fix: fix.into() }
+    }
+
+    /// A failed check, with its suggested fix.
+    pub(super) fn fail(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { name, level: FindingSeverity::Fail, found: found.into(), fix: fix.into() }
+    }
+}
+
+/// The highest severity among the findings; `Ok` if there are none.
+pub(super) fn worst(findings: &[DoctorFinding]) -> FindingSeverity {
+    findings.iter().map(|finding| finding.level).max().unwrap_or(FindingSeverity::Ok)
+}
+
+/// Formats the findings as aligned text: one line each, plus a `fix:` line where there is a fix.
+pub(super) fn as_text(findings: &[DoctorFinding]) -> String {
+    let width = findings.iter().map(|finding| finding.name.len()).max().unwrap_or(0);
+    let mut text = String::new();
+    for DoctorFinding { name, level, found, fix } in findings {
+        text.push_str(&format!("{:<5} {name:<width$}  {found}\n", level.as_str()));
+        if !fix.is_empty() {
+            text.push_str(&format!("{:<5} {:<width$}  fix: {fix}\n", "", ""));
+        }
+    }
+    text
+}
+
+/// Formats the findings as the JSON document of `doctor --json`.
+pub(super) fn as_json(findings: &[DoctorFinding]) -> Value {
+    let entry = |finding: &DoctorFinding| {
+        let fix = if finding.fix.is_empty() { Value::Null } else { finding.fix.clone().into() };
+        json!({ "name": finding.name, "level": finding.level.as_str(), "found": finding.found, "fix": fix })
+    };
+    json!({ "level": worst(findings).as_str(), "checks": findings.iter().map(entry).collect::<Vec<_>>() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_level_is_the_worst_finding() {
+        let findings = [DoctorFinding::ok("a", "fine"), DoctorFinding::warn("bcd", "so so", "do this")];
+        assert_eq!(
+            (worst(&findings), worst(&findings[..1]), worst(&[])),
+            (FindingSeverity::Warn, FindingSeverity::Ok, FindingSeverity::Ok)
+        );
+        assert_eq!(as_text(&findings), "ok    a    fine\nwarn  bcd  so so\n           fix: do this\n");
+        let json = r#"{"level":"warn","checks":[{"name":"a","level":"ok","found":"fine","fix":null},{"name":"bcd","level":"warn","found":"so so","fix":"do this"}]}"#;
+        assert_eq!(as_json(&findings).to_string(), json);
+    }
+}

@@ -1,0 +1,268 @@
+//! The `keys` command: manages API keys and hashes passwords.
+
+use std::io::{BufRead, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use streamcast_auth::{
+    ApiKeyFile, ApiKeyRecord, AuthError, GrantsConfig, StringOrList, api_key_id, check_password, hash_password,
+    unix_seconds,
+};
+
+use crate::cli::data_root::config_path;
+use crate::cli::exit::CliExit;
+use crate::cli::print::{print_stderr, print_stdout, write_stderr};
+use crate::config::BrokerConfig;
+
+/// Manage API keys and hash passwords
+///
+/// A running broker reloads the key file on SIGHUP.
+#[derive(Debug, clap::Args)]
+pub(crate) struct KeysArgs {
+    #[command(subcommand)]
+    action: KeysSubcommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum KeysSubcommand {
+    Add(AddKeyArgs),
+    List(ListKeysArgs),
+    Revoke(RevokeKeyArgs),
+    Password(HashPasswordArgs),
+}
+
+/// Create an API key and print it once; only its hash is stored
+#[derive(Debug, clap::Args)]
+struct AddKeyArgs {
+    /// Name of the principal that uses the key
+    name: String,
+    /// Grant an action (data.read, data.publish, stats.read, control.read, control.mutate, control.migrate, data.*) on
+    /// comma-separated streams (trades, trades.*, *); repeatable [default: the principal's grants in the policy]
+    #[arg(long = "grant", value_name = "ACTION=STREAM", value_parser = parse_grant)]
+    grants: Vec<GrantArg>,
+    /// Lifetime with unit s, m, h or d, such as 90d [default: unlimited]
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+    expires: Option<Duration>,
+    #[command(flatten)]
+    file: KeyFileArgs,
+}
+
+/// List API keys, without their secrets
+#[derive(Debug, clap::Args)]
+struct ListKeysArgs {
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    file: KeyFileArgs,
+}
+
+/// Revoke an API key
+#[derive(Debug, clap::Args)]
+struct RevokeKeyArgs {
+    /// Key id (the part between the underscores), or the whole key
+    id: String,
+    #[command(flatten)]
+    file: KeyFileArgs,
+}
+
+/// Hash a password from stdin for the policy file
+#[derive(Debug, clap::Args)]
+struct HashPasswordArgs {}
+
+/// Options that locate the API key file.
+#[derive(Debug, clap::Args)]
+struct KeyFileArgs {
+    /// API key file [default: `auth.keys` of the configuration, else keys.json]
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Configuration file [default: streamcast.toml, if present]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+impl KeyFileArgs {
+    fn path(self) -> Result<PathBuf, CliExit> {
+        if let Some(path) = self.file {
+            return Ok(path);
+        }
+        let config = config_path(self.config).map(|path| BrokerConfig::load(&path)).transpose();
+        let keys = config.map_err(|error| CliExit::config(&error))?.and_then(|config| config.auth.keys);
+        Ok(keys.unwrap_or_else(|| PathBuf::from("keys.json")))
+    }
+
+    fn with_path(self, act: impl FnOnce(&Path) -> Result<CliExit, AuthError>) -> CliExit {
+        match self.path() {
+            Ok(path) => act(&path).unwrap_or_else(|error| CliExit::File.with_error(error)),
+            Err(exit) => exit,
+        }
+    }
+}
+
+/// Runs a `keys` subcommand.
+pub(crate) fn run(args: KeysArgs) -> CliExit {
+    match args.action {
+        KeysSubcommand::Add(AddKeyArgs { name, grants, expires, file }) => {
+            file.with_path(|path| add(&name, grants, expires, path))
+        }
+        KeysSubcommand::List(ListKeysArgs { json, file }) => file.with_path(|path| list(path, json)),
+        KeysSubcommand::Revoke(RevokeKeyArgs { id, file }) => {
+            file.with_path(|path| revoke(api_key_id(&id).unwrap_or(&id), path))
+        }
+        KeysSubcommand::Password(_) => password(),
+    }
+}
+
+fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path) -> Result<CliExit, AuthError> {
+    let grants = (!grants.is_empty()).then(|| {
+        let mut table = std::collections::BTreeMap::<String, Vec<String>>::new();
+        grants.into_iter().for_each(|(action, mut streams)| table.entry(action).or_default().append(&mut streams));
+        GrantsConfig::Some(table.into_iter().map(|(action, streams)| (action, StringOrList::More(streams))).collect())
+    });
+    if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
+        return Ok(CliExit::Usage.with_error("a name has at least one character, no colon and no control characters"));
+    }
+    if let Some(warning) = grants.as_ref().and_then(GrantsConfig::lint) {
+        print_stderr(format_args!("warning: {warning}"));
+    }
+    let _lock = ApiKeyFile::lock(path)?;
+    let mut file = ApiKeyFile::load_or_new(path)?;
+    let (record, key) = ApiKeyRecord::generate(name, expires, grants);
+    let id = record.id.clone();
+    file.keys.push(record);
+    file.save(path)?;
+    // A broken pipe is an error here, because the key can never be printed again.
+    if let Err(error) = writeln!(std::io::stdout(), "{key}") {
+        file.keys.pop();
+        file.save(path)?;
+        return Ok(CliExit::File.with_error(format_args!("the output cannot be written, so no key was added: {error}")));
+    }
+    print_stderr(format_args!(
+        "key {id} for {name}, in {}; it is not shown again. Send SIGHUP to a running broker.",
+        path.display()
+    ));
+    Ok(CliExit::Done)
+}
+
+fn list(path: &Path, json: bool) -> Result<CliExit, AuthError> {
+    let file = ApiKeyFile::load(path)?;
+    let now = unix_seconds(SystemTime::now());
+    let line = |key: &ApiKeyRecord| {
+        if json {
+            let ApiKeyRecord { id, name, created, expires, grants, .. } = key;
+            return serde_json::json!({"id": id, "name": name, "created": created, "expires": expires, "grants": grants})
+                .to_string();
+        }
+        let expires = match key.expires.map(|at| at.saturating_sub(now)) {
+            None => "no end".to_owned(),
+            Some(0) => "expired".to_owned(),
+            Some(left_s @ ..3600) => format!("{} min left", left_s.div_ceil(60)),
+            Some(left_s @ ..86_400) => format!("{} h left", left_s.div_ceil(3600)),
+            Some(left_s) => format!("{} d left", left_s.div_ceil(86_400)),
+        };
+        format!("{}  {:<24} {:<12} {}", key.id, key.name, expires, describe_grants(key.grants.as_ref()))
+    };
+    let lines: Vec<String> = file.keys.iter().map(line).collect();
+    Ok(if lines.is_empty() { CliExit::Done } else { print_stdout(lines.join("\n")) })
+}
+
+fn describe_grants(grants: Option<&GrantsConfig>) -> String {
+    match grants {
+        None => "as the policy says".to_owned(),
+        Some(GrantsConfig::All(all)) => all.clone(),
+        Some(GrantsConfig::Some(table)) => {
+            let each = table.iter().map(|(action, streams)| format!("{action}={}", streams.as_slice().join(",")));
+            each.collect::<Vec<_>>().join(" ")
+        }
+    }
+}
+
+fn revoke(id: &str, path: &Path) -> Result<CliExit, AuthError> {
+    let _lock = ApiKeyFile::lock(path)?;
+    let mut file = ApiKeyFile::load(path)?;
+    let before = file.keys.len();
+    file.keys.retain(|key| key.id != id);
+    if file.keys.len() == before {
+        return Ok(CliExit::Failed.with_error(format_args!("there is no key {id:?}; `keys list` shows them")));
+    }
+    file.save(path)?;
+    let printed = print_stdout(format_args!("revoked {id}"));
+    print_stderr("Send SIGHUP to a running broker.");
+    Ok(printed)
+}
+
+fn password() -> CliExit {
+    if std::io::stdin().is_terminal() {
+        write_stderr("Password (it is shown while you type): ");
+    }
+    let mut line = String::new();
+    if let Err(error) = std::io::stdin().lock().read_line(&mut line) {
+        return CliExit::File.with_error(format_args!("standard input: {error}"));
+    }
+    // Strip the byte order mark that some editors write at the start of a file.
+    let password = line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']);
+    if password.is_empty() {
+        return CliExit::Usage.with_error("no password on standard input");
+    }
+    if let Err(reason) = check_password(password) {
+        return CliExit::Usage.with_error(reason);
+    }
+    match hash_password(password) {
+        Ok(hash) => print_stdout(hash),
+        Err(error) => CliExit::Failed.with_error(error),
+    }
+}
+
+/// Value of `--grant`: an action and the stream patterns that it is granted on.
+type GrantArg = (String, Vec<String>);
+
+fn parse_grant(text: &str) -> Result<GrantArg, String> {
+    let (action, streams) = text.split_once('=').ok_or("write ACTION=STREAM, such as data.read=trades.*")?;
+    let streams: Vec<String> = streams.split(',').map(str::to_owned).collect();
+    let table = [(action.to_owned(), StringOrList::More(streams.clone()))];
+    GrantsConfig::Some(table.into_iter().collect()).compile()?;
+    Ok((action.to_owned(), streams))
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let unit_s = match text.chars().last() {
+        Some('s') => 1,
+        Some('m') => 60,
+        Some('h') => 3_600,
+        Some('d') => 86_400,
+        _ => 0,
+    };
+    let number = text.get(..text.len().saturating_sub(1)).and_then(|digits| digits.parse::<u64>().ok());
+    match number.and_then(|number| number.checked_mul(unit_s)) {
+        Some(seconds) if seconds > 0 && seconds < 1 << 40 => Ok(Duration::from_secs(seconds)),
+        _ => Err("write a number with s, m, h or d, such as 90d".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lifetimes_and_grants_are_parsed() {
+        assert_eq!(parse_lifetime("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert_eq!(parse_lifetime("2h"), Ok(Duration::from_secs(7_200)));
+        for invalid in ["", "d", "1", "0d", "-1d", "1w", "99999999999999999d", "é"] {
+            assert!(parse_lifetime(invalid).is_err(), "{invalid}");
+        }
+        assert_eq!(parse_grant("data.*=trades.*"), Ok(("data.*".to_owned(), vec!["trades.*".to_owned()])));
+        assert_eq!(parse_grant("data.read=a,b"), Ok(("data.read".to_owned(), vec!["a".to_owned(), "b".to_owned()])));
+        for invalid in ["data.read", "data.reed=x", "=x"] {
+            assert!(parse_grant(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn accepted_lifetimes_never_overflow_the_clock(text in "[-+é]?[0-9]{0,22}[smhdé]?") {
+            if let Ok(parse_lifetime) = parse_lifetime(&text) {
+                assert!(std::time::SystemTime::now().checked_add(parse_lifetime).is_some());
+            }
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The `schema` command: validates a JSON Schema and prints its canonical form.
+
+use std::path::PathBuf;
+
+use serde_json::Value;
+use streamcast_proto::Schema;
+
+use crate::cli::exit::CliExit;
+use crate::cli::print::print_stdout;
+use crate::config::load_schema;
+
+/// Validate a JSON Schema and print its canonical form
+#[derive(Debug, clap::Args)]
+pub(crate) struct SchemaArgs {
+    /// File with one schema, or an array of schemas; invalid array elements print as null
+    #[arg(long, value_name = "FILE", required = true)]
+    source: PathBuf,
+}
+
+/// Runs `schema`.
+pub(crate) fn run(args: SchemaArgs) -> CliExit {
+    let document = match load_schema(&args.source) {
+        Ok(document) => document,
+        Err(error) => return CliExit::config(&error),
+    };
+    if let Value::Array(schemas) = &document {
+        let forms = schemas.iter().map(|schema| match Schema::compile_types(schema) {
+            Ok(schema) => schema.canonical().to_owned(),
+            Err(_) => "null".to_owned(),
+        });
+        return print_stdout(format_args!("[{}]", forms.collect::<Vec<_>>().join(",")));
+    }
+    match Schema::compile(&document, true) {
+        Ok(schema) => print_stdout(schema.canonical()),
+        Err(error) => CliExit::Failed.with_error(format_args!("{}: {error}", args.source.display())),
+    }
+}

@@ -1,0 +1,156 @@
+//! The `serve` command: runs the broker, or checks its configuration.
+
+use std::path::{Path, PathBuf};
+
+use streamcast_api::{is_internal_stream, is_reserved_path};
+use streamcast_proto::Schema;
+use streamcast_sys::{CorePlanError, allowed_cores, format_core_list, plan_cores};
+
+use crate::broker::{self, BrokerError};
+use crate::cli::data_root::config_path;
+use crate::cli::exit::CliExit;
+use crate::cli::options::{ConfigOverrideArgs, start_logging};
+use crate::cli::print::{pluralize, print_stderr, print_stdout};
+use crate::config::{
+    BrokerConfig, ConfigError, ConfigFile, ConfigKey, EXAMPLE_CONFIG, SettingError, SlowSubscriberMode, StreamConfig,
+};
+
+/// Run the broker (the default command)
+///
+/// Options override the configuration file. SIGTERM or SIGINT shuts down gracefully; a second signal exits immediately.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeArgs {
+    /// Configuration file [default: streamcast.toml, if present]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    overrides: ConfigOverrideArgs,
+    /// Check the configuration and the files it names, without opening the journal, and exit
+    #[arg(long)]
+    check: bool,
+    /// Print a commented configuration file with every key, and exit
+    #[arg(long)]
+    print_config: bool,
+}
+
+/// Runs `serve` until the broker shuts down.
+pub(crate) fn run(args: ServeArgs) -> CliExit {
+    if args.print_config {
+        return print_stdout(EXAMPLE_CONFIG);
+    }
+    let file = match config_path(args.config).map(|path| ConfigFile::read(&path)).transpose() {
+        Ok(file) => file,
+        Err(error) => return CliExit::config(&error),
+    };
+    let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
+    args.overrides.apply(&mut config);
+    let locate = |refusal: SettingError| {
+        let locate = file.as_ref().and_then(|file| file.locate(&refusal, &config));
+        locate.unwrap_or_else(|| ConfigError::whole(refusal.message))
+    };
+    if let Err(refusal) = check_settings(&config) {
+        return CliExit::config(&locate(refusal));
+    }
+    // Start logging before `--check` too, so that it prints the same warnings as a real start.
+    if let Err(error) = start_logging(config.log) {
+        return CliExit::Usage.with_error(error);
+    }
+    if !args.check {
+        let failed = |error: BrokerError| CliExit::broker(&error, error.setting_error(&config).map(locate).as_ref());
+        return broker::serve(&config, file.as_ref()).map_or_else(failed, |()| CliExit::Done);
+    }
+    match broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)) {
+        Ok(cores) => {
+            broker::config_warnings(&config)
+                .for_each(|warning| print_stderr(format_args!("warning: {}", locate(warning))));
+            print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
+        }
+        Err(error) => {
+            CliExit::config(&error.setting_error(&config).map_or_else(|| ConfigError::whole(error.to_string()), locate))
+        }
+    }
+}
+
+/// Validates the merged configuration and the files that it names, without touching the data root.
+fn check_settings(config: &BrokerConfig) -> Result<(), SettingError> {
+    config.check_files()?;
+    config.check()?;
+    if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| is_internal_stream(&stream.name)) {
+        let message = BrokerError::ReservedName { name: name.clone() }.to_string();
+        return Err(SettingError { key: ConfigKey::stream(name, "name"), message });
+    }
+    if let Some(path) = config.stats.path().filter(|path| is_reserved_path(path)) {
+        let message = format!("`stats` is {path}, and something else is there already; choose another path");
+        return Err(SettingError { key: ConfigKey::Stats, message });
+    }
+    Ok(())
+}
+
+/// Describes which cores the shards, the writer and background work would use on this host.
+fn describe_cores(config: &BrokerConfig) -> Result<String, CorePlanError> {
+    let plan = plan_cores(&config.cores, &allowed_cores())?;
+    let list = format_core_list;
+    let missing =
+        if plan.unavailable.is_empty() { String::new() } else { format!("; not there: {}", list(&plan.unavailable)) };
+    Ok(format!("shards {}, writer {}, background {}{missing}", list(&plan.shards), plan.writer, list(&plan.background)))
+}
+
+/// The configuration summary that `--check` prints.
+fn describe(config: &BrokerConfig, file: Option<&Path>, cores: &str) -> String {
+    let file = file.map_or_else(|| "no file, defaults".to_owned(), |path| path.display().to_string());
+    let mut lines = vec![
+        format!("{:<12}{file}", "config"),
+        format!("{:<12}{}{}", "listen", config.listen, if config.insecure { " (insecure)" } else { "" }),
+        format!("{:<12}{}", "access", describe_access(config)),
+        format!("{:<12}{}", "root", config.root.display()),
+        format!("{:<12}{cores}", "cores"),
+        format!("{:<12}{}", "stats", config.stats.path().unwrap_or("off")),
+        format!("{:<12}{}", "streams", config.streams.len()),
+    ];
+    lines.extend(config.streams.iter().map(|stream| format!("  {:<20} {}", stream.name, describe_stream(stream))));
+    lines.join("\n") + "\n"
+}
+
+fn describe_access(config: &BrokerConfig) -> String {
+    let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+    let credential_files: Vec<String> =
+        [file(&config.auth.policy), file(&config.auth.keys)].into_iter().flatten().collect();
+    let who =
+        if credential_files.is_empty() { "everybody who can connect".to_owned() } else { credential_files.join(", ") };
+    let tls = file(&config.tls.cert).map_or_else(|| "in clear".to_owned(), |cert| format!("TLS with {cert}"));
+    format!("{who}; {tls}")
+}
+
+fn describe_stream(stream: &StreamConfig) -> String {
+    let kind = match (stream.durable, stream.durable_unspecified) {
+        (true, _) => "durable",
+        (false, true) => "live only, unless the data root has a log of it",
+        (false, false) => "live only",
+    };
+    let mut describe_stream = vec![kind.to_owned()];
+    match &stream.schema {
+        Some(schema) => {
+            let columns = Schema::compile(schema, stream.durable).map_or(0, |schema| schema.columns().len());
+            describe_stream.push(pluralize(columns as u64, "column"));
+        }
+        None if stream.durable => describe_stream.push("columns as recorded, or any objects".to_owned()),
+        None => describe_stream.push("any objects".to_owned()),
+    }
+    if stream.exactly_once == Some(true) {
+        describe_stream.push("exactly once".to_owned());
+    }
+    if !stream.group_commit {
+        describe_stream.push("no group commit".to_owned());
+    }
+    if !stream.sort_by.is_empty() {
+        describe_stream.push(format!("sorted by {}", stream.sort_by.join(", ")));
+    }
+    if stream.durable {
+        let rows = stream.max_replay.map_or_else(|| "unbounded".to_owned(), |rows| format!("at most {rows} rows"));
+        describe_stream.push(format!("replay {rows}"));
+    }
+    if stream.slow == SlowSubscriberMode::Replay {
+        describe_stream.push("slow subscribers replay".to_owned());
+    }
+    describe_stream.join(", ")
+}

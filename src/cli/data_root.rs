@@ -1,0 +1,65 @@
+//! Resolves the configuration file and the data root in the same way as `serve`.
+
+use std::path::PathBuf;
+
+use streamcast_journal::JOURNAL_FILE;
+use streamcast_sys::may_exist;
+
+use super::exit::CliExit;
+use crate::config::BrokerConfig;
+
+/// The configuration file that is read if `--config` is not given.
+pub(crate) const DEFAULT_CONFIG_FILE: &str = "streamcast.toml";
+
+/// The `--root` and `--config` options, which locate a data root.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DataRootArgs {
+    /// Data root [default: `root` of the configuration, else data]
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+    /// Configuration file [default: streamcast.toml, if present]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+impl DataRootArgs {
+    /// Loads the configuration and applies `--root` to it.
+    pub(crate) fn config(&self) -> Result<BrokerConfig, CliExit> {
+        let mut config = match config_path(self.config.clone()) {
+            Some(path) => BrokerConfig::load(&path).map_err(|error| CliExit::config(&error))?,
+            None => BrokerConfig::default(),
+        };
+        if let Some(root) = &self.root {
+            config.root.clone_from(root);
+        }
+        Ok(config)
+    }
+
+    /// Loads the configuration, or returns `None` if `--root` was given without `--config`.
+    pub(crate) fn config_unless_root_only(&self) -> Result<Option<BrokerConfig>, CliExit> {
+        (self.root.is_none() || self.config.is_some()).then(|| self.config()).transpose()
+    }
+
+    /// Path of the data root. With `--root`, the configuration file is not read.
+    pub(crate) fn root(&self) -> Result<PathBuf, CliExit> {
+        match &self.root {
+            Some(root) => Ok(root.clone()),
+            None => self.config().map(|config| config.root),
+        }
+    }
+}
+
+/// The configuration file to read: the explicit one, or `streamcast.toml` if it exists. A dangling symlink counts as
+/// existing, because its volume may be unmounted.
+pub(crate) fn config_path(explicit: Option<PathBuf>) -> Option<PathBuf> {
+    explicit.or_else(|| Some(PathBuf::from(DEFAULT_CONFIG_FILE)).filter(|path| path.is_symlink() || may_exist(path)))
+}
+
+/// Fails if `root` contains no journal.
+pub(crate) fn ensure_data_root_exists(root: &std::path::Path) -> Result<(), CliExit> {
+    if root.join(JOURNAL_FILE).exists() {
+        return Ok(());
+    }
+    let root = root.display();
+    Err(CliExit::File.with_error(format_args!("there is no journal in {root}; name the data root with --root")))
+}

@@ -1,0 +1,204 @@
+//! Options and checks shared by the offline commands, which work on a data root while the broker is stopped.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use streamcast_api::{DesiredStreamState, RegistryRecord, read_declaration};
+use streamcast_journal::JournalError;
+use streamcast_lake::{DeclaredLayout, LifecycleError, OfflineDataRoot};
+
+use super::data_root::{DataRootArgs, ensure_data_root_exists};
+use super::exit::CliExit;
+use super::options::{LoggingArgs, start_logging};
+use crate::broker::open_data_root;
+use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig};
+
+/// Options of the offline commands: data root, configuration file and logging.
+#[derive(Debug, clap::Args)]
+pub(crate) struct OfflineArgs {
+    #[command(flatten)]
+    place: DataRootArgs,
+    #[command(flatten)]
+    log: LoggingArgs,
+}
+
+impl OfflineArgs {
+    /// Path of the data root.
+    pub(crate) fn path(&self) -> Result<PathBuf, CliExit> {
+        self.place.root()
+    }
+
+    /// The stream's registry record, if the stream was declared through the control API.
+    pub(crate) fn declared(&self, stream: &str) -> Result<Option<RegistryRecord>, CliExit> {
+        read_declaration(&self.path()?, stream).map_err(|error| CliExit::File.with_error(error))
+    }
+
+    /// The stream's entry in the configuration file, if it has one.
+    pub(crate) fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, CliExit> {
+        Ok(self.place.config()?.streams.into_iter().find(|it| it.name == stream))
+    }
+
+    /// The `published` location of a configured storage profile, if it has one.
+    pub(crate) fn profile_location(&self, profile: &str) -> Result<Option<String>, CliExit> {
+        Ok(self.place.config()?.registry.and_then(|registry| registry.profile(profile)?.published.clone()))
+    }
+
+    /// Fails if the stream was retired through the control API. Reviving such a stream is futile, because the broker
+    /// would retire it again.
+    pub(crate) fn ensure_not_retired(&self, stream: &str) -> Result<(), CliExit> {
+        if self.declared(stream)?.is_none_or(|record| record.desired != DesiredStreamState::Retired) {
+            return Ok(());
+        }
+        Err(CliExit::Usage.with_error(format_args!(
+            "stream {stream:?} was retired over the control API, which is for ever: the broker would retire it again; \
+             declare a new one"
+        )))
+    }
+
+    /// Fails if the stream has a history guard or is managed through the control API. `verb` names the `remote`
+    /// subcommand to use instead.
+    pub(crate) fn ensure_not_managed(&self, stream: &str, verb: &str) -> Result<(), CliExit> {
+        match self.declared(stream)? {
+            None => ensure_not_guarded(&self.place.config()?, stream),
+            Some(_) => Err(CliExit::Usage.with_error(format_args!(
+                "stream {stream:?} is declared over the control API, and its declaration would not know of it: start the \
+                 broker and use `streamcast-uring remote {verb}`"
+            ))),
+        }
+    }
+
+    /// Loads the configuration, checks that the data root exists, and starts logging.
+    pub(crate) fn load_config(&self) -> Result<BrokerConfig, CliExit> {
+        let config = self.place.config()?;
+        ensure_data_root_exists(&config.root)?;
+        self.start_logging()?;
+        Ok(config)
+    }
+
+    /// Opens and locks an existing data root.
+    pub(crate) fn open(&self) -> Result<OfflineDataRoot, CliExit> {
+        open_offline_root(&self.load_config()?)
+    }
+
+    /// Opens the data root, creating it if it is missing. The flag is true if it was created.
+    pub(crate) fn open_or_create(&self) -> Result<(OfflineDataRoot, bool), CliExit> {
+        let config = self.place.config()?;
+        let is_new = !config.root.exists();
+        self.start_logging()?;
+        Ok((open_offline_root(&config)?, is_new))
+    }
+
+    fn start_logging(&self) -> Result<(), CliExit> {
+        let mut log = LoggingConfig { level: LogLevel::Warn, json: Some(false) };
+        self.log.clone().apply(&mut log);
+        start_logging(log).map_err(|error| CliExit::Usage.with_error(error))
+    }
+}
+
+/// Fails if the stream has a history guard, which requires it to remain a single log with all its rows.
+pub(crate) fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> Result<(), CliExit> {
+    if !config.has_history_guard(stream) {
+        return Ok(());
+    }
+    Err(CliExit::Usage.with_error(format_args!(
+        "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
+    )))
+}
+
+/// The schema, sort order and table location that the configuration requires of a new or restored stream. Fails if the
+/// stream is configured as not durable.
+pub(crate) fn configured_shape(declared: StreamConfig) -> Result<DeclaredLayout, CliExit> {
+    if !declared.durable && !declared.durable_unspecified {
+        return Err(CliExit::Usage.with_error(format_args!(
+            "stream {:?} is declared in the configuration without a log; give it one there",
+            declared.name
+        )));
+    }
+    Ok(if declared.may_migrate() {
+        DeclaredLayout::new(None, Vec::new(), declared.published)
+    } else {
+        DeclaredLayout::new(declared.schema.as_ref(), declared.sort_by, declared.published)
+    })
+}
+
+/// Opens and locks the data root that `config` names.
+pub(crate) fn open_offline_root(config: &BrokerConfig) -> Result<OfflineDataRoot, CliExit> {
+    open_data_root(&config.root, config).map_err(|error| lifecycle_failure(&error))
+}
+
+/// Prints a lifecycle error and returns the matching exit status.
+pub(crate) fn lifecycle_failure(error: &LifecycleError) -> CliExit {
+    let exit = match error {
+        LifecycleError::StreamNotFound { .. }
+        | LifecycleError::RowCountMismatch { .. }
+        | LifecycleError::TaskFailed { .. } => CliExit::Failed,
+        LifecycleError::Retired { .. }
+        | LifecycleError::NothingToFlush { .. }
+        | LifecycleError::NotRetired { .. }
+        | LifecycleError::SourceRetired { .. }
+        | LifecycleError::InvalidSchema { .. }
+        | LifecycleError::InvalidSortColumn { .. }
+        | LifecycleError::TypeChange { .. }
+        | LifecycleError::StreamExists { .. }
+        | LifecycleError::DeletionPending { .. }
+        | LifecycleError::DeclarationMismatch { .. }
+        | LifecycleError::BufferReplicaFound { .. }
+        | LifecycleError::UnpublishedBuffer { .. }
+        | LifecycleError::SkipExceedsInput { .. }
+        | LifecycleError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. }) => {
+            CliExit::Usage
+        }
+        _ => CliExit::File,
+    };
+    exit.with_error(error)
+}
+
+/// Value of `retain --max-age`: a retention period, or `None` to keep rows forever.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MaxAgeArg(pub Option<Duration>);
+
+/// Parses a duration such as `30d`, `12h`, `90s` or `1.5h`, or the word `none`.
+///
+/// # Errors
+/// Returns a message for clap if the unit is missing or the duration is out of range.
+pub(crate) fn parse_max_age(text: &str) -> Result<MaxAgeArg, String> {
+    const UNITS: [(&str, f64); 7] =
+        [("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("w", 604_800.0)];
+    if text == "none" {
+        return Ok(MaxAgeArg(None));
+    }
+    let digits = text.find(|character: char| !character.is_ascii_digit() && character != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let unit = UNITS.iter().find(|(name, _)| *name == unit.trim()).map(|(_, seconds)| *seconds);
+    match number.parse::<f64>().ok().zip(unit).map(|(number, unit)| number * unit) {
+        Some(seconds) if (1e-6..=1e10).contains(&seconds) => Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))),
+        _ => Err("write a span above zero with its unit, such as 30d, 12h, 45m or 90s, or none".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn max_age_needs_a_unit() {
+        for (text, seconds) in
+            [("30d", 2_592_000.0), ("12h", 43_200.0), ("0.5s", 0.5), ("500ms", 0.5), ("2w", 1_209_600.0)]
+        {
+            assert_eq!(parse_max_age(text), Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))), "{text}");
+        }
+        assert_eq!(parse_max_age("none"), Ok(MaxAgeArg(None)));
+        for text in ["", "30", "d", "-1s", "0s", "1y", "1e3s", "99999999w", "1.2.3s"] {
+            assert!(parse_max_age(text).is_err(), "{text}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn accepted_max_age_fits_i64_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
+            if let Ok(MaxAgeArg(Some(span))) = parse_max_age(&text) {
+                assert!(i64::try_from(span.as_micros()).is_ok());
+            }
+        }
+    }
+}

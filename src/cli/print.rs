@@ -1,0 +1,76 @@
+//! Output to stdout and stderr that survives a closed pipe or a full disk, where `println!` would panic.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::exit::CliExit;
+use crate::logging::{WRITE_TIMEOUT_MS, printable, stays_blocked};
+
+/// Set by the signal handler once a shutdown signal has arrived.
+static SHUTDOWN_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Set once a write to stderr has timed out during shutdown; later writes do not wait.
+static STDERR_STALLED: AtomicBool = AtomicBool::new(false);
+
+/// Records a shutdown request, after which writes to a stalled stderr are dropped. Async-signal-safe.
+pub(crate) fn request_shutdown() {
+    SHUTDOWN_REQUESTED.store(true, Relaxed);
+}
+
+/// Whether a shutdown signal has arrived.
+pub(crate) fn is_shutdown_requested() -> bool {
+    SHUTDOWN_REQUESTED.load(Relaxed)
+}
+
+/// Prints newline-terminated lines to stdout. A closed pipe is not an error; other write errors return exit code 4.
+#[must_use]
+pub(crate) fn print_stdout(text: impl Display) -> CliExit {
+    let mut out = io::stdout().lock();
+    match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            CliExit::File.with_error(format_args!("the output cannot be written: {error}"))
+        }
+        _ => CliExit::Done,
+    }
+}
+
+/// Prints newline-terminated lines to stderr, ignoring write errors.
+pub(crate) fn print_stderr(text: impl Display) {
+    write_stderr(escape_lines(text));
+}
+
+/// Writes to stderr without escaping or a trailing newline, for prompts and progress.
+pub(crate) fn write_stderr(text: impl Display) {
+    let timeout_ms = if STDERR_STALLED.load(Relaxed) { 0 } else { WRITE_TIMEOUT_MS };
+    let written = write_until_shutdown(&mut io::stderr(), text.to_string().as_bytes(), timeout_ms);
+    STDERR_STALLED.fetch_or(written.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut), Relaxed);
+}
+
+/// Writes to a pipe or device, blocking for as long as needed until shutdown is requested.
+///
+/// # Errors
+/// Returns the write error, or `TimedOut` if shutdown was requested and the output stayed full for `timeout_ms`.
+pub(crate) fn write_until_shutdown(out: &mut (impl Write + AsRawFd), bytes: &[u8], timeout_ms: i32) -> io::Result<()> {
+    // A writable pipe accepts `PIPE_BUF` bytes without blocking.
+    bytes.chunks(libc::PIPE_BUF).try_for_each(|chunk| {
+        while stays_blocked(out, timeout_ms) {
+            if is_shutdown_requested() {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing, and the command is to end"));
+            }
+        }
+        out.write_all(chunk)
+    })
+}
+
+/// Formats a count with its noun, such as "1 row" or "2 rows".
+pub(crate) fn pluralize(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Terminates every line and escapes control characters, which untrusted column names and broker messages may contain.
+fn escape_lines(text: impl Display) -> String {
+    text.to_string().lines().map(|line| printable(line) + "\n").collect()
+}
