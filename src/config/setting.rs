@@ -99,12 +99,20 @@ impl ConfigKey {
 }
 
 /// A configuration value that is well-formed but unusable, with the key that it came from.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 #[error("{message}")]
 pub struct SettingError {
     pub key: ConfigKey,
     /// Description of the problem.
     pub message: String,
+}
+
+impl SettingError {
+    /// Attributes `error` to the configuration key `key`.
+    #[must_use]
+    pub fn new(key: ConfigKey, error: &dyn miette::Diagnostic) -> Self {
+        Self { key, message: error.to_string() }
+    }
 }
 
 /// A parsed configuration file with its text. The text is kept for error excerpts, because a pipe cannot be read twice.
