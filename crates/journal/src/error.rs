@@ -1,61 +1,54 @@
 //! The journal's error type.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use rusqlite::ffi;
 use streamcast_proto::StreamNameError;
+use streamcast_sys::enospc_hint;
 
 use crate::storage::high_watermark::LostOffsets;
-
-/// Whether a SQLite error means a full disk. SQLite reports a failure to create or grow the WAL index as an I/O error.
-fn is_disk_full(error: &rusqlite::Error) -> bool {
-    use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
-    let code = error.sqlite_extended_error_code();
-    matches!(code, Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL))
-}
-
-fn advice(error: &rusqlite::Error) -> &'static str {
-    use rusqlite::ffi::{SQLITE_CANTOPEN, SQLITE_READONLY_DIRECTORY};
-    match error.sqlite_extended_error_code() {
-        _ if is_disk_full(error) => "; make room on its disk",
-        // Excludes the missing-database error, which carries its own advice.
-        Some(SQLITE_CANTOPEN) if error.to_string().starts_with("unable to open") => {
-            "; see that it and its directory can be written, that its disk has inodes (`df -i`), and the limit of open files"
-        }
-        Some(SQLITE_READONLY_DIRECTORY) => "; let the broker's user write to its directory",
-        _ => "",
-    }
-}
 
 /// Describes the first lost range and the number of affected streams.
 fn describe_losses(lost: &[LostOffsets]) -> String {
     match lost {
         [] => String::new(),
         [only] => only.to_string(),
-        [first, ..] => format!("{first}, among {} streams", lost.len()),
+        [first, ..] => format!("{first} ({} streams affected)", lost.len()),
     }
 }
 
 /// Error from opening, changing or stopping the journal. A failed commit of rows is not a `JournalError`; publishers
 /// receive it as [`crate::AppendOutcome::CommitFailed`].
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum JournalError {
     /// The writer is not accepting admin commands.
-    #[error("the journal cannot be changed now: {reason}")]
+    #[error("journal is unavailable: {reason}")]
+    #[diagnostic(
+        code(journal_unavailable),
+        help(
+            "Retry when the broker is running. If the operation works only offline, stop the broker and run it on \
+             the data root."
+        )
+    )]
     Unavailable {
         /// Reason why the command could not be run.
         reason: String,
     },
     /// A stream to be adopted already exists and has rows.
-    #[error("the journal has a stream {name:?} with rows already; move its data root away first")]
+    #[error("stream {name:?} already exists in the journal and has rows")]
+    #[diagnostic(
+        code(journal_stream_exists),
+        help("Restore into an empty data root, or move the existing data root away first.")
+    )]
     StreamExists {
         /// Name of the stream.
         name: String,
     },
     /// Another process holds the lock on the data root.
-    #[error(
-        "the data root {} is in use by process {holder}: one process serves a data root at a time; stop that \
-         process or choose another root with --root",
-        .root.display()
+    #[error("data root {} is in use by process {holder}", .root.display())]
+    #[diagnostic(
+        code(journal_in_use),
+        help("Only one process can use a data root. Stop that process, or choose another data root with --root.")
     )]
     InUse {
         /// Path of the data root.
@@ -64,7 +57,8 @@ pub enum JournalError {
         holder: String,
     },
     /// A file system operation failed.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
+    #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
+    #[diagnostic(code(journal_io), help("Check the permissions of the path and the state of its disk."))]
     Io {
         /// The failed operation, as a verb phrase.
         action: &'static str,
@@ -73,8 +67,40 @@ pub enum JournalError {
         /// Error from the operating system.
         source: std::io::Error,
     },
-    /// A SQLite operation failed.
-    #[error("cannot {action} in the journal {}: {source}{}", .path.display(), advice(.source))]
+    /// SQLite ran out of disk space for a commit or for the WAL index.
+    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[diagnostic(code(journal_disk_full), help("Free up space on the data root's disk."))]
+    DiskFull {
+        /// The failed operation, as a verb phrase.
+        action: &'static str,
+        /// Path of the journal.
+        path: PathBuf,
+        /// Error from SQLite.
+        source: rusqlite::Error,
+    },
+    /// SQLite could not open or create one of the journal's files.
+    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[diagnostic(
+        code(journal_cannot_open),
+        help(
+            "Check that the broker's user can write the journal and its directory, that the disk has free inodes \
+             (`df -i`), and the limit on open files."
+        )
+    )]
+    CannotOpen {
+        /// The failed operation, as a verb phrase.
+        action: &'static str,
+        /// Path of the journal.
+        path: PathBuf,
+        /// Error from SQLite.
+        source: rusqlite::Error,
+    },
+    /// A SQLite operation failed for any other reason.
+    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[diagnostic(
+        code(journal_sqlite),
+        help("Check the disk for errors, and that no other program has locked or changed the journal.")
+    )]
     Sql {
         /// The failed operation, as a verb phrase.
         action: &'static str,
@@ -84,9 +110,10 @@ pub enum JournalError {
         source: rusqlite::Error,
     },
     /// The file is a SQLite database of another application.
-    #[error(
-        "{} is not a journal of streamcast-uring (application id {found:#x}); move it away or choose another root",
-        .path.display()
+    #[error("{} is not a streamcast-uring journal (application id {found:#x})", .path.display())]
+    #[diagnostic(
+        code(journal_foreign),
+        help("The file is a database of another application. Move it away, or choose another data root.")
     )]
     NotAJournal {
         /// Path of the database.
@@ -95,9 +122,10 @@ pub enum JournalError {
         found: i32,
     },
     /// The journal was written by a newer version of the broker.
-    #[error(
-        "the journal {} has format {found} and this version knows formats up to {known}; run the version that wrote it",
-        .path.display()
+    #[error("journal {} has format {found}, but this version supports up to {known}", .path.display())]
+    #[diagnostic(
+        code(journal_format_too_new),
+        help("Run the version of streamcast-uring that wrote the journal, or a later one.")
     )]
     UnsupportedFormat {
         /// Path of the journal.
@@ -108,7 +136,8 @@ pub enum JournalError {
         known: i32,
     },
     /// The journal failed a consistency check.
-    #[error("the journal {} is damaged: {detail}; restore it from a backup", .path.display())]
+    #[error("journal {} is corrupt: {detail}", .path.display())]
+    #[diagnostic(code(journal_corrupt), help("Restore the data root from a backup."))]
     Corrupt {
         /// Path of the journal.
         path: PathBuf,
@@ -116,11 +145,13 @@ pub enum JournalError {
         detail: String,
     },
     /// The high-watermark file shows that acknowledged rows are missing from the journal.
-    #[error(
-        "the journal {} lacks rows that were acknowledged: {}. Its -wal file was deleted or is damaged, or it is an older copy. \
-         Put back what is missing, or go on without these rows: `streamcast-uring accept-loss`",
-        .path.display(),
-        describe_losses(.lost)
+    #[error("journal {} is missing acknowledged rows: {}", .path.display(), describe_losses(.lost))]
+    #[diagnostic(
+        code(journal_rows_lost),
+        help(
+            "The journal's -wal file was deleted or is corrupt, or the journal is an older copy. Restore the \
+             missing files, or run `streamcast-uring accept-loss` to continue without these rows."
+        )
     )]
     RowsLost {
         /// Path of the journal.
@@ -130,11 +161,16 @@ pub enum JournalError {
     },
     /// The name is not valid for a durable stream.
     #[error(transparent)]
+    #[diagnostic(code(invalid_durable_stream_name))]
     InvalidName(#[from] StreamNameError),
     /// A stream's declaration differs from its record in the journal.
-    #[error(
-        "stream {name:?} is declared with {field} {declared}, but the journal records {recorded}; declare it as \
-         recorded, migrate it (schema and sort_by: `migrate`), or give the new declaration another name"
+    #[error("stream {name:?} is declared with {field} {declared}, but the journal records {recorded}")]
+    #[diagnostic(
+        code(journal_declaration_mismatch),
+        help(
+            "Declare the stream as recorded, change its schema or sort_by with `streamcast-uring migrate`, or use \
+             another stream name."
+        )
     )]
     DeclarationMismatch {
         /// Name of the stream.
@@ -147,7 +183,8 @@ pub enum JournalError {
         recorded: String,
     },
     /// A new log cannot start while rows of the current log are still in the journal.
-    #[error("stream {name:?} has rows from offset {first} on in the journal; seal them first")]
+    #[error("stream {name:?} has unsealed rows from offset {first}")]
+    #[diagnostic(code(journal_unsealed_rows), help("Seal the stream, then retry."))]
     UnsealedRows {
         /// Name of the stream.
         name: String,
@@ -155,23 +192,28 @@ pub enum JournalError {
         first: i64,
     },
     /// The journal has no stream with this id.
-    #[error("the journal records no stream with the number {stream}")]
+    #[error("journal has no stream with id {stream}")]
+    #[diagnostic(code(journal_unknown_stream))]
     UnknownStream {
         /// The requested stream id.
         stream: u32,
     },
     /// One of the data root's own files is a symbolic link.
-    #[error(
-        "{} is a symbolic link, which no file of a data root may be; put the file that it leads to in its place, with its -wal file if \
-         it has one. For a disk of the journal's own, have the data root there and publish elsewhere (`published`)",
-        .path.display()
+    #[error("{} is a symbolic link", .path.display())]
+    #[diagnostic(
+        code(data_root_symlink),
+        help(
+            "Replace the link with its target, and move the target's -wal file too. To give the journal its own \
+             disk, put the data root there and set `published` to another location."
+        )
     )]
     Symlink {
         /// Path of the symbolic link.
         path: PathBuf,
     },
     /// A journal thread could not be spawned.
-    #[error("cannot start the thread {name}: {source}")]
+    #[error("cannot spawn thread {name}: {source}")]
+    #[diagnostic(code(journal_thread_spawn), help("Check the limits on threads and memory (`ulimit -u`, TasksMax)."))]
     ThreadSpawn {
         /// Name of the thread.
         name: String,
@@ -179,20 +221,42 @@ pub enum JournalError {
         source: std::io::Error,
     },
     /// The writer did not drain its queue within the shutdown timeout.
-    #[error("the writer did not commit what was queued within {seconds:.1} s")]
+    #[error("journal writer did not drain its queue within {seconds:.1} s")]
+    #[diagnostic(
+        code(journal_stop_timeout),
+        help("Check whether the disk is slow or hung. Acknowledged rows are already durable.")
+    )]
     StopTimeout {
         /// The timeout, in seconds.
         seconds: f64,
     },
     /// The writer thread panicked, and queued jobs were not committed.
-    #[error("the writer thread panicked; restart the process")]
+    #[error("journal writer thread panicked")]
+    #[diagnostic(code(journal_writer_panicked), help("Restart the broker, and report the panic message as a bug."))]
     WriterPanicked,
 }
 
 impl JournalError {
+    /// Wraps a SQLite error in the variant that matches its cause.
+    pub(crate) fn sql(action: &'static str, path: &Path, source: rusqlite::Error) -> Self {
+        let path = path.to_owned();
+        match source.sqlite_extended_error_code() {
+            // SQLite reports a failure to create or grow the WAL index as an I/O error.
+            Some(ffi::SQLITE_FULL | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_SHMSIZE) => {
+                Self::DiskFull { action, path, source }
+            }
+            // `check_not_missing` uses the same result code for a different cause.
+            Some(ffi::SQLITE_CANTOPEN) if source.to_string().starts_with("unable to open") => {
+                Self::CannotOpen { action, path, source }
+            }
+            Some(ffi::SQLITE_READONLY_DIRECTORY) => Self::CannotOpen { action, path, source },
+            _ => Self::Sql { action, path, source },
+        }
+    }
+
     /// Whether SQLite ran out of disk space for a commit or for the WAL index.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Sql { source, .. } if is_disk_full(source))
+        matches!(self, Self::DiskFull { .. })
     }
 }

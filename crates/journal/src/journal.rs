@@ -184,7 +184,7 @@ impl Journal {
         let record = match self.record(&spec.name) {
             Some(recorded) => recorded.clone(),
             None => {
-                let fail = |source| JournalError::Sql { action: "record a stream", path: self.path.clone(), source };
+                let fail = |source| JournalError::sql("record a stream", &self.path, source);
                 let created =
                     in_transaction(&mut self.connection, |transaction| stream_records::create(transaction, spec));
                 let record = created.map_err(|failed| fail(failed.source))?;
@@ -206,7 +206,7 @@ impl Journal {
     pub fn set_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
         let position = self.position_of(stream)?;
         stream_records::set_exactly_once(&self.connection, stream, exactly_once)
-            .map_err(|source| JournalError::Sql { action: "record a choice", path: self.path.clone(), source })?;
+            .map_err(|source| JournalError::sql("record a choice", &self.path, source))?;
         self.streams[position].exactly_once = exactly_once;
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Journal {
         let record = &self.streams[self.position_of(stream)?];
         let end = StreamEnd { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
-        let fail = |source| JournalError::Sql { action: "delete rows that were moved", path: path.clone(), source };
+        let fail = |source| JournalError::sql("delete rows that were moved", &path, source);
         let mut batches = 0;
         loop {
             // A deferred transaction that starts with a read would not wait for the write lock.
@@ -267,7 +267,7 @@ impl Journal {
         floor: Option<i64>,
     ) -> Result<StreamRecord, JournalError> {
         let path = self.path.clone();
-        let fail = |source| JournalError::Sql { action: "begin a log", path: path.clone(), source };
+        let fail = |source| JournalError::sql("begin a log", &path, source);
         let position = self.position_of(stream)?;
         let record = &mut self.streams[position];
         let changed = StreamRecord {
@@ -299,7 +299,7 @@ impl Journal {
         core: Option<usize>,
     ) -> Result<JournalWriter, JournalError> {
         let validators = self.validators()?;
-        let fail = |source| JournalError::Sql { action: "find the first row", path: self.path.clone(), source };
+        let fail = |source| JournalError::sql("find the first row", &self.path, source);
         for record in &self.streams {
             if let Some(counters) = self.counters.get(&record.id) {
                 init_row_counters(&self.connection, record, counters).map_err(fail)?;
@@ -325,7 +325,7 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub(crate) fn validators(&self) -> Result<HashMap<u32, (u64, Option<String>)>, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read the validators", path: self.path.clone(), source };
+        let fail = |source| JournalError::sql("read the validators", &self.path, source);
         receipts::validators(&self.connection).map_err(fail)
     }
 
@@ -334,7 +334,7 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn recorded(&self) -> Result<RecordedStreamState, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read what is recorded", path: self.path.clone(), source };
+        let fail = |source| JournalError::sql("read what is recorded", &self.path, source);
         Ok(RecordedStreamState {
             unserved: Vec::new(),
             names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),

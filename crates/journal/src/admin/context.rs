@@ -111,8 +111,7 @@ impl WriterContext<'_> {
                 (record, None)
             }
         };
-        let fail =
-            |source| JournalError::Sql { action: "read what is kept of a stream", path: self.path.to_owned(), source };
+        let fail = |source| JournalError::sql("read what is kept of a stream", self.path, source);
         let validator_version = receipts::validator_version(self.connection, record.id).map_err(fail)?;
         let counters = counters(&record);
         journal::init_row_counters(self.connection, &record, &counters).map_err(fail)?;

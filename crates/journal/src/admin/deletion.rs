@@ -107,7 +107,7 @@ impl WriterContext<'_> {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read deletions", path: self.path.to_owned(), source };
+        let fail = |source| JournalError::sql("read deletions", self.path, source);
         deleted(self.connection, Some(name)).map_err(fail)
     }
 

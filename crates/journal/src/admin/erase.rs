@@ -71,7 +71,7 @@ impl WriterContext<'_> {
         if receipt.body_hash != idempotency_key.body_hash {
             return Ok(Some(ErasureOutcome::KeyReused));
         }
-        let fail = |source| JournalError::Sql { action: "read an erasure", path: self.path.to_owned(), source };
+        let fail = |source| JournalError::sql("read an erasure", self.path, source);
         let purged_us = self.purged_us(stream, receipt.first_offset).map_err(fail)?;
         let IdempotencyReceipt { first_offset: offset, count: records, ts_us, .. } = receipt;
         Ok(Some(ErasureOutcome::Recorded(ErasureMarker { offset, records, ts_us, purged_us, duplicate: true })))
@@ -146,7 +146,7 @@ impl WriterContext<'_> {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<ErasureMarker>, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read erasures", path: self.path.to_owned(), source };
+        let fail = |source| JournalError::sql("read erasures", self.path, source);
         let mut statement = self
             .connection
             .prepare_cached(

@@ -77,7 +77,7 @@ impl WriterContext<'_> {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn name_of(&self, stream: u32) -> Result<Option<String>, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read a stream", path: self.path.to_owned(), source };
+        let fail = |source| JournalError::sql("read a stream", self.path, source);
         let sql = "SELECT name FROM streams WHERE id = ?1";
         self.connection.query_row(sql, [stream], |row| row.get(0)).optional().map_err(fail)
     }

@@ -68,6 +68,6 @@ impl WriterContext<'_> {
     /// Returns a function that wraps a SQLite error with `action` and the journal's path.
     pub(crate) fn sql_error(&self, action: &'static str) -> impl FnOnce(rusqlite::Error) -> JournalError + use<> {
         let path = self.path.to_owned();
-        move |source| JournalError::Sql { action, path, source }
+        move |source| JournalError::sql(action, &path, source)
     }
 }

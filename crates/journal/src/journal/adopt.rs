@@ -48,7 +48,7 @@ impl Journal {
     pub fn adopt(&mut self, adopted: &AdoptedStream) -> Result<StreamRecord, JournalError> {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
-        let fail = |source| JournalError::Sql { action: "take up a stream", path: path.clone(), source };
+        let fail = |source| JournalError::sql("take up a stream", &path, source);
         if let Some(existing) = self.record(&adopted.name)
             && existing.end_offset > existing.first_offset
         {
@@ -102,7 +102,7 @@ impl Journal {
     /// Fails if the stream is unknown or SQLite fails.
     pub fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
         let name = self.stream_name(stream)?;
-        let fail = |source| JournalError::Sql { action: "move the end of a stream", path: self.path.clone(), source };
+        let fail = |source| JournalError::sql("move the end of a stream", &self.path, source);
         advance_stream_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
         self.reload(&name)
     }
@@ -112,7 +112,7 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn clear_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        let fail = |source| JournalError::Sql { action: "forget publishers", path: self.path.clone(), source };
+        let fail = |source| JournalError::sql("forget publishers", &self.path, source);
         self.connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(|_| ()).map_err(fail)
     }
 

@@ -356,11 +356,8 @@ impl ReaderPool {
             started.map_err(|source| JournalError::ThreadSpawn { name, source })
         };
         for index in 0..threads.max(1) {
-            let connection = database::open_reader(path).map_err(|source| JournalError::Sql {
-                action: "open the file for reading",
-                path: path.to_owned(),
-                source,
-            })?;
+            let connection = database::open_reader(path)
+                .map_err(|source| JournalError::sql("open the file for reading", path, source))?;
             let reader = reader(Some(connection), &queue, Some(to_remote.clone()));
             readers.threads.push(start(format!("sc-reader-{index}"), reader)?);
         }

@@ -29,11 +29,8 @@ impl JournalRowReader {
     /// # Errors
     /// Fails if SQLite cannot open the file.
     pub fn open(path: &Path) -> Result<Self, JournalError> {
-        let connection = database::open_reader(path).map_err(|source| JournalError::Sql {
-            action: "open the file for reading",
-            path: path.to_owned(),
-            source,
-        })?;
+        let connection = database::open_reader(path)
+            .map_err(|source| JournalError::sql("open the file for reading", path, source))?;
         Ok(Self { path: path.to_owned(), connection })
     }
 
@@ -157,6 +154,6 @@ impl JournalRowReader {
     }
 
     fn sql_error(&self, source: rusqlite::Error) -> JournalError {
-        JournalError::Sql { action: "read rows", path: self.path.clone(), source }
+        JournalError::sql("read rows", &self.path, source)
     }
 }

@@ -94,7 +94,7 @@ pub(crate) fn create_batches(stream: u32) -> String {
 /// Opens the journal for writing. Checkpoints and most migrations are deferred to [`prepare_for_commits`]: if the file
 /// is then rejected as an outdated copy, a commit left in its WAL would corrupt the file that replaces it.
 pub(crate) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
-    let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
+    let fail = |action| move |source| JournalError::sql(action, path, source);
     check_database_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
@@ -116,7 +116,7 @@ pub(crate) fn prepare_for_commits(
     settings: &JournalSettings,
 ) -> Result<(), JournalError> {
     upgrade(connection, path)?;
-    let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("choose settings", path, source);
     keep_wal_on_close(connection, false).map_err(fail)?;
     if let Err(error) = drop_statistics(connection) {
         tracing::warn!(%error, journal = %path.display(), "what ANALYZE has left in the journal cannot be deleted yet");
@@ -205,7 +205,7 @@ pub(crate) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
 
 /// Checks that the database is empty or a journal in a supported format, and returns the format version.
 fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
-    let fail = |source| JournalError::Sql { action: "read the format", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("read the format", path, source);
     let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
     let (found, version) = (number("application_id")?, number("user_version")?);
     if version > MIGRATIONS.len() as i32 && found == APPLICATION_ID {
@@ -253,8 +253,7 @@ fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusq
 }
 
 fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
-    let fail =
-        |source| JournalError::Sql { action: "bring the tables to the current format", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("bring the tables to the current format", path, source);
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
     if (1..MIGRATIONS.len() as i32).contains(&version) {
         let (from, to) = (version, MIGRATIONS.len());

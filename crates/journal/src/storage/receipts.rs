@@ -96,7 +96,7 @@ impl WriterContext<'_> {
         now_us: i64,
     ) -> Result<Option<IdempotencyReceipt>, JournalError> {
         find(self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
-            .map_err(|source| JournalError::Sql { action: "read a receipt", path: self.path.to_owned(), source })
+            .map_err(|source| JournalError::sql("read a receipt", self.path, source))
     }
 }
 

@@ -18,7 +18,7 @@ const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first
 
 /// Reads all streams in id order, validating each stream's end offset and marks.
 pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<RecordWithTimestamp>, JournalError> {
-    let fail = |source| JournalError::Sql { action: "read the streams", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("read the streams", path, source);
     let mut statement = connection.prepare(&format!("SELECT {COLUMNS} FROM streams ORDER BY id")).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
     let streams: Vec<RecordWithTimestamp> =
@@ -33,7 +33,7 @@ pub(crate) fn find(
     path: &Path,
     name: &str,
 ) -> Result<Option<RecordWithTimestamp>, JournalError> {
-    let fail = |source| JournalError::Sql { action: "read a stream", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("read a stream", path, source);
     let found = connection
         .query_row(&format!("SELECT {COLUMNS} FROM streams WHERE name = ?1"), [name], |row| {
             Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))
@@ -55,7 +55,7 @@ fn with_checked_end(
     recorded: RecordWithTimestamp,
 ) -> Result<RecordWithTimestamp, JournalError> {
     let (mut record, mut last_ts_us) = recorded;
-    let fail = |source| JournalError::Sql { action: "read the end of a stream", path: path.to_owned(), source };
+    let fail = |source| JournalError::sql("read the end of a stream", path, source);
     let corrupt =
         |what| JournalError::Corrupt { path: path.to_owned(), detail: format!("stream {:?}: {what}", record.name) };
     let mut end_offset = record.end_offset;
@@ -75,7 +75,7 @@ fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> R
         .query_row("SELECT max(last_offset) FROM marks WHERE stream = ?1", [record.id], |row| {
             row.get::<_, Option<i64>>(0)
         })
-        .map_err(|source| JournalError::Sql { action: "read marks", path: path.to_owned(), source })?;
+        .map_err(|source| JournalError::sql("read marks", path, source))?;
     match highest.filter(|highest| *highest >= record.end_offset) {
         Some(highest) => {
             let (name, end) = (&record.name, record.end_offset);

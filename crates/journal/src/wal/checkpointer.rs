@@ -161,8 +161,7 @@ pub(crate) enum CheckpointAction {
 
 impl WalCheckpointer {
     pub(crate) fn start(path: &Path, cores: &[usize]) -> Result<Self, JournalError> {
-        let fail =
-            |source| JournalError::Sql { action: "open the file for checkpoints", path: path.to_owned(), source };
+        let fail = |source| JournalError::sql("open the file for checkpoints", path, source);
         let connection = database::open_checkpointer(path).map_err(fail)?;
         let shared = Arc::new(CheckpointerState::default());
         let (request, requests) = bounded(1);

@@ -117,8 +117,9 @@ pub fn checkpoint_with_timeout(connection: &Connection, mode: &str, timeout: Dur
 }
 
 /// A sync of a WAL file failed, so its contents may not be durable.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot sync the write-ahead log {}: {source}; look at the disk", .wal.display())]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+#[error("cannot sync WAL {}: {source}", .wal.display())]
+#[diagnostic(code(wal_sync_failed), help("Check the disk for errors, then restart the broker."))]
 pub struct WalSyncError {
     /// Path of the WAL.
     pub wal: PathBuf,

@@ -62,13 +62,10 @@ impl ToSql for UncheckedText<'_> {
 
 impl JournalStore {
     pub(crate) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read the page size", path: path.clone(), source };
+        let fail = |source| JournalError::sql("read the page size", &path, source);
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
-        let receipts = ReceiptCounter::new(&connection).map_err(|source| JournalError::Sql {
-            action: "count the receipts",
-            path: path.clone(),
-            source,
-        })?;
+        let receipts = ReceiptCounter::new(&connection)
+            .map_err(|source| JournalError::sql("count the receipts", &path, source))?;
         let mut store = Self {
             connection,
             path: path.clone(),
