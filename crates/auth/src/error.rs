@@ -5,10 +5,14 @@ use std::path::{Path, PathBuf};
 use crate::api_key::is_api_key;
 
 /// Error from loading or saving a policy file or key file. Messages never include secrets.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum AuthError {
     /// Reading or writing a policy or key file failed.
     #[error("{path}: {source}", path = path.display())]
+    #[diagnostic(
+        code(auth_file_io),
+        help("Check that the file exists and that the broker's user has permission to access it.")
+    )]
     Io {
         /// Path of the file.
         path: PathBuf,
@@ -16,10 +20,13 @@ pub enum AuthError {
         source: std::io::Error,
     },
     /// The key file was replaced, but syncing its directory failed, so the change may not survive a power loss.
-    #[error(
-        "{path} is changed, but may be as before after a loss of power: {source}. `keys list` shows what it has; send SIGHUP to a \
-         running broker",
-        path = path.display()
+    #[error("{path} was replaced, but syncing its directory failed: {source}", path = path.display())]
+    #[diagnostic(
+        code(key_file_not_synced),
+        help(
+            "The change may be undone by a power loss. Check the contents with `keys list`, and send SIGHUP to \
+             a running broker."
+        )
     )]
     Unsynced {
         /// Path of the key file.
@@ -29,6 +36,7 @@ pub enum AuthError {
     },
     /// A policy or key file has invalid contents.
     #[error("{path}: {detail}", path = path.display())]
+    #[diagnostic(code(auth_file_invalid), help("See docs/reference/policy-file.md for the format."))]
     InvalidFile {
         /// Path of the file.
         path: PathBuf,
@@ -36,7 +44,8 @@ pub enum AuthError {
         detail: String,
     },
     /// A credential verification thread could not be spawned.
-    #[error("the threads that check passwords do not start: {0}; raise the limit on processes (`ulimit -u`)")]
+    #[error("cannot spawn a credential verification thread: {0}")]
+    #[diagnostic(code(auth_thread_spawn), help("Raise the limit on processes (`ulimit -u`)."))]
     Thread(std::io::Error),
 }
 

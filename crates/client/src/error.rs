@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::close::{CloseKind, ReceivedClose};
 
 /// Error from connecting to a broker or using the connection.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ClientError {
     /// The broker or stream URL is invalid.
     #[error("`{uri}`: {reason}")]

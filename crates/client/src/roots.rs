@@ -8,10 +8,14 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
 /// The TLS client configuration could not be built.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TrustError {
     /// The CA file is unreadable or contains no valid certificate.
     #[error("{}: {detail}", path.display())]
+    #[diagnostic(
+        code(client_ca_file),
+        help("The CA file must be a readable regular file with at least one certificate in PEM format.")
+    )]
     CaFile {
         /// Path of the CA file.
         path: PathBuf,
@@ -20,6 +24,7 @@ pub enum TrustError {
     },
     /// rustls rejected the configuration.
     #[error("cannot configure TLS: {0}")]
+    #[diagnostic(code(client_tls_config))]
     Config(#[from] rustls::Error),
 }
 

@@ -73,22 +73,32 @@ pub enum PublishEvent<'e> {
 }
 
 /// Error that ends publishing before the end of the input.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum PublishError {
     /// Connecting to or communicating with the broker failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Client(#[from] ClientError),
     /// Reading the input failed.
-    #[error("the input cannot be read: {0}")]
+    #[error("cannot read the input: {0}")]
+    #[diagnostic(code(publish_input_io))]
     Input(String),
     /// The callback stopped the run at a rejected row. All earlier rows were acknowledged or rejected.
-    #[error("stopped at the refused row in line {line}")]
+    #[error("stopped at the rejected row in line {line}")]
+    #[diagnostic(code(publish_row_rejected))]
     Stopped {
         /// Line number of the rejected row in the input.
         line: u64,
     },
     /// An invalid line lies among the rows that the broker already has, but is missing from the dead-letter file.
-    #[error("line {line} is no row, and the run that stored the rows behind it has not set it aside")]
+    #[error("line {line} is not a valid row and is missing from the dead-letter file")]
+    #[diagnostic(
+        code(publish_input_changed),
+        help(
+            "Rows after this line are already stored, so the input or the dead-letter file differs from the \
+             earlier run. Use the original files, or another publisher id."
+        )
+    )]
     Unlisted {
         /// Number of the invalid line in the input.
         line: u64,

@@ -27,10 +27,14 @@ pub struct CursorPosition {
 }
 
 /// Error from reading, writing or locking a cursor file.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum CursorError {
     /// Reading the cursor file failed.
-    #[error("cursor file {}: cannot be read: {source}", .path.display())]
+    #[error("cannot read cursor file {}: {source}", .path.display())]
+    #[diagnostic(
+        code(cursor_io),
+        help("Check the permissions and free space of the directory that contains the cursor file.")
+    )]
     Read {
         /// Path of the file.
         path: PathBuf,
@@ -38,7 +42,11 @@ pub enum CursorError {
         source: io::Error,
     },
     /// Writing the cursor file failed.
-    #[error("cursor file {}: cannot be written: {source}", .path.display())]
+    #[error("cannot write cursor file {}: {source}", .path.display())]
+    #[diagnostic(
+        code(cursor_io),
+        help("Check the permissions and free space of the directory that contains the cursor file.")
+    )]
     Write {
         /// Path of the file.
         path: PathBuf,
@@ -46,21 +54,24 @@ pub enum CursorError {
         source: io::Error,
     },
     /// Another client holds the cursor file's lock.
-    #[error("cursor file {}: another client keeps its place in it; give each one its own", .path.display())]
+    #[error("cursor file {} is in use by another client", .path.display())]
+    #[diagnostic(code(cursor_in_use), help("Give each client its own cursor file."))]
     InUse {
         /// Path of the cursor file.
         path: PathBuf,
     },
     /// The file does not contain a cursor position.
-    #[error("{} is no cursor file; name another, or remove it to start over", .path.display())]
+    #[error("{} is not a cursor file", .path.display())]
+    #[diagnostic(code(cursor_malformed), help("Choose another path, or remove the file to start over."))]
     Malformed {
         /// Path of the cursor file.
         path: PathBuf,
     },
     /// The cursor's stream id file exists but is empty.
-    #[error(
-        "{} is empty, so nothing tells which stream the cursor is of; remove it to go on in the one that is there now",
-        .path.display()
+    #[error("stream id file {} is empty", .path.display())]
+    #[diagnostic(
+        code(cursor_stream_id_empty),
+        help("The cursor cannot be matched to a stream. Remove the empty file to resume on the current stream.")
     )]
     EmptyStreamId {
         /// Path of the stream id file.

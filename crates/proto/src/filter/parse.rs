@@ -3,19 +3,29 @@
 use crate::json::{JsonError, JsonValue, parse};
 
 /// Error returned when a `where=` filter is invalid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum FilterError {
     /// The filter is not valid JSON.
-    #[error("where is {0}")]
+    #[error("where: {0}")]
+    #[diagnostic(code(filter_not_json))]
     NotJson(#[from] JsonError),
     /// The filter is valid JSON but not an object.
-    #[error("where must be a json object, not {0}")]
+    #[error("where must be a JSON object, found {0}")]
+    #[diagnostic(
+        code(filter_not_object),
+        help("Write the filter as an object that maps column names to a value or an array of values.")
+    )]
     NotAnObject(&'static str),
     /// The filter exceeds a limit. Holds the limit and a description of the counted items.
-    #[error("where may have {0} {1} at most")]
+    #[error("where exceeds the limit of {0} {1}")]
+    #[diagnostic(code(filter_too_large), help("Split the filter among several subscriptions."))]
     TooMany(usize, &'static str),
     /// A filter term is invalid for the stream's schema.
     #[error("where column {column}: {reason}")]
+    #[diagnostic(
+        code(invalid_filter_term),
+        help("A filter compares top-level scalar columns with a scalar or a non-empty array of scalars.")
+    )]
     Column {
         /// Name of the column in the invalid term.
         column: String,

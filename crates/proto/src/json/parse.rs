@@ -10,8 +10,9 @@ pub const MAX_DEPTH: usize = 984;
 pub const MAX_INTEGER_DIGITS: usize = 4300;
 
 /// A JSON syntax error and its position.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not json at byte {position}: {reason}")]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+#[error("invalid JSON at byte {position}: {reason}")]
+#[diagnostic(code(json_syntax))]
 pub struct JsonError {
     /// Position of the offending byte, or the input length if the input ends early.
     pub position: usize,

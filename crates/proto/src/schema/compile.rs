@@ -27,16 +27,25 @@ pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
 
 /// Error returned when a JSON Schema document cannot be compiled.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum SchemaError {
     /// The schema text is not valid JSON.
-    #[error("the schema is not json: {0}")]
+    #[error("schema is not valid JSON: {0}")]
+    #[diagnostic(code(schema_not_json))]
     NotJson(String),
     /// The root object of the schema is invalid.
-    #[error("the schema {0}")]
+    #[error("schema {0}")]
+    #[diagnostic(
+        code(invalid_schema),
+        help("See docs/reference/column-types.md for the supported keywords and types.")
+    )]
     Root(String),
     /// The definition of a column, struct field, map value or list item is invalid.
     #[error("column {path}: {reason}")]
+    #[diagnostic(
+        code(invalid_schema),
+        help("See docs/reference/column-types.md for the supported keywords and types.")
+    )]
     Column {
         /// Path of the invalid definition, such as `book.bids[]`.
         path: String,

@@ -29,13 +29,21 @@ pub const TRASH_DIRECTORY: &str = ".deleted";
 const CONSOLE_STREAM: &str = "_console";
 
 /// Error returned when a name is not valid for a durable stream.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum StreamNameError {
     /// The name is empty.
-    #[error("a durable stream needs a name, because its directory is called by it; give it one or set durable = false")]
+    #[error("a durable stream needs a name")]
+    #[diagnostic(code(stream_name_empty), help("Give the stream a name, or set `durable = false`."))]
     Empty,
     /// The name is longer than [`MAX_STREAM_NAME_BYTES`].
-    #[error("the stream name {name:?} has {bytes} bytes; a durable stream's name has at most {MAX_STREAM_NAME_BYTES}")]
+    #[error("stream name {name:?} has {bytes} bytes, the limit is {MAX_STREAM_NAME_BYTES}")]
+    #[diagnostic(
+        code(invalid_stream_name),
+        help(
+            "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
+             percent sign, double quote or control character."
+        )
+    )]
     TooLong {
         /// The rejected stream name.
         name: String,
@@ -43,19 +51,40 @@ pub enum StreamNameError {
         bytes: usize,
     },
     /// The name starts with a dot, which would hide the stream's directory or escape the data root.
-    #[error("the stream name {name:?} starts with a dot; the directory of a durable stream must not")]
+    #[error("stream name {name:?} starts with a dot")]
+    #[diagnostic(
+        code(invalid_stream_name),
+        help(
+            "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
+             percent sign, double quote or control character."
+        )
+    )]
     LeadingDot {
         /// The rejected stream name.
         name: String,
     },
     /// The name is reserved for a file in the data root or for an internal stream.
-    #[error("the stream name {name:?} is the broker's own; call the stream something else")]
+    #[error("stream name {name:?} is reserved")]
+    #[diagnostic(
+        code(stream_name_reserved),
+        help(
+            "The broker uses this name for a file in the data root or for an internal stream. Choose another \
+             name."
+        )
+    )]
     Reserved {
         /// The rejected stream name.
         name: String,
     },
     /// The name contains a character that is unsafe in a directory name or a metadata URI.
-    #[error("the stream name {name:?} contains {character:?}, which the name of a durable stream must not")]
+    #[error("stream name {name:?} contains the invalid character {character:?}")]
+    #[diagnostic(
+        code(invalid_stream_name),
+        help(
+            "A durable stream's name is also its directory name: 1 to 128 bytes, with no leading dot, slash, \
+             percent sign, double quote or control character."
+        )
+    )]
     Character {
         /// The rejected stream name.
         name: String,
