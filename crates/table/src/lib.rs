@@ -23,7 +23,7 @@ pub use iceberg_table::{
     CommitOptions, ExpiryOptions, IcebergTable, OrphanScanOptions, OrphanScanResult, RetirementMarker,
     TableCommitResult, TableError, TableSpec, delete_stray_data_files, delete_table, finish_table_deletion,
 };
-pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
+pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, InputFileError};
 pub use owner::{StreamOwner, host_name};
 pub use store::listing::ObjectListing;
 pub use store::{

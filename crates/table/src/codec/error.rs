@@ -5,16 +5,22 @@ use std::path::{Path, PathBuf};
 use parquet::errors::ParquetError;
 
 /// An error while writing or reading a Parquet file, or while mapping a schema to its columns.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ParquetCodecError {
     /// The stream's schema cannot be represented as an Iceberg table.
-    #[error("the schema cannot be a table: {0}")]
+    #[error("schema cannot be stored as a table: {0}")]
+    #[diagnostic(code(table_layout_invalid), help("change the schema so that it stays within the stated limit"))]
     InvalidLayout(String),
     /// The schema stored in a table or in the stream metadata is corrupt or unsupported.
-    #[error("the recorded columns cannot be used: {0}")]
+    #[error("invalid stored schema: {0}")]
+    #[diagnostic(
+        code(stored_schema_invalid),
+        help("the table or stream metadata is corrupt or comes from another program; restore it from a backup")
+    )]
     InvalidStoredSchema(String),
     /// A file system operation failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
+    #[diagnostic(code(parquet_io), help("check the free space and permissions of the directory"))]
     Io {
         /// The failed operation, as a verb phrase.
         action: &'static str,
@@ -24,7 +30,8 @@ pub enum ParquetCodecError {
         source: std::io::Error,
     },
     /// A journal row is not canonical JSON for the log's schema.
-    #[error("the row at offset {offset} is damaged: {reason}; restore the journal from a backup")]
+    #[error("corrupt row at offset {offset}: {reason}")]
+    #[diagnostic(code(journal_row_corrupt), help("restore the journal from a backup"))]
     CorruptRow {
         /// Offset of the corrupt row.
         offset: i64,
@@ -32,7 +39,8 @@ pub enum ParquetCodecError {
         reason: String,
     },
     /// A row's offset is not greater than the previous row's.
-    #[error("the row at offset {offset} comes after that at offset {previous}; offsets of a file must rise")]
+    #[error("offset {offset} is not greater than the previous offset {previous}")]
+    #[diagnostic(code(parquet_offset_order))]
     OffsetOutOfOrder {
         /// Offset of the out-of-order row.
         offset: i64,
@@ -40,10 +48,12 @@ pub enum ParquetCodecError {
         previous: i64,
     },
     /// The writer was finished without any rows; empty files are never written.
-    #[error("a file needs at least one row")]
+    #[error("cannot write a Parquet file without rows")]
+    #[diagnostic(code(parquet_no_rows))]
     NoRows,
     /// The Parquet encoder failed.
     #[error("cannot write {}: {source}", .path.display())]
+    #[diagnostic(code(parquet_write), help("check the free space on the file's volume"))]
     Write {
         /// Path of the file being written.
         path: PathBuf,
@@ -52,6 +62,10 @@ pub enum ParquetCodecError {
     },
     /// A Parquet file is corrupt, does not match the log's layout, or could not be fetched.
     #[error("cannot read {file}: {reason}")]
+    #[diagnostic(
+        code(parquet_unreadable),
+        help("check that the disk or bucket is available; if the file is corrupt, restore it from a backup")
+    )]
     Unreadable {
         /// Path or URI of the file.
         file: String,

@@ -3,21 +3,22 @@
 use crate::owner::StreamOwner;
 use crate::store::StoreError;
 
-/// Documentation pointer for conflicts caused by other programs writing to a table.
-pub(crate) const SEE_OTHER_WRITERS: &str = "(docs/storage.md, \"Other programs\")";
-
 /// An error while reading or changing an Iceberg table.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TableError {
     /// An object store operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Store(#[from] StoreError),
     /// Expired files could not be deleted. The table itself is consistent.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     CleanupFailed(StoreError),
     /// Metadata versions exist, but `version-hint.text` is missing.
-    #[error(
-        "{hint} is missing, and the table's other files are there; write the name of its newest version into it: {stem}"
+    #[error("{hint} is missing; the newest metadata version is {stem}")]
+    #[diagnostic(
+        code(version_hint_missing),
+        help("write the name of the newest metadata version, as given in the message, into version-hint.text")
     )]
     VersionHintMissing {
         /// URI of the missing hint file.
@@ -26,17 +27,37 @@ pub enum TableError {
         stem: String,
     },
     /// A metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
-    #[error("the table file {uri} is damaged: {reason}; {}", way_out(.uri))]
+    #[error("corrupt table file {uri}: {reason}")]
+    #[diagnostic(code(table_file_corrupt), help("restore the file from a backup"))]
     Corrupt {
         /// URI of the corrupt file.
         uri: String,
         /// Description of the corruption.
         reason: String,
     },
+    /// `version-hint.text` does not lead to a metadata version.
+    #[error("corrupt version hint {uri}: {reason}")]
+    #[diagnostic(
+        code(version_hint_corrupt),
+        help(
+            "delete the file; the broker then looks for the newest metadata version. Do not restore it from a \
+             backup, which may name an expired version"
+        )
+    )]
+    CorruptVersionHint {
+        /// URI of the hint file.
+        uri: String,
+        /// Description of the corruption.
+        reason: String,
+    },
     /// Another program has used an Iceberg feature that this crate does not support.
-    #[error(
-        "the table {location} {feature}; it was written by another program and can only be read by others. If it was a stream's, \
-         write the name of the version before that change into metadata/version-hint.text"
+    #[error("table {location} is not supported: {feature}")]
+    #[diagnostic(
+        code(table_unsupported),
+        help(
+            "another program wrote or changed the table; if it belongs to a stream, write the name of the last \
+             metadata version before that change into metadata/version-hint.text"
+        )
     )]
     Unsupported {
         /// URI of the table.
@@ -45,28 +66,32 @@ pub enum TableError {
         feature: String,
     },
     /// The table to be created already exists.
-    #[error("a table exists at {location}; open it, or choose another place")]
+    #[error("table {location} already exists")]
+    #[diagnostic(code(table_exists), help("use the existing table, or choose another location"))]
     AlreadyExists {
         /// URI of the table.
         location: String,
     },
     /// No table exists at the location.
-    #[error("there is no table at {location}")]
+    #[error("no table at {location}")]
+    #[diagnostic(code(table_not_found), help("check the location and that its volume is mounted"))]
     NotFound {
         /// URI at which the table was expected.
         location: String,
     },
     /// The stored table no longer descends from the version that this handle has read.
-    #[error(
-        "the table {location} was set back, replaced or changed by another program since it was read; the next attempt opens it \
-         anew"
+    #[error("table {location} was rolled back, replaced or changed by another program")]
+    #[diagnostic(
+        code(table_diverged),
+        help("the next attempt reopens the table; if this repeats, stop the other program that writes to it")
     )]
     Diverged {
         /// URI of the table.
         location: String,
     },
     /// The [`TableSpec`] of a new table is invalid.
-    #[error("the table {location} cannot be created: {reason}")]
+    #[error("cannot create table {location}: {reason}")]
+    #[diagnostic(code(table_spec_invalid))]
     InvalidSpec {
         /// URI of the table.
         location: String,
@@ -74,7 +99,14 @@ pub enum TableError {
         reason: String,
     },
     /// A data file in a commit conflicts with the table's offsets or schema. Nothing was committed.
-    #[error("{uri} with offsets {start} to {end} does not fit the table {location}: {reason}")]
+    #[error("{uri} (offsets {start} to {end}) conflicts with table {location}: {reason}")]
+    #[diagnostic(
+        code(table_file_conflict),
+        help(
+            "another program changed the table, or the data root was restored from an older backup and has reissued \
+             offsets; undo the change, or `restore` the stream into a new data root"
+        )
+    )]
     FileConflict {
         /// URI of the data file.
         uri: String,
@@ -88,9 +120,8 @@ pub enum TableError {
         reason: String,
     },
     /// Every commit attempt lost to a concurrent writer.
-    #[error(
-        "the table {location} was changed by another writer {attempts} times in a row; stop the other server of this stream"
-    )]
+    #[error("commit to table {location} conflicted with another writer {attempts} times in a row")]
+    #[diagnostic(code(table_commit_contended), help("stop the other broker that writes this stream"))]
     Contended {
         /// URI of the table.
         location: String,
@@ -98,10 +129,13 @@ pub enum TableError {
         attempts: usize,
     },
     /// Another data root has restored the stream and owns the table.
-    #[error(
-        "the table {location} belongs to {owner}, so nothing is published from here. Stop this broker: rows that it has \
-         not published are only in its data root. If it is to go on instead, stop the other one, and `restore` the stream \
-         into a new data root"
+    #[error("table {location} belongs to {owner}")]
+    #[diagnostic(
+        code(table_owner_mismatch),
+        help(
+            "stop this broker; rows that it has not committed to the table exist only in its data root. To continue \
+             here instead, stop the other broker and `restore` the stream into a new data root"
+        )
     )]
     OwnerMismatch {
         /// URI of the table.
@@ -110,9 +144,10 @@ pub enum TableError {
         owner: Box<StreamOwner>,
     },
     /// A broker with a higher writer epoch has committed to the table.
-    #[error(
-        "the table {location} was written by a server of the stream that started after this one (epoch {found}, here \
-         {ours}), and only one may run: stop the one that is not to go on, and start the other again"
+    #[error("table {location} was written by a newer broker (writer epoch {found}, ours {ours})")]
+    #[diagnostic(
+        code(table_fenced),
+        help("only one broker may write a stream; stop one of the two and restart the other")
     )]
     Fenced {
         /// URI of the table.
@@ -123,15 +158,15 @@ pub enum TableError {
         ours: u64,
     },
     /// The table cannot be deleted because its log is not retired.
-    #[error(
-        "the table {location} is not marked as retired (property litelink.retired), so it is not deleted; retire its log first"
-    )]
+    #[error("cannot delete table {location}: it is not marked as retired (litelink.retired)")]
+    #[diagnostic(code(table_not_retired), help("retire the log first"))]
     NotRetired {
         /// URI of the table.
         location: String,
     },
     /// The iceberg crate failed to build a manifest or metadata version.
-    #[error("cannot {action} of the table {location}: {source}")]
+    #[error("cannot {action} for table {location}: {source}")]
+    #[diagnostic(code(iceberg_encode))]
     Iceberg {
         /// The failed operation, as a verb phrase.
         action: &'static str,
@@ -140,16 +175,6 @@ pub enum TableError {
         /// The iceberg crate's error.
         source: Box<iceberg::Error>,
     },
-}
-
-/// Returns the fix for a corrupt file. A hint is deleted rather than restored, since a backup's hint may name an
-/// expired version.
-fn way_out(damaged: &str) -> &'static str {
-    if damaged.ends_with("/version-hint.text") {
-        "delete it, and the newest version is looked for"
-    } else {
-        "restore it from a backup"
-    }
 }
 
 impl TableError {

@@ -84,7 +84,9 @@ impl IcebergTable {
         owner: Option<&StreamOwner>,
     ) -> Result<(), TableError> {
         let found = match Self::open_for_read(store, location).await {
-            Err(TableError::Corrupt { .. } | TableError::Unsupported { .. }) => {
+            Err(
+                TableError::Corrupt { .. } | TableError::CorruptVersionHint { .. } | TableError::Unsupported { .. },
+            ) => {
                 // Ignore an old version that predates the takeover by `owner`.
                 let may_be_later = |table: &Self| table.owner().map(|it| it.at) > owner.map(|it| it.at.clone());
                 let last = version::read_highest_valid(store, location).await;

@@ -14,9 +14,10 @@ use parquet::basic::ConvertedType;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
 
+use super::error::InputFileError;
 use super::ipc::{Pieces, whole_messages};
 use super::legacy_types;
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader, SourceOpenError};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader};
 use super::validate::BatchValidator;
 use crate::codec::integrity::footer;
 use crate::codec::merge::batch_bytes;
@@ -28,18 +29,18 @@ const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;
 /// Maximum row count of an input batch. Null-typed columns take no bytes, so the file size does not bound the count.
 const MAX_BATCH_ROWS: usize = u32::MAX as usize;
 
-type OpenResult = Result<Box<dyn FormatReader>, SourceOpenError>;
+type OpenResult = Result<Box<dyn FormatReader>, InputFileError>;
 
 /// Opens a Parquet input file; also returns the row count from its footer.
 pub(super) fn open_parquet(
     file: CountingFile,
-    validator: impl FnOnce(&[String]) -> Result<BatchValidator, SourceOpenError>,
-) -> Result<(Box<dyn FormatReader>, u64), SourceOpenError> {
+    validator: impl FnOnce(&[String]) -> Result<BatchValidator, InputFileError>,
+) -> Result<(Box<dyn FormatReader>, u64), InputFileError> {
     let pages = CountingParquetSource {
-        source: source::ParquetSource::from_file(file.file).map_err(SourceOpenError::unreadable)?,
+        source: source::ParquetSource::from_file(file.file).map_err(InputFileError::unreadable)?,
         bytes_read: file.bytes_read,
     };
-    let metadata = footer::read(&pages.source).map_err(SourceOpenError::Unreadable)?;
+    let metadata = footer::read(&pages.source).map_err(InputFileError::Unreadable)?;
     let validator = validator(&column_names(metadata.schema()))?;
     metadata.metadata().row_groups().iter().try_for_each(|group| legacy_types::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
@@ -56,7 +57,7 @@ pub(super) fn open_parquet(
     let batch_rows = (CHUNK_BYTES / row_bytes_per_group.max().unwrap_or(1).max(1)).clamp(1, max_rows);
     // parquet 58 decodes JSON-typed columns as strings without validating UTF-8.
     let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
-    let reader = builder.with_batch_size(batch_rows as usize).build().map_err(SourceOpenError::unreadable)?;
+    let reader = builder.with_batch_size(batch_rows as usize).build().map_err(InputFileError::unreadable)?;
     let batches = reader.map(move |batch| -> Result<RecordBatch, ArrowError> {
         let batch = batch?;
         if has_json {
@@ -79,20 +80,20 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
 pub(super) fn open_arrow(
     file: CountingFile,
     is_file: bool,
-    validator: impl FnOnce(&[String]) -> Result<BatchValidator, SourceOpenError>,
+    validator: impl FnOnce(&[String]) -> Result<BatchValidator, InputFileError>,
 ) -> OpenResult {
-    if let Some(split_batch) = Pieces::open(&file, is_file).map_err(SourceOpenError::Unreadable)? {
+    if let Some(split_batch) = Pieces::open(&file, is_file).map_err(InputFileError::Unreadable)? {
         let validator = validator(&column_names(split_batch.schema()))?;
         return Ok(Box::new(RecordBatchChunker::new(split_batch, validator)));
     }
     if is_file {
         let reader = FileReader::try_new(BufReader::new(file), None)
-            .map_err(|error| SourceOpenError::Unreadable(reason(&error)))?;
+            .map_err(|error| InputFileError::Unreadable(reason(&error)))?;
         let validator = validator(&column_names(&reader.schema()))?;
         return Ok(Box::new(RecordBatchChunker::new(reader, validator)));
     }
-    let (length, wrong) = whole_messages(&file.file).map_err(SourceOpenError::Unreadable)?;
-    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(SourceOpenError::unreadable)?;
+    let (length, wrong) = whole_messages(&file.file).map_err(InputFileError::Unreadable)?;
+    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(InputFileError::unreadable)?;
     let validator = validator(&column_names(&reader.schema()))?;
     let batches = reader.chain(wrong.map(|why| Err(ArrowError::IpcError(why))));
     Ok(Box::new(RecordBatchChunker::new(batches, validator)))

@@ -9,8 +9,9 @@ use arrow::csv::reader::Decoder;
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
 use streamcast_proto::BinaryEncoding;
 
+use super::error::InputFileError;
 use super::ndjson::append_until_newline;
-use super::source::{CHUNK_BYTES, ChunkError, ChunkResult, CountingFile, FormatReader, SourceOpenError, UTF8_BOM};
+use super::source::{CHUNK_BYTES, ChunkError, ChunkResult, CountingFile, FormatReader, UTF8_BOM};
 use super::validate::BatchValidator;
 use crate::codec::conform;
 use crate::codec::layout::{ENCODING_KEY, TableLayout};
@@ -21,18 +22,17 @@ const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
 
-pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, SourceOpenError> {
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, InputFileError> {
     let mut input = BufReader::with_capacity(1 << 20, file);
     let mut header = Vec::new();
-    read_record(&mut input, &mut header).map_err(SourceOpenError::Unreadable)?;
+    read_record(&mut input, &mut header).map_err(InputFileError::Unreadable)?;
     let names = header_names(&header)?;
     let validator = BatchValidator::new(layout, &names)?;
     let nested = |name: &&String| {
         layout.column_index(name).is_some_and(|index| layout.arrow().field(index).data_type().is_nested())
     };
     if let Some(name) = names.iter().find(nested) {
-        let reason = format!("the column {name:?} is nested, which csv cannot be; use ndjson, parquet or arrow");
-        return Err(SourceOpenError::ColumnMismatch(reason));
+        return Err(InputFileError::NestedCsvColumn { column: name.clone() });
     }
     let fields: Vec<Field> =
         names.iter().filter_map(|name| Some(layout.arrow().field(layout.column_index(name)?).clone())).collect();
@@ -208,21 +208,19 @@ fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Res
 }
 
 /// Parses the column names from the header record.
-fn header_names(header: &[u8]) -> Result<Vec<String>, SourceOpenError> {
+fn header_names(header: &[u8]) -> Result<Vec<String>, InputFileError> {
     let header = header.strip_prefix(UTF8_BOM).unwrap_or(header);
     if header.trim_ascii().is_empty() {
-        return Err(SourceOpenError::Unreadable("it has no header".to_owned()));
+        return Err(InputFileError::Unreadable("it has no header".to_owned()));
     }
     // With CR-only line endings the whole file would be consumed as the header and its rows lost.
     if has_bare_carriage_return(header) {
-        let reason =
-            "its lines end in a carriage return alone; end them in a line feed, with or without one".to_owned();
-        return Err(SourceOpenError::Unreadable(reason));
+        return Err(InputFileError::CsvLineEndings);
     }
     let (schema, _) = arrow::csv::reader::Format::default()
         .with_header(true)
         .infer_schema(header, Some(0))
-        .map_err(SourceOpenError::unreadable)?;
+        .map_err(InputFileError::unreadable)?;
     Ok(schema.fields().iter().map(|field| field.name().clone()).collect())
 }
 

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use crate::codec::ParquetCodecError;
 
 /// An error while reading, validating or writing the rows of a bulk load.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum IngestError {
     /// A file system operation on the input file failed.
     #[error("cannot {action} {}: {source}", .path.display())]
+    #[diagnostic(code(ingest_io), help("check the path and permissions of the input file"))]
     Io {
         /// The failed operation, as a verb.
         action: &'static str,
@@ -17,24 +18,18 @@ pub enum IngestError {
         /// The operating system's error.
         source: std::io::Error,
     },
-    /// The input file is corrupt or uses an unsupported feature.
-    #[error("cannot read {}: {reason}", .path.display())]
-    Unreadable {
+    /// The input file as a whole cannot be loaded.
+    #[error("cannot read {}: {cause}", .path.display())]
+    #[diagnostic(forward(cause))]
+    InvalidFile {
         /// Path of the input file.
         path: PathBuf,
-        /// Description of the failure.
-        reason: String,
-    },
-    /// The input file's columns do not match the stream's schema.
-    #[error("the columns of {} do not fit the stream: {reason}", .path.display())]
-    ColumnMismatch {
-        /// Path of the input file.
-        path: PathBuf,
-        /// Description of the mismatch.
-        reason: String,
+        /// The defect or unsupported feature.
+        cause: InputFileError,
     },
     /// A row of the input file violates the stream's schema.
-    #[error("row {row} of {} does not fit the stream: {reason}", .path.display())]
+    #[error("row {row} of {} is invalid: {reason}", .path.display())]
+    #[diagnostic(code(ingest_row_invalid), help("correct the row in the input file"))]
     InvalidRow {
         /// Path of the input file.
         path: PathBuf,
@@ -45,5 +40,100 @@ pub enum IngestError {
     },
     /// Writing the rows to a Parquet file failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Write(#[from] ParquetCodecError),
+}
+
+/// The reason that an input file of a bulk load is rejected as a whole.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum InputFileError {
+    /// The file is truncated, corrupt or not in the given format.
+    #[error("{0}")]
+    #[diagnostic(code(ingest_file_corrupt), help("check that the file is complete and that its format is correct"))]
+    Unreadable(String),
+    /// The path is a named pipe, which cannot be read twice.
+    #[error("the input is a pipe")]
+    #[diagnostic(code(ingest_pipe), help("write the rows to a file first, or use `publish`"))]
+    Pipe,
+    /// Neither the first bytes nor the extension identify a supported format.
+    #[error("unrecognized file format")]
+    #[diagnostic(
+        code(ingest_format_unknown),
+        help("decompress the file if it is compressed, or pass --format with parquet, arrow, csv or ndjson")
+    )]
+    UnknownFormat,
+    /// The file's columns differ from the stream's declared columns.
+    #[error("columns do not match the stream: {0}")]
+    #[diagnostic(
+        code(ingest_column_mismatch),
+        help(
+            "the file must have exactly the stream's declared columns, in any order, without litelink_offset and \
+             streamcast_ts"
+        )
+    )]
+    ColumnMismatch(String),
+    /// The file has an extra column that looks like a pandas index.
+    #[error("the stream has no column {column:?}")]
+    #[diagnostic(
+        code(ingest_pandas_index),
+        help("if this column is the pandas index, write the file with index=False")
+    )]
+    PandasIndex {
+        /// Name of the column in the input file.
+        column: String,
+    },
+    /// The file has ordinary columns, but the stream has no schema.
+    #[error("the schemaless stream has no column {column:?}")]
+    #[diagnostic(
+        code(ingest_schemaless_columns),
+        help("a stream without a schema accepts NDJSON, or a single column `entry` with each row's JSON text")
+    )]
+    SchemalessStream {
+        /// Name of the column in the input file.
+        column: String,
+    },
+    /// The stream has a list, map or struct column, which CSV cannot represent.
+    #[error("column {column:?} is nested, which CSV does not support")]
+    #[diagnostic(code(ingest_csv_nested), help("use NDJSON, Parquet or Arrow"))]
+    NestedCsvColumn {
+        /// Name of the column in the input file.
+        column: String,
+    },
+    /// The CSV file uses a carriage return alone as its line ending.
+    #[error("lines end in a bare carriage return")]
+    #[diagnostic(code(ingest_csv_line_endings), help("convert the line endings to LF or CRLF"))]
+    CsvLineEndings,
+    /// A Parquet INT96 timestamp overflows 64-bit nanoseconds.
+    #[error("column {column:?} has an INT96 timestamp before 1677-09-22 or after 2262-04-11")]
+    #[diagnostic(
+        code(ingest_int96_range),
+        help("write it in microseconds (Spark: spark.sql.parquet.outputTimestampType=TIMESTAMP_MICROS)")
+    )]
+    Int96OutOfRange {
+        /// Name of the column in the input file.
+        column: String,
+    },
+    /// A Parquet INTERVAL value cannot be converted without loss.
+    #[error("column {column:?} has an interval with months, or with over 596 hours besides its days")]
+    #[diagnostic(code(ingest_interval_unsupported), help("write the interval as a string or a number"))]
+    UnsupportedInterval {
+        /// Name of the column in the input file.
+        column: String,
+    },
+    /// An Arrow record batch does not fit in memory.
+    #[error("an Arrow batch needs {bytes} bytes of memory, more than is available")]
+    #[diagnostic(
+        code(ingest_batch_too_large),
+        help("write the file with smaller record batches (pyarrow: max_chunksize), or as Parquet")
+    )]
+    BatchTooLarge {
+        /// Decoded size of the batch and its dictionaries, as declared in the file.
+        bytes: u64,
+    },
+}
+
+impl InputFileError {
+    pub(super) fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::Unreadable(error.to_string())
+    }
 }

@@ -9,30 +9,31 @@ use parquet::errors::Result as ParquetResult;
 use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
 use parquet::file::reader::SerializedPageReader;
 
-use super::source::SourceOpenError;
+use super::error::InputFileError;
 use crate::codec::reader::source::ParquetSource;
 
 /// Rows decoded per step when scanning a legacy-typed column.
 const SCAN_BATCH_ROWS: usize = 1024;
 
-const INT96_OVERFLOW: &str = "has a moment of the type INT96 before 1677-09-22 or after 2262-04-11, which nanoseconds cannot count; \
-                     write it in microseconds (Spark: spark.sql.parquet.outputTimestampType=TIMESTAMP_MICROS)";
-const UNSUPPORTED_INTERVAL: &str = "has an interval with months, or with over 596 hours beside its days, which cannot be read; \
-                          write it as a text or a number";
-
 /// Fails if a row group has an INT96 or INTERVAL value that Arrow cannot represent.
-pub(super) fn check(source: &ParquetSource, group: &RowGroupMetaData) -> Result<(), SourceOpenError> {
+pub(super) fn check(source: &ParquetSource, group: &RowGroupMetaData) -> Result<(), InputFileError> {
     let rows = usize::try_from(group.num_rows()).unwrap_or(0);
     for chunk in group.columns() {
-        let (found, reason) = match (chunk.column_type(), chunk.column_descr().converted_type()) {
-            (Type::INT96, _) => (any_value::<Int96Type>(source, chunk, rows, overflows_nanos), INT96_OVERFLOW),
-            (Type::FIXED_LEN_BYTE_ARRAY, ConvertedType::INTERVAL) => {
-                (any_value::<FixedLenByteArrayType>(source, chunk, rows, is_misread), UNSUPPORTED_INTERVAL)
+        let column = || chunk.column_path().string();
+        match (chunk.column_type(), chunk.column_descr().converted_type()) {
+            (Type::INT96, _) => {
+                let found = any_value::<Int96Type>(source, chunk, rows, overflows_nanos);
+                if found.map_err(InputFileError::unreadable)? {
+                    return Err(InputFileError::Int96OutOfRange { column: column() });
+                }
             }
-            _ => continue,
-        };
-        if found.map_err(SourceOpenError::unreadable)? {
-            return Err(SourceOpenError::Unreadable(format!("the column {:?} {reason}", chunk.column_path().string())));
+            (Type::FIXED_LEN_BYTE_ARRAY, ConvertedType::INTERVAL) => {
+                let found = any_value::<FixedLenByteArrayType>(source, chunk, rows, is_misread);
+                if found.map_err(InputFileError::unreadable)? {
+                    return Err(InputFileError::UnsupportedInterval { column: column() });
+                }
+            }
+            _ => {}
         }
     }
     Ok(())

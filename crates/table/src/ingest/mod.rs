@@ -13,7 +13,7 @@ pub(crate) mod source;
 pub(crate) mod validate;
 pub(crate) mod writer;
 
-pub use error::IngestError;
+pub use error::{IngestError, InputFileError};
 pub use read_ahead::IngestReadAhead;
 pub use source::{IngestChunk, IngestFormat, IngestSource};
 pub use writer::IngestWriter;

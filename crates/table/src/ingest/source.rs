@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::ArrayRef;
 
-use super::error::IngestError;
+use super::error::{IngestError, InputFileError};
 use super::validate::BatchValidator;
 use super::{columnar, csv, ndjson};
 use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
@@ -80,10 +80,10 @@ impl IngestSource {
     /// Column order does not matter.
     pub fn open(path: &Path, format: Option<IngestFormat>, layout: &TableLayout) -> Result<Self, IngestError> {
         let io = |action| move |source| IngestError::Io { action, path: path.to_owned(), source };
+        let invalid = |cause| IngestError::InvalidFile { path: path.to_owned(), cause };
         let metadata = std::fs::metadata(path).map_err(io("open"))?;
         if metadata.file_type().is_fifo() {
-            let reason = "it is a pipe; write its rows to a file first, or use `publish`".to_owned();
-            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
+            return Err(invalid(InputFileError::Pipe));
         }
         let mut file = File::open(path).map_err(io("open"))?;
         let bytes_total = metadata.len();
@@ -91,8 +91,7 @@ impl IngestSource {
         let length = read_prefix(&mut file, &mut start).map_err(io("read"))?;
         file.rewind().map_err(io("read"))?;
         let Some(format) = format.or_else(|| detect_format(path, &start[..length])) else {
-            let reason = "it is not recognised; unpack it if it is compressed, else name its format: parquet, arrow, csv or ndjson".to_owned();
-            return Err(IngestError::Unreadable { path: path.to_owned(), reason });
+            return Err(invalid(InputFileError::UnknownFormat));
         };
         let bytes_read = Arc::new(AtomicU64::new(0));
         let counted = CountingFile { file, bytes_read: Arc::clone(&bytes_read) };
@@ -110,11 +109,7 @@ impl IngestSource {
                 IngestFormat::Ndjson => Ok(ndjson::open(counted, layout)),
             })
         });
-        let unreadable = |reason| IngestError::Unreadable { path: path.to_owned(), reason };
-        let reader = opened.map_err(unreadable)?.map_err(|error| match error {
-            SourceOpenError::Unreadable(reason) => unreadable(reason),
-            SourceOpenError::ColumnMismatch(reason) => IngestError::ColumnMismatch { path: path.to_owned(), reason },
-        })?;
+        let reader = opened.map_err(InputFileError::Unreadable).flatten().map_err(invalid)?;
         Ok(Self {
             path: path.to_owned(),
             format,
@@ -155,7 +150,7 @@ impl Iterator for IngestSource {
             let mut reader = self.reader.take()?;
             let mut invalid_row = None;
             let read = catch_decode_panic(|| {
-                reader.next_chunk().map_err(|reason| match reason {
+                reader.next_chunk().map_err(|error| match error {
                     ChunkError::Unreadable(reason) => reason,
                     ChunkError::InvalidRow(row, reason) => {
                         invalid_row = Some((row, reason));
@@ -168,13 +163,15 @@ impl Iterator for IngestSource {
                 return Some(Err(IngestError::InvalidRow { path, row: self.next_row + row + 1, reason }));
             }
             let (columns, rows) = match read {
-                Err(reason) => return Some(Err(IngestError::Unreadable { path, reason })),
+                Err(reason) => {
+                    return Some(Err(IngestError::InvalidFile { path, cause: InputFileError::Unreadable(reason) }));
+                }
                 Ok(Some(found)) => found,
                 Ok(None) => {
                     // Page headers have no checksum, so compare the decoded row count with the footer's.
                     let total = self.rows_total.filter(|total| *total != self.next_row)?;
                     let reason = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
-                    return Some(Err(IngestError::Unreadable { path, reason }));
+                    return Some(Err(IngestError::InvalidFile { path, cause: InputFileError::Unreadable(reason) }));
                 }
             };
             self.reader = Some(reader);
@@ -188,39 +185,26 @@ impl Iterator for IngestSource {
 
 impl std::fmt::Debug for IngestSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
-    }
-}
-
-/// An error while opening an input file, before the file path is attached.
-pub(super) enum SourceOpenError {
-    Unreadable(String),
-    ColumnMismatch(String),
-}
-
-impl SourceOpenError {
-    pub(crate) fn unreadable(error: impl std::fmt::Display) -> Self {
-        Self::Unreadable(error.to_string())
+        f.debug_struct("IngestSource").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
     }
 }
 
 /// Checks that `names` are exactly the layout's declared columns, in any order.
-pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), SourceOpenError> {
-    let mismatch = |reason: String| Err(SourceOpenError::ColumnMismatch(reason));
+pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), InputFileError> {
+    let mismatch = |reason: String| Err(InputFileError::ColumnMismatch(reason));
     let mut seen = std::collections::HashSet::new();
     for name in names {
         if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) {
             return mismatch(format!("the column {name:?} is written by the log; leave it out"));
         }
         if layout.column_index(name).is_none() {
-            let hint = match layout.schema().is_any_object() {
-                true => "; without a schema it takes lines of JSON, or one column `entry` with the text of an object",
-                false if name.is_empty() || name.starts_with("__index_level_") => {
-                    "; if it is the index of pandas, write the file with index=False"
-                }
-                false => "",
+            return if layout.schema().is_any_object() {
+                Err(InputFileError::SchemalessStream { column: name.clone() })
+            } else if name.is_empty() || name.starts_with("__index_level_") {
+                Err(InputFileError::PandasIndex { column: name.clone() })
+            } else {
+                mismatch(format!("the stream has no column {name:?}"))
             };
-            return mismatch(format!("the stream has no column {name:?}{hint}"));
         }
         if !seen.insert(name.as_str()) {
             return mismatch(format!("the column {name:?} is there twice"));

@@ -8,7 +8,8 @@ use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type};
 use streamcast_proto::{PublishFrameParser, PublishMode};
 
-use super::source::{ChunkError, SourceOpenError, check_column_names};
+use super::error::InputFileError;
+use super::source::{ChunkError, check_column_names};
 use crate::codec::conform;
 use crate::codec::layout::TableLayout;
 
@@ -23,7 +24,7 @@ pub(super) struct BatchValidator {
 
 impl BatchValidator {
     /// Creates a validator for an input file with the given column names.
-    pub(crate) fn new(layout: &TableLayout, names: &[String]) -> Result<Self, SourceOpenError> {
+    pub(crate) fn new(layout: &TableLayout, names: &[String]) -> Result<Self, InputFileError> {
         check_column_names(layout, names)?;
         let fields = layout.arrow().fields();
         let declared = &fields[1..fields.len() - 1];

@@ -1,10 +1,11 @@
 //! Errors of object store operations.
 
 /// An error from a local or S3 object store. Messages never contain credentials.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum StoreError {
     /// The URI is malformed or has an unsupported scheme.
-    #[error("{uri} names no object: {reason}")]
+    #[error("invalid object URI {uri}: {reason}")]
+    #[diagnostic(code(store_uri_invalid), help("use file:///absolute/path or s3://bucket/key"))]
     InvalidUri {
         /// The URI as given.
         uri: String,
@@ -12,39 +13,88 @@ pub enum StoreError {
         reason: &'static str,
     },
     /// The S3 configuration is invalid.
-    #[error("the object store cannot be used: {reason}")]
+    #[error("invalid S3 configuration: {reason}")]
+    #[diagnostic(
+        code(s3_config_invalid),
+        help("correct the setting in the configuration file, the AWS_* environment variables or the AWS profile")
+    )]
     InvalidConfig {
         /// Description of the invalid setting.
         reason: String,
     },
+    /// The S3 endpoint uses plain HTTP to a remote host without `allow_http`.
+    #[error("the S3 endpoint uses http:// to a remote host")]
+    #[diagnostic(code(s3_endpoint_insecure), help("use an https:// endpoint, or set allow_http"))]
+    InsecureEndpoint,
+    /// The AWS profile obtains its credentials in a way that is not supported.
+    #[error("AWS profile {profile:?} uses {setting}, which is not supported")]
+    #[diagnostic(
+        code(s3_profile_unsupported),
+        help(
+            "use a profile with static credentials; for the machine's own credentials, select no profile and set \
+             AWS_CONFIG_FILE=/dev/null"
+        )
+    )]
+    UnsupportedCredentialSource {
+        /// Name of the AWS profile.
+        profile: String,
+        /// The unsupported profile setting, such as `role_arn`.
+        setting: &'static str,
+    },
+    /// The selected AWS profile is empty or in no readable file.
+    #[error("AWS profile {profile:?} is empty or not in any readable file")]
+    #[diagnostic(
+        code(s3_profile_not_found),
+        help(
+            "set AWS_SHARED_CREDENTIALS_FILE to the profile's file, or select no profile to use the machine's own \
+             credentials"
+        )
+    )]
+    ProfileNotFound {
+        /// Name of the AWS profile.
+        profile: String,
+    },
+    /// No credentials are configured and the instance metadata service is disabled.
+    #[error("no S3 credentials are configured and AWS_EC2_METADATA_DISABLED is set")]
+    #[diagnostic(
+        code(s3_metadata_disabled),
+        help("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile")
+    )]
+    InstanceMetadataDisabled,
     /// The object does not exist.
     #[error("{uri} does not exist")]
+    #[diagnostic(code(object_not_found))]
     NotFound {
         /// URI of the missing object.
         uri: String,
     },
     /// The bucket does not exist. Distinct from [`StoreError::NotFound`], so that it is never mistaken for a deleted
     /// object.
-    #[error("the bucket of {uri} does not exist; create it or correct the URI")]
+    #[error("the bucket of {uri} does not exist")]
+    #[diagnostic(code(bucket_not_found), help("create the bucket or correct the URI"))]
     BucketNotFound {
         /// URI of the requested object.
         uri: String,
     },
     /// A required table directory is missing, typically because its volume is not mounted. Never reported as
     /// [`StoreError::NotFound`].
-    #[error(
-        "the directory for tables {} is missing; mount it, or put the link back that it was, and the work goes on. Only if it is lost, make it anew, with any file in it",
-        .directory.display()
+    #[error("table directory {} is missing", .directory.display())]
+    #[diagnostic(
+        code(table_directory_missing),
+        help(
+            "mount the volume or restore the symlink; work resumes automatically. Only if the data is lost, \
+             recreate the directory with any file in it"
+        )
     )]
     DirectoryMissing {
         /// Path of the required directory.
         directory: std::path::PathBuf,
     },
     /// A required table directory was a symlink and now resolves to a different directory.
-    #[error(
-        "the directory for tables {} led to {} and is another one now; put the link back, and the work goes on. If the tables were moved, start the broker again",
-        .directory.display(),
-        .target.display()
+    #[error("table directory {} no longer resolves to {}", .directory.display(), .target.display())]
+    #[diagnostic(
+        code(table_directory_replaced),
+        help("restore the symlink; work resumes automatically. If the tables were moved, restart the broker")
     )]
     DirectoryReplaced {
         /// Path of the required directory.
@@ -53,9 +103,8 @@ pub enum StoreError {
         target: std::path::PathBuf,
     },
     /// The object exceeds the size limit for reading it into memory.
-    #[error(
-        "{uri} has {size_bytes} bytes, more than the {max_bytes} that are read at once; it is not what it should be"
-    )]
+    #[error("{uri} has {size_bytes} bytes, over the limit of {max_bytes}")]
+    #[diagnostic(code(object_too_large), help("metadata files are never this large; restore the file from a backup"))]
     TooLarge {
         /// URI of the object.
         uri: String,
@@ -65,7 +114,8 @@ pub enum StoreError {
         max_bytes: u64,
     },
     /// The store rejected the credentials or denied the operation.
-    #[error("no access to {uri}: {reason}; check the keys and what they may do")]
+    #[error("access denied to {uri}: {reason}")]
+    #[diagnostic(code(s3_access_denied), help("check the credentials and their permissions on the bucket"))]
     AccessDenied {
         /// URI of the object.
         uri: String,
@@ -73,8 +123,10 @@ pub enum StoreError {
         reason: String,
     },
     /// No credentials are configured and the instance metadata service returned none. A retry may succeed.
-    #[error(
-        "cannot find keys for {uri}: none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({reason})"
+    #[error("no credentials for {uri}: none are configured and the instance metadata request failed ({reason})")]
+    #[diagnostic(
+        code(s3_no_credentials),
+        help("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile")
     )]
     NoCredentials {
         /// URI of the object.
@@ -82,8 +134,39 @@ pub enum StoreError {
         /// The error from the metadata service.
         reason: String,
     },
+    /// The store's TLS certificate has an issuer that is not among the trusted roots.
+    #[error("untrusted TLS certificate for {uri}: {reason}")]
+    #[diagnostic(
+        code(s3_certificate_untrusted),
+        help("install the issuing CA certificate, or set SSL_CERT_FILE to a file that contains it")
+    )]
+    UntrustedCertificate {
+        /// URI of the object.
+        uri: String,
+        /// The TLS error.
+        reason: String,
+    },
+    /// The store presents a CA certificate as its server certificate, which rustls rejects.
+    #[error("the TLS certificate for {uri} is a CA certificate: {reason}")]
+    #[diagnostic(
+        code(s3_certificate_is_ca),
+        help(
+            "give the store a certificate with basicConstraints=critical,CA:FALSE; trusting the current one does \
+             not help"
+        )
+    )]
+    CaCertificateAsLeaf {
+        /// URI of the object.
+        uri: String,
+        /// The TLS error.
+        reason: String,
+    },
     /// The store was unreachable or failed the request. Safe to retry.
     #[error("cannot {action} {uri}: {reason}")]
+    #[diagnostic(
+        code(store_unavailable),
+        help("check that the object store is reachable; the operation can be retried")
+    )]
     Unavailable {
         /// The failed operation, as a verb.
         action: &'static str,
@@ -93,7 +176,11 @@ pub enum StoreError {
         reason: String,
     },
     /// A write was sent but not acknowledged. The object may exist now, appear later, or never appear.
-    #[error("cannot tell whether {uri} was written: {reason}")]
+    #[error("write to {uri} was not confirmed: {reason}")]
+    #[diagnostic(
+        code(store_write_ambiguous),
+        help("check that the object store is reachable; the operation can be retried")
+    )]
     AmbiguousWrite {
         /// URI of the object.
         uri: String,
@@ -102,6 +189,7 @@ pub enum StoreError {
     },
     /// A local file system operation failed.
     #[error("cannot {action} {uri}: {source}{}", streamcast_sys::enospc_hint(.source))]
+    #[diagnostic(code(store_io), help("check the free space and permissions of the directory"))]
     Io {
         /// The failed operation, as a verb.
         action: &'static str,
@@ -120,6 +208,8 @@ impl StoreError {
             self,
             Self::Unavailable { .. }
                 | Self::NoCredentials { .. }
+                | Self::UntrustedCertificate { .. }
+                | Self::CaCertificateAsLeaf { .. }
                 | Self::AmbiguousWrite { .. }
                 | Self::DirectoryMissing { .. }
                 | Self::DirectoryReplaced { .. }

@@ -14,7 +14,7 @@ use iceberg::spec::{
 use super::avro;
 use super::parse::parse_blocking;
 use crate::data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
-use crate::iceberg_table::error::{SEE_OTHER_WRITERS, TableError};
+use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::file_index::{LiveFile, SnapshotFileIndex};
 use crate::iceberg_table::spec::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
 use crate::iceberg_table::write::commit::is_our_snapshot;
@@ -298,13 +298,12 @@ pub(crate) fn to_manifest_entry(location: &str, schema: &Schema, file: &DataFile
         start: file.start,
         end: file.end,
         location: location.to_owned(),
-        reason: reason,
+        reason,
     };
     let (mut lower, mut upper) = (HashMap::new(), HashMap::new());
     for column in &file.columns {
         let field = schema.field_by_id(column.field_id);
-        let field = field
-            .ok_or_else(|| make_error(format!("the table has no field {} {SEE_OTHER_WRITERS}", column.field_id)))?;
+        let field = field.ok_or_else(|| make_error(format!("the table has no field {}", column.field_id)))?;
         let Some(primitive) = field.field_type.as_primitive_type() else { continue };
         for (bound, bounds) in [(&column.lower, &mut lower), (&column.upper, &mut upper)] {
             if let Some(bytes) = bound {

@@ -48,7 +48,7 @@ pub(crate) async fn find_current(
         let newest = highest_stem(store, location, |_| true).await.ok().flatten();
         if newest.is_some_and(|newest| paths::version_number(&newest) >= paths::version_number(&hinted_stem)) {
             let reason = format!("it names {hinted_stem}, which does not exist");
-            return Err(TableError::Corrupt { uri: paths::hint(location), reason });
+            return Err(TableError::CorruptVersionHint { uri: paths::hint(location), reason });
         }
         let reason = "it does not exist, although version-hint.text names it".to_owned();
         return Err(TableError::Corrupt { uri, reason });
@@ -74,7 +74,7 @@ pub(crate) async fn follow_chain(
         let Some(bytes) = store.get(&uri).await? else { return Ok(latest) };
         latest = Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: stem.clone() });
     }
-    Err(TableError::Corrupt {
+    Err(TableError::CorruptVersionHint {
         uri: paths::hint(location),
         reason: format!("there are more than {MAX_CHAIN_LENGTH} versions after the one it names"),
     })
@@ -90,7 +90,7 @@ pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Resu
     if paths::is_stem(stem) {
         Ok(Some(stem.to_owned()))
     } else {
-        Err(TableError::Corrupt { uri, reason: "it does not name a version".to_owned() })
+        Err(TableError::CorruptVersionHint { uri, reason: "it does not name a version".to_owned() })
     }
 }
 

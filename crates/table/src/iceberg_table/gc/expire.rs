@@ -9,7 +9,7 @@ use std::time::Duration;
 use iceberg::spec::SnapshotRef;
 use streamcast_sys::{failpoint, should_log_blocker};
 
-use crate::iceberg_table::error::{SEE_OTHER_WRITERS, TableError};
+use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::metadata_json::TableMetadataJson;
 use crate::iceberg_table::handle::IcebergTable;
@@ -81,7 +81,7 @@ impl IcebergTable {
                     table = self.location,
                     names,
                     "tags or branches keep all states of a table: files that were merged or cut off stay, and no erasure counts \
-                     as purged; remove them {SEE_OTHER_WRITERS}"
+                     as purged; remove them"
                 );
             }
             let history = self.expired_history(cutoff_ms).await?;

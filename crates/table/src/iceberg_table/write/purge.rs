@@ -9,7 +9,7 @@ use super::append::file_conflict;
 use super::commit::{CommitOptions, TableCommitResult};
 use super::replace::check_new_uris;
 use crate::data_file::DataFile;
-use crate::iceberg_table::error::{SEE_OTHER_WRITERS, TableError};
+use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::file_index::LiveFile;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::handle::IcebergTable;
@@ -52,7 +52,7 @@ impl IcebergTable {
 
 fn check_purge(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
     if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
-        let reason = format!("it is not wholly inside the range that is to be purged {SEE_OTHER_WRITERS}");
+        let reason = format!("it is not wholly inside the range that is to be purged");
         return Err(file_conflict(location, &straddling.to_data_file(), &reason));
     }
     let Some(first) = new.first() else { return Ok(()) };

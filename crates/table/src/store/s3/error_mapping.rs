@@ -27,18 +27,7 @@ pub(crate) fn to_store_error(
     use object_store::Error;
     let uri = uri.to_owned();
     let full = error_chain_text(error);
-    let mut reason = redact(&summarize(&full), secrets);
-    if is_unknown_issuer(error) {
-        reason.push_str(
-            "; install the authority of the store's certificate, or name a file that has it in SSL_CERT_FILE",
-        );
-    } else if full.contains("CaUsedAsEndEntity") {
-        // `openssl req -x509` creates such certificates by default. Other TLS clients accept them; rustls does not.
-        reason.push_str(
-            "; the store's certificate is marked as an authority's (CA:TRUE), and trusting it does not help: give the store \
-             one with basicConstraints=critical,CA:FALSE",
-        );
-    }
+    let reason = redact(&summarize(&full), secrets);
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::BucketNotFound { uri },
         // The instance metadata service is the last credential source. Without a role it issues a token and then
@@ -46,6 +35,9 @@ pub(crate) fn to_store_error(
         _ if full.contains("/latest/api/token") || full.contains("/latest/meta-data/iam/") => {
             StoreError::NoCredentials { uri, reason }
         }
+        _ if is_unknown_issuer(error) => StoreError::UntrustedCertificate { uri, reason },
+        // `openssl req -x509` creates such certificates by default. Other TLS clients accept them; rustls does not.
+        _ if full.contains("CaUsedAsEndEntity") => StoreError::CaCertificateAsLeaf { uri, reason },
         Error::NotFound { .. } if is_missing_key(&full, kind) => StoreError::NotFound { uri },
         // Garage reports NoSuchKey when deleting a missing key, where AWS reports success.
         _ if is_per_key_delete_error(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },

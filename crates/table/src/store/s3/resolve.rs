@@ -99,11 +99,7 @@ fn profile_credentials(name: &str, profile: &AwsProfile) -> Result<Option<Static
     // With `role_arn`, static keys only serve to assume the role.
     let sources = if pair.is_some() { &UNSUPPORTED_CREDENTIAL_SOURCES[..1] } else { UNSUPPORTED_CREDENTIAL_SOURCES };
     if let Some(source) = sources.iter().find(|source| profile.contains_key(**source)) {
-        let reason = format!(
-            "the AWS profile {name:?} gets its keys by {source}, which is not supported; name a profile that has the keys \
-             themselves, or for those of the machine name none and set AWS_CONFIG_FILE=/dev/null"
-        );
-        return Err(StoreError::InvalidConfig { reason });
+        return Err(StoreError::UnsupportedCredentialSource { profile: name.to_owned(), setting: source });
     }
     match pair {
         None if profile.contains_key("aws_access_key_id") => Err(incomplete_profile(name)),
@@ -127,20 +123,16 @@ fn check_credential_provider(aws_env: &AwsEnv, missing: Option<&str>) -> Result<
         return Ok(());
     }
     if let Some(name) = missing {
-        let reason = format!(
-            "the AWS profile {name:?} is in no file that this process can read, or is empty; name its file in \
-             AWS_SHARED_CREDENTIALS_FILE, or name no profile for the keys of the machine"
-        );
+        return Err(StoreError::ProfileNotFound { profile: name.to_owned() });
+    }
+    if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
+        let reason = "AWS_CONTAINER_CREDENTIALS_FULL_URI requires AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".to_owned();
         return Err(StoreError::InvalidConfig { reason });
     }
-    let reason = if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
-        "AWS_CONTAINER_CREDENTIALS_FULL_URI is supported only with its token in a file; name that in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"
-    } else if aws_env.variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
-        "no keys are set, and AWS_EC2_METADATA_DISABLED forbids those of the machine; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile"
-    } else {
-        return Ok(());
-    };
-    Err(StoreError::InvalidConfig { reason: reason.to_owned() })
+    if aws_env.variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return Err(StoreError::InstanceMetadataDisabled);
+    }
+    Ok(())
 }
 
 /// Whether `text` is free of whitespace, control characters, `?` and `#`.
@@ -169,7 +161,7 @@ pub(super) fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, S
     match scheme {
         "https" => Ok(false),
         "http" if allow_http || is_loopback_authority(authority) => Ok(true),
-        "http" => invalid("is http:// and on another machine; use https:// or set allow_http"),
+        "http" => Err(StoreError::InsecureEndpoint),
         _ => invalid("is neither http:// nor https://"),
     }
 }
@@ -178,7 +170,7 @@ impl S3Config {
     /// Validates the settings together with the process environment, without sending a request.
     ///
     /// # Errors
-    /// [`StoreError::InvalidConfig`], or [`StoreError::Unavailable`] if a profile file is unreadable.
+    /// If the endpoint, region or credentials are invalid, or a profile file is unreadable.
     pub fn check(&self) -> Result<(), StoreError> {
         let endpoint = resolve_config(self, &AwsEnv::from_process())?.endpoint;
         endpoint.map_or(Ok(()), |it| check_endpoint(&it, self.allow_http).map(drop))

@@ -57,7 +57,7 @@ fn partial_credentials_and_empty_profile_are_rejected() {
     assert!(error.contains("none"), "{error}");
     assert!(matches!(
         resolve_with(&S3Config::default(), &[("AWS_PROFILE", "none")]),
-        Err(StoreError::InvalidConfig { .. })
+        Err(StoreError::ProfileNotFound { .. })
     ));
 }
 
