@@ -12,7 +12,6 @@ mod fanout;
 mod inbox;
 mod meter;
 mod net;
-mod returning;
 mod shard;
 #[cfg(test)]
 mod test_support;

@@ -24,7 +24,6 @@ use crate::net::accept_polling::AcceptPollState;
 use crate::net::batch_sender::SendOutcome;
 use crate::net::listen::LISTEN_BACKLOG;
 use crate::net::reactor::{IoUringReactor, ReactorEvent};
-use crate::returning::Returning;
 use crate::tls::ktls;
 use crate::tls::ktls::ReceivedTlsRecord;
 
@@ -140,7 +139,6 @@ struct ShardEventLoop<A: App> {
     last_accept_warning: Option<Instant>,
     /// Round-robin queue of connections with input to read. Contains no duplicates.
     read_queue: Vec<ConnId>,
-    returning: Returning,
     events: Vec<ReactorEvent>,
 }
 
@@ -187,7 +185,6 @@ impl<A: App> ShardEventLoop<A> {
             accept_at: None,
             last_accept_warning: None,
             read_queue: Vec::new(),
-            returning: Returning::default(),
             events: Vec::new(),
         })
     }
@@ -195,12 +192,7 @@ impl<A: App> ShardEventLoop<A> {
     fn run(mut self) -> io::Result<()> {
         let mut since = Instant::now();
         loop {
-            let sends = self.driver.engine.counters.sends_total;
             let ended = self.driver.run_iteration(since)?;
-            if let Some(peers) = self.driver.shared.as_deref().and_then(SharedCoreSignals::take_awaited) {
-                // Some may be those of other shards.
-                self.returning.answered(peers.min((self.driver.engine.counters.sends_total - sends) as usize), ended);
-            }
             for connection in std::mem::take(&mut self.driver.new_connections) {
                 self.register(connection);
             }
@@ -224,9 +216,7 @@ impl<A: App> ShardEventLoop<A> {
             engine.pacer.record_wait(before, now, engine.counters.delivered_frames_total);
             self.handle_events();
             if self.driver.engine.iteration_requested {
-                let until = Instant::now() + BATCHING_POLL_BUDGET;
-                self.look_for_returning(until)?;
-                self.poll_for_more_input(until)?;
+                self.poll_for_more_input()?;
             }
             self.driver.tick();
         }
@@ -251,28 +241,10 @@ impl<A: App> ShardEventLoop<A> {
         delay.map_or(MAX_WAIT, |delay| delay.min(MAX_WAIT)).max(Duration::from_micros(1))
     }
 
-    /// Reads those who come back for their answers, as long as there is nothing else to do.
-    fn look_for_returning(&mut self, until: Instant) -> io::Result<()> {
-        let mut now = Instant::now();
-        let mut heard_at = now;
-        while self.returning.looks(heard_at, now)
-            && now < until
-            && self.read_queue.is_empty()
-            && !self.driver.engine.has_output()
-        {
-            self.reactor.wait(Duration::ZERO, &mut self.events)?;
-            if !self.events.is_empty() {
-                self.handle_events();
-                heard_at = Instant::now();
-            }
-            now = Instant::now();
-        }
-        Ok(())
-    }
-
     /// Polls a few more times so that closely spaced publishes share a transaction. Publishers that were acknowledged
     /// together respond within microseconds, and the writer may take the core as soon as it is woken.
-    fn poll_for_more_input(&mut self, until: Instant) -> io::Result<()> {
+    fn poll_for_more_input(&mut self) -> io::Result<()> {
+        let until = Instant::now() + BATCHING_POLL_BUDGET;
         for _ in 1..MAX_BATCHING_POLLS {
             self.reactor.wait(Duration::ZERO, &mut self.events)?;
             if self.events.is_empty() {
@@ -525,7 +497,6 @@ impl<A: App> ShardEventLoop<A> {
                     // also causes a short read.
                     conn.readable = is_ktls || count == limit || conn.hung_up;
                     conn.needs_ack = true;
-                    self.returning.heard();
                     self.driver.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,

@@ -1,6 +1,5 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
-pub(crate) mod awake;
 pub(crate) mod commit_dispatch;
 pub(crate) mod error;
 pub(crate) mod error_setting;

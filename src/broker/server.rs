@@ -9,7 +9,6 @@ mod tests;
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicIsize};
 use std::sync::{Arc, mpsc};
@@ -45,7 +44,7 @@ use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::InitialStreams;
 use super::stream::manager::StreamManager;
 use super::stream::{build, cleanup, lake_setup, registry_runtime};
-use super::{awake, preflight, security};
+use super::{preflight, security};
 use crate::config::{BrokerConfig, ConfigFile};
 
 /// Maximum number of shards that a connection token can address.
@@ -129,11 +128,9 @@ impl Broker {
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }
-        let (max_group_rows, keep_awake) = (config.group_rows, awake::keeps_awake(config, Path::new("/")));
         let (has_own_core, checkpoint_cores) = (!plan.shards.contains(&plan.writer), plan.background.clone());
         let settings = JournalSettings {
-            max_group_rows,
-            keep_awake,
+            max_group_rows: config.group_rows,
             has_own_core,
             checkpoint_cores,
             ..JournalSettings::default()

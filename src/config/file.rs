@@ -117,7 +117,6 @@ fn server(top: &mut Table<'_>, directory: &Path) -> Result<BrokerConfig, ConfigE
     );
     set(&mut config.stats, stats(top)?);
     set(&mut config.group_rows, top.whole("group_rows", 1..=1_000_000, "rows")?);
-    set(&mut config.keep_awake, top.boolean("keep_awake")?);
     set(&mut config.compression, top.boolean("compression")?);
     set(&mut config.max_connections, top.whole("max_connections", 1..=16_777_216, "connections")?);
     config.memory = MemoryConfig::read(top)?;

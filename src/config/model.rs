@@ -28,8 +28,6 @@ pub struct BrokerConfig {
     pub stats: StatsEndpoint,
     /// Target size of a group commit, in rows. A transaction takes more queued frames while it holds fewer rows.
     pub group_rows: u32,
-    /// Whether the writer's core is kept from idling between closely spaced transactions.
-    pub keep_awake: bool,
     /// Whether subscribers that offer permessage-deflate receive compressed frames.
     pub compression: bool,
     /// Maximum number of open connections across all shards.
@@ -71,7 +69,6 @@ impl Default for BrokerConfig {
             keepalive: KeepaliveConfig::default(),
             stats: StatsEndpoint::At("/stats".to_owned()),
             group_rows: 10_000,
-            keep_awake: true,
             compression: false,
             max_connections: 65_536,
             memory: MemoryConfig::default(),

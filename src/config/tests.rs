@@ -50,7 +50,6 @@ fn every_key_is_parsed() {
         keepalive_timeout_s = 3
         stats = "/s/t"
         group_rows = 5
-        keep_awake = false
         compression = true
         max_connections = 10
         max_memory_bytes = 900_000_000
@@ -108,7 +107,6 @@ fn every_key_is_parsed() {
         keepalive: KeepaliveConfig { ping: Duration::from_secs(5), timeout: Duration::from_secs(3) },
         stats: StatsEndpoint::At("/s/t".into()),
         group_rows: 5,
-        keep_awake: false,
         compression: true,
         max_connections: 10,
         memory: MemoryConfig {

@@ -1,7 +1,6 @@
 //! The journal: one SQLite database per data root, written by a single thread with group commit.
 
 mod admin;
-mod awake;
 mod error;
 mod journal;
 mod read;

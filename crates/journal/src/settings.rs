@@ -23,8 +23,6 @@ pub struct JournalSettings {
     pub max_batch_bytes: usize,
     /// How long a commit waits for a database lock held by another process.
     pub busy_timeout_ms: u64,
-    /// Whether the writer's core is kept awake while transactions follow each other closely.
-    pub keep_awake: bool,
     /// Whether the writer runs on a CPU core that no shard uses.
     pub has_own_core: bool,
     /// CPU cores on which the checkpoint thread may run; empty means any.
@@ -44,7 +42,6 @@ impl Default for JournalSettings {
             max_group_bytes: 8 << 20,
             max_batch_bytes: 256 << 10,
             busy_timeout_ms: 2000,
-            keep_awake: true,
             has_own_core: false,
             checkpoint_cores: Vec::new(),
         }

@@ -20,7 +20,6 @@ use self::plan::{ClaimHolder, PlannedBatch, STREAM_STOPPED_MESSAGE, TransactionP
 use self::queue_waiter::QueueWaiter;
 use self::sender::{JobSender, WriterMessage};
 use self::store::JournalStore;
-use super::awake::Awake;
 use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
 use crate::admin::context::{AdminCommand, WriterContext};
@@ -79,7 +78,6 @@ impl JournalWriter {
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
-        let awake = Awake::start(core.filter(|_| store.settings.keep_awake), Arc::clone(&shared_core));
         let waiter = QueueWaiter::new(store.settings.has_own_core);
         telemetry.writer.receipts.store(store.receipt_count(), Relaxed);
         let worker = WriterThread {
@@ -99,8 +97,6 @@ impl JournalWriter {
             evictions,
             commit_delay,
             waiter,
-            awake,
-            everyone_waits: false,
             shared_core: Arc::clone(&shared_core),
         };
         let name = "sc-writer".to_owned();
@@ -188,9 +184,6 @@ struct WriterThread {
     evictions: EvictionScheduler,
     commit_delay: GroupCommitDelay,
     waiter: QueueWaiter,
-    awake: Awake,
-    /// Whether nothing came while the last transaction was on its way.
-    everyone_waits: bool,
     /// Coordination with a shard that may run on the same CPU core.
     shared_core: Arc<SharedCoreSignals>,
 }
@@ -409,15 +402,12 @@ impl WriterThread {
             return;
         }
         let started = Instant::now();
-        let frames = credits.iter().map(|credit| credit.frames).sum();
-        self.awake.begun(started, self.everyone_waits || self.commit_delay.has_one_frame_per_connection(frames));
         let committed = if self.checkpointer.has_sync_failed() {
             Err(SYNC_FAILED_MESSAGE.to_owned())
         } else {
             self.store.commit(&plan, &self.streams, now_us())
         };
         let elapsed = started.elapsed();
-        self.everyone_waits = self.backlog.is_empty() && self.queue.is_empty() && !self.has_deferred_jobs();
         self.release_queue_credit(credits);
         let counters = &self.telemetry.writer;
         match committed {
@@ -425,9 +415,6 @@ impl WriterThread {
                 counters.commits_total.fetch_add(1, Relaxed);
                 counters.frames_total.fetch_add(plan.stored_frames() as u64, Relaxed);
                 counters.commit_us.record(elapsed.as_micros() as u64);
-                // Publish this before delivering, because a shard on the same core may run as soon as it has the
-                // outcomes.
-                self.shared_core.awaits(self.commit_delay.expected_publishers());
                 self.deliver(plan, &proof);
                 self.commit_delay.on_acknowledged(elapsed, started + elapsed);
             }

@@ -344,18 +344,6 @@ fn set_niceness(niceness: libc::c_int) {
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
 }
 
-/// Gives the calling thread only the time that nobody else on its core wants; false if the kernel refused.
-pub fn only_when_idle() -> bool {
-    request_time_slice(IDLE_SLICE_NS);
-    let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the call reads `parameters`; 0 is the calling thread.
-    unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) == 0 }
-}
-
-/// The policy counts only within a group of the scheduler. A program of another group interrupts when it wakes only if its own
-/// slice is the shorter one, and the usual is up to 3 ms.
-const IDLE_SLICE_NS: u64 = 10_000_000;
-
 /// Highest niceness, and so lowest priority, on Linux.
 const MAX_NICENESS: libc::c_int = 19;
 
@@ -503,14 +491,6 @@ mod tests {
         })
         .join()
         .unwrap();
-    }
-
-    #[test]
-    fn what_has_the_idle_time_has_long_slices() {
-        let attributes =
-            std::thread::spawn(|| only_when_idle().then(sched_attributes)).join().unwrap().flatten().unwrap();
-        assert_eq!(attributes.sched_policy, libc::SCHED_IDLE as u32);
-        assert!([0, IDLE_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
     }
 
     #[test]

@@ -13,7 +13,7 @@ mod writeback;
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use cores::{
     BackgroundClass, CoreOptions, CorePlan, CorePlanError, CoreRole, PriorityBoost, allowed_cores,
-    confine_current_thread, format_core_list, lower_thread_priority, only_when_idle, parse_core_list,
+    confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
     pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
 };
 pub use disk::{

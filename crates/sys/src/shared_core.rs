@@ -6,14 +6,13 @@
 //! before their fsync started. The shard therefore yields between send batches while the writer has work.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Flags through which a shard and the journal writer on the same core coordinate.
 #[derive(Debug, Default)]
 pub struct SharedCoreSignals {
     writer_busy: AtomicBool,
     commit_pending: AtomicBool,
-    awaited: AtomicUsize,
     /// Written only by the shard.
     batches: AtomicU64,
     stored_bytes: AtomicU64,
@@ -38,17 +37,6 @@ impl SharedCoreSignals {
     pub fn commit_pending(&self, bytes: u64) {
         self.commit_pending.store(true, Relaxed);
         self.stored_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    /// The other thread is about to answer `peers`, and will wait for what they send next.
-    pub fn awaits(&self, peers: usize) {
-        self.awaited.store(peers, Relaxed);
-    }
-
-    /// For how many peers the other thread has begun to wait since the last call, if for any.
-    #[must_use]
-    pub fn take_awaited(&self) -> Option<usize> {
-        (self.awaited.load(Relaxed) > 0).then(|| self.awaited.swap(0, Relaxed))
     }
 
     /// Bytes of rows that the other thread has stored so far.
@@ -110,8 +98,6 @@ mod tests {
         core.commit_pending(100);
         assert_eq!(core.stored_bytes(), 100);
         assert!(core.take_commit() && !core.take_commit());
-        core.awaits(8);
-        assert_eq!([core.take_awaited(), core.take_awaited()], [Some(8), None]);
         core.set_writer_idle();
         assert!(!core.is_writer_busy() && core.batches() == 1);
     }

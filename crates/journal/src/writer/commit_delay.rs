@@ -107,16 +107,6 @@ impl GroupCommitDelay {
         Some(limit.min(wait.last_arrival + break_even.min(self.commit_time))).filter(|until| *until > now)
     }
 
-    /// Whether each of the transaction's `frames` came from a different connection.
-    pub(crate) fn has_one_frame_per_connection(&self, frames: usize) -> bool {
-        self.current.len() == frames
-    }
-
-    /// Number of connections that the next transaction will wait for; 0 while the delay is disabled.
-    pub(crate) fn expected_publishers(&self) -> usize {
-        if self.credit == 0 || self.current.len() > MAX_AWAITED { 0 } else { self.current.len() }
-    }
-
     /// Ends the delay as a transaction of `frames` starts, and updates the credit by whether the delay paid off.
     pub(crate) fn on_begin(&mut self, frames: usize, now: impl FnOnce() -> Instant) {
         self.awaited.clear();
@@ -266,28 +256,6 @@ mod tests {
             delay.record_frame(token);
         }
         assert_eq!(delay.deadline(7, now), Some(now + COMMIT / 7));
-    }
-
-    #[test]
-    fn detects_one_frame_per_connection() {
-        let mut delay = GroupCommitDelay::default();
-        delay.record_frame(1);
-        delay.record_frame(2);
-        assert!(delay.has_one_frame_per_connection(2));
-        delay.record_frame(1);
-        assert!(!delay.has_one_frame_per_connection(3));
-        delay.on_acknowledged(COMMIT, Instant::now());
-        delay.record_frame(2);
-        assert!(delay.has_one_frame_per_connection(1));
-    }
-
-    #[test]
-    fn expected_publishers_is_zero_without_delay() {
-        for (credit, publishers, expected) in [(1, 8, 8), (0, 8, 0), (1, MAX_AWAITED as u64 + 1, 0)] {
-            let mut delay = GroupCommitDelay { credit, ..GroupCommitDelay::default() };
-            (0..publishers).chain(0..publishers).for_each(|token| delay.record_frame(token));
-            assert_eq!(delay.expected_publishers(), expected);
-        }
     }
 
     #[test]

@@ -139,8 +139,7 @@ fn quota(host: &HostFiles) -> DoctorFinding {
         return DoctorFinding::ok("quota", "processor time has none");
     };
     let found = format!(
-        "{} has a quota, the time of {cores:.2} cores: whoever has used it up stands still until the next period, and the \
-         writer's core is not kept awake",
+        "{} has a quota, the time of {cores:.2} cores: whoever has used it up stands still until the next period",
         file.display()
     );
     let fix =
