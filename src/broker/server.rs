@@ -32,8 +32,8 @@ use streamcast_shards::{
     UpgradeRequest, probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::{
-    BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, format_core_list, lower_thread_priority, mind, now_us,
-    plan_cores, try_pin_current_thread,
+    BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
+    lower_thread_priority, now_us, plan_cores, try_pin_current_thread,
 };
 
 use super::commit_dispatch::CommitDispatcher;
@@ -155,11 +155,8 @@ impl Broker {
             &lake.archive(),
             reader_threads,
             {
-                let (plan, core) = (plan.clone(), journal.core());
-                move || {
-                    enter_background(&plan, BackgroundClass::Replay);
-                    mind(Arc::clone(&core));
-                }
+                let plan = plan.clone();
+                move || enter_background(&plan, BackgroundClass::Replay)
             },
             Arc::clone(&telemetry),
         )?;
@@ -547,12 +544,13 @@ fn start_http(
     Ok(start_http_server(settings, Arc::clone(telemetry), move || enter_background(&plan, BackgroundClass::Lowest))?)
 }
 
-/// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority if a shard or the
-/// writer shares one of them.
+/// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority and
+/// throttles it if a shard or the writer shares one of them.
 fn enter_background(plan: &CorePlan, class: BackgroundClass) {
     try_pin_current_thread(&plan.background);
     if plan.shares_background() {
         lower_thread_priority(class);
+        enable_throttle();
     }
 }
 

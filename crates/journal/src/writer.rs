@@ -461,7 +461,7 @@ impl WriterThread {
         self.evictions.record_commit(batches.len(), bytes);
         let blocks = batches.into_iter().map(|batch| self.encode(&batch, proof)).collect();
         self.sink.deliver(GroupCommitResult { blocks, outcomes });
-        self.shared_core.commit_pending(bytes);
+        self.shared_core.signal_commit();
     }
 
     fn encode(&self, batch: &PlannedBatch, proof: &CommitProof) -> (u32, Arc<FrameBlock>, u32, i64) {

@@ -6,8 +6,6 @@ use std::fmt::Write as _;
 use std::io;
 use std::sync::OnceLock;
 
-use crate::throttling;
-
 /// Core placement options, as given on the command line or in the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CoreOptions {
@@ -274,7 +272,7 @@ impl BackgroundClass {
     }
 }
 
-/// Makes the calling thread a throttled background thread: `SCHED_BATCH`, a short time slice, and a niceness relative
+/// Makes the calling thread a background thread: `SCHED_BATCH`, a short time slice, and a niceness relative
 /// to that of the process. Failure is only logged.
 pub fn lower_thread_priority(class: BackgroundClass) {
     // Threads inherit niceness, so record the process's value on the first call, before it is lowered.
@@ -291,9 +289,8 @@ pub fn lower_thread_priority(class: BackgroundClass) {
     // SAFETY: `attributes` is initialized and holds its own size; 0 is the calling thread.
     if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
         let error = io::Error::last_os_error();
-        tracing::debug!(%error, "a background thread does not stand back");
+        tracing::debug!(%error, "cannot lower the priority of a background thread");
     }
-    throttling::enable_throttle();
 }
 
 /// Guard that raises the calling thread's scheduler weight ninefold (nice -10).

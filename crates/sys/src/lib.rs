@@ -13,8 +13,8 @@ mod writeback;
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use cores::{
     BackgroundClass, CoreOptions, CorePlan, CorePlanError, CoreRole, PriorityBoost, allowed_cores,
-    confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
-    pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
+    confine_current_thread, format_core_list, lower_thread_priority, parse_core_list, pin_current_thread, plan_cores,
+    request_time_slice, try_pin_current_thread,
 };
 pub use disk::{
     chown_to_parent_owner, create_dir_durable, create_dir_durable_below, enospc_hint, ignore_not_found,
@@ -32,6 +32,6 @@ pub use telemetry::{
     Log2Histogram, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters, WriterCounters, now_us,
     should_log_blocker,
 };
-pub use throttling::{Priority, disable_throttle, enable_throttle, mind, throttle, with_priority};
+pub use throttling::{Priority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};
 pub use writeback::{IncrementalWriteback, WritebackWriter, copy_with_writeback};

@@ -15,7 +15,6 @@ pub struct SharedCoreSignals {
     commit_pending: AtomicBool,
     /// Written only by the shard.
     batches: AtomicU64,
-    stored_bytes: AtomicU64,
 }
 
 impl SharedCoreSignals {
@@ -32,17 +31,10 @@ impl SharedCoreSignals {
         self.writer_busy.store(false, Relaxed);
     }
 
-    /// The other thread has sent the shard something that should not wait for the end of a pass: it can still go out with
-    /// the rest of it. It has stored `bytes` of rows for that.
-    pub fn commit_pending(&self, bytes: u64) {
+    /// Signals that the writer has sent the shard a commit. The shard interrupts its fan-out pass, so that the new rows
+    /// go out with the rest of that pass.
+    pub fn signal_commit(&self) {
         self.commit_pending.store(true, Relaxed);
-        self.stored_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    /// Bytes of rows that the other thread has stored so far.
-    #[must_use]
-    pub(crate) fn stored_bytes(&self) -> u64 {
-        self.stored_bytes.load(Relaxed)
     }
 
     /// Returns whether the writer has signalled a commit since the last call, and clears the flag.
@@ -65,8 +57,8 @@ impl SharedCoreSignals {
         }
     }
 
-    /// How often the shard has given way, each time in the middle of rows for many subscribers. Whoever has the core when it
-    /// does so again, and does not need it, should leave it at once.
+    /// Returns the number of calls to [`Self::yield_to_writer`]. The writer uses it to distinguish the shard from other
+    /// processes that compete for the core.
     #[must_use]
     pub fn batches(&self) -> u64 {
         self.batches.load(Relaxed)
@@ -95,8 +87,7 @@ mod tests {
         assert!(core.is_writer_busy() && core.batches() == 0);
         core.yield_to_writer();
         assert!(core.is_writer_busy() && core.batches() == 1);
-        core.commit_pending(100);
-        assert_eq!(core.stored_bytes(), 100);
+        core.signal_commit();
         assert!(core.take_commit() && !core.take_commit());
         core.set_writer_idle();
         assert!(!core.is_writer_busy() && core.batches() == 1);

@@ -260,7 +260,7 @@ mod tests {
         // Interrupt the fan-out pass after one batch of sends.
         let shared = SharedCoreSignals::default();
         assert_eq!(append(&mut engine, feed, 1, 10), []);
-        shared.commit_pending(0);
+        shared.signal_commit();
         engine.flush(Instant::now() + Duration::from_secs(60), Some(&shared)).unwrap();
         assert_eq!(engine.counters.sends_total, 32);
         // Append batches far above the frame limit before the shard sends again.

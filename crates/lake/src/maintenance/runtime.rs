@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use streamcast_sys::{BackgroundClass, disable_throttle, lower_thread_priority, try_pin_current_thread};
+use streamcast_sys::{BackgroundClass, enable_throttle, lower_thread_priority, try_pin_current_thread};
 use tokio::runtime::{Builder, Runtime};
 
 /// Size limit of the blocking pool, which runs seals, compactions and file I/O.
@@ -41,7 +41,7 @@ pub(crate) fn start_runtime(cores: &[usize], shares_cores: bool) -> io::Result<R
 fn configure_thread(cores: &[usize], shares_cores: bool) {
     try_pin_current_thread(cores);
     lower_thread_priority(BackgroundClass::Maintenance);
-    if !shares_cores {
-        disable_throttle();
+    if shares_cores {
+        enable_throttle();
     }
 }

@@ -299,7 +299,7 @@ fn commit_on_shared_core_joins_current_pass() {
         let mut received =
             || -> Vec<usize> { peers.iter_mut().map(|peer| peer.read(&mut [0; 8]).unwrap_or(0)).collect() };
         frames(&mut engine, feed, 1);
-        shared.commit_pending(0);
+        shared.signal_commit();
         engine.flush(Instant::now() + ms(60_000), Some(&shared)).unwrap();
         assert_eq!(engine.counters.sends_total, served);
         assert_eq!(engine.has_output(), (served as usize) < subscribers);
@@ -333,7 +333,7 @@ fn batches_are_small_while_writer_is_busy() {
         let feed = engine.create_feed(LIMITS);
         let _peers = add_subscribers(&mut engine, feed, 40);
         frames(&mut engine, feed, 1);
-        shared.commit_pending(0);
+        shared.signal_commit();
         engine.flush(Instant::now() + ms(60_000), Some(&shared)).unwrap();
         assert_eq!(engine.counters.sends_total, sends, "working: {working}, saturated: {saturated}");
         let _ = shared.take_commit();
