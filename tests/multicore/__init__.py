@@ -1,1 +1,1 @@
-"""A broker with seven shards on simulated cores."""
+"""A broker with six shards on simulated cores."""

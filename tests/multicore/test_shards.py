@@ -1,4 +1,4 @@
-"""Behaviour across shards, on a broker with seven shards and a writer on simulated cores."""
+"""Behaviour across shards, on a broker with six shards, a background core and a writer on eight simulated cores."""
 
 import asyncio
 import json
@@ -20,11 +20,11 @@ from support.certificates import certificate
 
 pytestmark = pytest.mark.exclusive
 
-SHARDS = 7
+SHARDS = 6
 
 
 def multicore_broker(*streams: dict, prefix=(), **settings) -> Broker:
-    cores = [Path(__file__).with_name("simulate-cores"), SHARDS + 1]
+    cores = [Path(__file__).with_name("simulate-cores"), SHARDS + 2]
     return Broker(*streams, prefix=[*map(str, cores), *prefix], args=["--cores", "all"], **settings)
 
 

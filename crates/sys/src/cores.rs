@@ -86,6 +86,9 @@ pub enum CorePlanError {
     },
 }
 
+/// Number of cores from which one is reserved for background threads by default.
+const MIN_CORES_FOR_BACKGROUND_CORE: usize = 4;
+
 /// Highest valid core number: the kernel's limit on x86-64.
 const MAX_CORE: usize = 8191;
 
@@ -163,9 +166,26 @@ fn allowed_cores_from_proc() -> Option<Vec<usize>> {
     (!cores.is_empty()).then_some(cores)
 }
 
-/// Decides who runs where. The last core given is the writer's and the others run a shard each; with one core
-/// the shard and the writer share it. With `--writer-core`, every core given runs a shard. Background threads get the cores of the cpuset that were not named, else
-/// the writer's: never a shard's when there is another.
+/// Assigns cores to shards, the writer and background threads. `allowed` is the process's cpuset.
+///
+/// - The writer gets the last requested core, and each other one runs a shard. A single core is shared by both.
+/// - With `writer_core`, every requested core runs a shard.
+/// - Background threads get `background_cores`, or else the allowed cores that were not requested. If there are none
+///   and at least four cores are usable, they get the second to last instead of a shard. With fewer cores, or with
+///   `writer_core`, they share the writer's.
+///
+/// # Errors
+/// If a core list is invalid, or an option names no core in `allowed`.
+///
+/// # Examples
+///
+/// ```
+/// use streamcast_sys::{CoreOptions, plan_cores};
+///
+/// let plan = plan_cores(&CoreOptions::default(), &[0, 1, 2, 3])?;
+/// assert_eq!((plan.shards, plan.background, plan.writer), (vec![0, 1], vec![2], 3));
+/// # Ok::<(), streamcast_sys::CorePlanError>(())
+/// ```
 pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, CorePlanError> {
     let requested = match &request.cores {
         Some(list) => parse_core_list(list, allowed)?,
@@ -191,7 +211,7 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
     };
     let usable = keep(requested.clone());
     let Some(&last) = usable.last() else { return Err(none(CoreRole::Shards, &requested)) };
-    let (writer, shards) = match request.writer_core {
+    let (writer, mut shards) = match request.writer_core {
         // An explicit writer core is not removed from the shard cores. To dedicate it, leave it out of `--cores`.
         Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(CoreRole::Writer, &[core]))?, usable.clone()),
         None if usable.len() == 1 => (last, usable.clone()),
@@ -209,7 +229,13 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
         None => {
             let spare: Vec<usize> =
                 allowed.iter().copied().filter(|core| !usable.contains(core) && *core != writer).collect();
-            if spare.is_empty() { vec![writer] } else { spare }
+            if !spare.is_empty() {
+                spare
+            } else if request.writer_core.is_none() && usable.len() >= MIN_CORES_FOR_BACKGROUND_CORE {
+                shards.split_off(shards.len() - 1)
+            } else {
+                vec![writer]
+            }
         }
     };
     Ok(CorePlan { shards, writer, background, unavailable })
@@ -461,11 +487,28 @@ mod tests {
     }
 
     #[test]
+    fn background_core_is_reserved_from_four_cores_unless_placed_explicitly() {
+        let eight: Vec<usize> = (0..8).collect();
+        for (count, writer_core, background_cores, expected) in [
+            (3, None, None, ("0-1", 2, "2")),
+            (4, None, None, ("0-1", 3, "2")),
+            (8, None, None, ("0-5", 7, "6")),
+            (8, None, Some("7"), ("0-6", 7, "7")),
+            (4, Some(3), None, ("0-3", 3, "3")),
+        ] {
+            let options = CoreOptions { cores: None, writer_core, background_cores: background_cores.map(Into::into) };
+            let plan = plan_cores(&options, &eight[..count]).unwrap();
+            let (shards, background) = (format_core_list(&plan.shards), format_core_list(&plan.background));
+            assert_eq!((shards.as_str(), plan.writer, background.as_str()), expected, "{options:?}");
+        }
+    }
+
+    #[test]
     fn cores_outside_the_cpuset_are_reported() {
         let plan = planned("0-3", &[0, 1]);
         assert_eq!((plan.shards, plan.writer, plan.unavailable), (vec![0], 1, vec![2, 3]));
         let request = CoreOptions { cores: Some("8-9".into()), ..CoreOptions::default() };
-        let error = super::plan_cores(&request, &[0, 1]).unwrap_err().to_string();
+        let error = plan_cores(&request, &[0, 1]).unwrap_err().to_string();
         assert!(error.contains("8-9") && error.contains("0-1"), "{error}");
     }
 
