@@ -13,7 +13,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use streamcast_sys::SharedCoreSignals;
+use streamcast_proto::ErrorExt as _;
+use streamcast_sys::{SharedCoreSignals, pin_current_thread, request_time_slice};
 
 use crate::connection::state::{ConnId, DisconnectCause};
 use crate::driver::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
@@ -23,6 +24,7 @@ use crate::net::accept_notifier::AcceptNotifier;
 use crate::net::accept_polling::AcceptPollState;
 use crate::net::batch_sender::SendOutcome;
 use crate::net::listen::LISTEN_BACKLOG;
+use crate::net::probe::IoUringProbeError;
 use crate::net::reactor::{IoUringReactor, ReactorEvent};
 use crate::tls::ktls;
 use crate::tls::ktls::ReceivedTlsRecord;
@@ -101,13 +103,13 @@ pub fn spawn_shard<A: App>(
             .make()
             .map_err(|error| {
                 let error = explain_memlock(error.into());
-                io::Error::other(format!("the executor of core {} cannot start: {error}", setup.core))
+                io::Error::other(format!("cannot start the executor of core {}: {error}", setup.core))
             })?;
-        if !streamcast_sys::pin_current_thread(setup.core) {
+        if !pin_current_thread(setup.core) {
             let error = io::Error::last_os_error();
-            return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
+            return Err(io::Error::other(format!("cannot pin a shard to core {}: {error}", setup.core)));
         }
-        streamcast_sys::request_time_slice(SLICE_NS);
+        request_time_slice(SLICE_NS);
         executor.run(async { ShardEventLoop::new(setup, make_app).map_err(explain_memlock)?.run() })
     })
 }
@@ -117,10 +119,7 @@ fn explain_memlock(error: io::Error) -> io::Error {
     if error.raw_os_error() != Some(libc::ENOMEM) {
         return error;
     }
-    io::Error::other(
-        "its rings need more memory than may be locked; raise the limit (`LimitMEMLOCK=64M` in the systemd unit, or \
-         `ulimit -l 65536`)",
-    )
+    io::Error::other(IoUringProbeError::Memlock.with_help().to_string())
 }
 
 struct ShardEventLoop<A: App> {
@@ -148,7 +147,7 @@ impl<A: App> ShardEventLoop<A> {
         make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A,
     ) -> io::Result<Self> {
         let eventfd =
-            setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("the inbox belongs to another shard"))?;
+            setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("inbox is already used by another shard"))?;
         let mut engine = ShardEngine::new(setup.settings)?;
         let app = make_app(&mut engine);
         let driver = ShardDriver {

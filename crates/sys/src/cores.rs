@@ -61,10 +61,11 @@ impl CoreRole {
 }
 
 /// Invalid or unsatisfiable core options.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum CorePlanError {
     /// A core list cannot be parsed.
-    #[error("`{list}` is not a list of cores: {reason}; write numbers and ranges such as `0-3,6`, or `all`")]
+    #[error("invalid core list `{list}`: {reason}")]
+    #[diagnostic(code(invalid_core_list), help("Use core numbers and ranges such as `0-3,6`, or `all`."))]
     InvalidList {
         /// The list as given.
         list: String,
@@ -72,9 +73,10 @@ pub enum CorePlanError {
         reason: String,
     },
     /// None of the requested cores is in the process's cpuset.
-    #[error(
-        "none of the cores {requested} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or change {}",
-        .role.names()
+    #[error("none of the cores {requested} in {} is available (allowed: {allowed})", .role.names())]
+    #[diagnostic(
+        code(cores_unavailable),
+        help("The cores are outside the process's cpuset. Choose others, or widen the cpuset (taskset, cgroup).")
     )]
     NoneAvailable {
         /// The option that cannot be satisfied.
@@ -272,7 +274,7 @@ pub fn confine_current_thread(cores: &[usize]) -> bool {
 pub fn try_pin_current_thread(cores: &[usize]) {
     if !cores.is_empty() && !confine_current_thread(cores) {
         let error = io::Error::last_os_error();
-        tracing::warn!(?cores, %error, "cannot pin the thread; it runs wherever the system puts it");
+        tracing::warn!(?cores, %error, "cannot set the CPU affinity of a thread");
     }
 }
 
@@ -385,7 +387,7 @@ pub fn request_time_slice(slice_ns: u64) {
     // SAFETY: `attributes` came from `sched_getattr`, with only the slice changed.
     if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
         let error = io::Error::last_os_error();
-        tracing::debug!(%error, "the scheduler grants no time slices of that length");
+        tracing::debug!(%error, "cannot set the scheduler time slice");
     }
 }
 
@@ -435,7 +437,7 @@ mod tests {
             let wanted = (base + class.niceness()).min(19);
             assert_eq!(std::thread::spawn(lowered).join().unwrap(), (wanted, wanted));
         }
-        assert_eq!(niceness(), base, "nobody else is touched");
+        assert_eq!(niceness(), base, "other threads are unaffected");
     }
 
     #[test]

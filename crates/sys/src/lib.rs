@@ -23,7 +23,7 @@ pub use disk::{
 };
 pub use failpoints::failpoint;
 pub use pem::{
-    TlsConfigError, invalid_pem_error, load_certificates, parse_certificates, read_pem_file, tls_file_error,
+    KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
 pub use runtime::{ErasedBlockingTask, ErasedResult, block_on, spawn_blocking};
 pub use shared_core::SharedCoreSignals;

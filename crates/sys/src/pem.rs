@@ -1,34 +1,146 @@
 //! Reads certificates and keys from PEM files.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
+use rustls::{InconsistentKeys, RootCertStore};
 
 /// Failure to build a TLS configuration.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TlsConfigError {
     /// A PEM file is unreadable or does not contain what is expected.
-    #[error("{path}: {detail}", path = path.display())]
+    #[error("{path}: {problem}", path = path.display())]
+    #[diagnostic(forward(problem))]
     File {
         /// Path of the PEM file.
         path: PathBuf,
-        /// Description of the problem.
-        detail: String,
+        /// The defect found in the file.
+        problem: PemFileError,
     },
-    /// The certificate and private key do not match, or use an unsupported algorithm.
-    #[error("{cert} with {key}: {detail}", cert = cert.display(), key = key.display())]
+    /// The certificate and private key cannot be used together.
+    #[error("{cert} with {key}: {problem}", cert = cert.display(), key = key.display())]
+    #[diagnostic(forward(problem))]
     Pair {
         /// Path of the certificate chain.
         cert: PathBuf,
         /// Path of the private key.
         key: PathBuf,
-        /// Description of the problem.
-        detail: String,
+        /// Reason why rustls rejected the pair.
+        problem: KeyPairError,
     },
-    /// The configuration for outgoing TLS connections cannot be built.
-    #[error("no TLS client can be made: {0}")]
-    Client(String),
+    /// rustls rejected the configuration for outgoing connections.
+    #[error("cannot configure the TLS client: {0}")]
+    #[diagnostic(code(tls_client_config))]
+    Client(Box<rustls::Error>),
+}
+
+/// A defect in a PEM file of certificates, private keys or revocation lists.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum PemFileError {
+    /// The file cannot be read.
+    #[error("{0}")]
+    #[diagnostic(code(tls_file_unreadable), help("Check that the path is a regular file that this user can read."))]
+    Io(io::Error),
+    /// The path is a directory, FIFO or device.
+    #[error("not a regular file")]
+    #[diagnostic(code(tls_file_unreadable), help("Check that the path is a regular file that this user can read."))]
+    NotRegularFile,
+    /// A PEM section has no `END` line.
+    #[error("truncated PEM: missing END line")]
+    #[diagnostic(code(tls_invalid_pem), help("The file is corrupt or not in PEM format. Export it again as PEM."))]
+    Truncated,
+    /// The PEM syntax is invalid; holds a description.
+    #[error("invalid PEM: {0}")]
+    #[diagnostic(code(tls_invalid_pem), help("The file is corrupt or not in PEM format. Export it again as PEM."))]
+    InvalidPem(String),
+    /// The file has no `CERTIFICATE` section.
+    #[error("no certificate found")]
+    #[diagnostic(code(tls_no_certificate), help("The file must contain at least one certificate in PEM format."))]
+    NoCertificate,
+    /// A certificate cannot be parsed; holds its position in the file, starting at 1.
+    #[error("certificate {0} is corrupt")]
+    #[diagnostic(code(tls_corrupt_certificate), help("Replace the certificate with a valid X.509 certificate."))]
+    CorruptCertificate(usize),
+    /// The file has no private key section.
+    #[error("no private key found")]
+    #[diagnostic(code(tls_no_private_key), help("The file must contain a private key in PEM format."))]
+    NoPrivateKey,
+    /// The private key is protected by a password.
+    #[error("the private key is encrypted")]
+    #[diagnostic(code(tls_key_encrypted), help("Decrypt the key with `openssl pkey -in FILE -out NEW`."))]
+    EncryptedKey,
+    /// A certificate revocation list is unusable; holds the parser's error.
+    #[error("invalid certificate revocation list: {0}")]
+    #[diagnostic(
+        code(tls_invalid_crl),
+        help("Use a complete version 2 CRL. `openssl ca` writes one if its configuration sets `crlnumber`.")
+    )]
+    InvalidCrl(String),
+    /// The file has several revocation lists from the same issuer.
+    #[error("two certificate revocation lists from one CA")]
+    #[diagnostic(code(tls_duplicate_crl), help("Keep only the latest CRL of each CA."))]
+    DuplicateCrl,
+}
+
+/// Reason why a server certificate and private key cannot be used together.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum KeyPairError {
+    /// The private key belongs to another certificate.
+    #[error("the private key does not match the certificate")]
+    #[diagnostic(
+        code(tls_key_mismatch),
+        help("Use the key of the server's certificate, and put that certificate first in the chain.")
+    )]
+    Mismatch,
+    /// The first certificate of the chain is not a valid end-entity certificate.
+    #[error("the first certificate is corrupt or not X.509 version 3")]
+    #[diagnostic(
+        code(tls_invalid_server_certificate),
+        help("Issue the certificate with a subjectAltName extension, which makes it version 3.")
+    )]
+    InvalidCertificate,
+    /// The private key cannot be parsed.
+    #[error("the private key is corrupt or of an unsupported type")]
+    #[diagnostic(
+        code(tls_unsupported_key),
+        help("Use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519.")
+    )]
+    UnsupportedKey,
+    /// Any other rustls error.
+    #[error("{0}")]
+    #[diagnostic(code(tls_server_config))]
+    Other(Box<rustls::Error>),
+}
+
+impl From<rustls::Error> for KeyPairError {
+    fn from(error: rustls::Error) -> Self {
+        match error {
+            rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => Self::Mismatch,
+            rustls::Error::InvalidCertificate(_) => Self::InvalidCertificate,
+            rustls::Error::General(_) => Self::UnsupportedKey,
+            error => Self::Other(Box::new(error)),
+        }
+    }
+}
+
+impl From<pem::Error> for PemFileError {
+    fn from(error: pem::Error) -> Self {
+        match error {
+            pem::Error::MissingSectionEnd { .. } => Self::Truncated,
+            pem::Error::IllegalSectionStart { .. } => Self::InvalidPem("malformed BEGIN line".to_owned()),
+            error => Self::InvalidPem(error.to_string()),
+        }
+    }
+}
+
+impl PemFileError {
+    /// Attaches the path of the file in which the defect was found.
+    #[must_use]
+    pub fn at(self, path: &Path) -> TlsConfigError {
+        TlsConfigError::File { path: path.to_owned(), problem: self }
+    }
 }
 
 /// Reads a PEM file, stripping a UTF-8 byte order mark.
@@ -38,34 +150,36 @@ pub enum TlsConfigError {
 pub fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsConfigError> {
     // A FIFO would block every reload, and a device may never reach EOF.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(tls_file_error(path, "it is not a regular file"));
+        return Err(PemFileError::NotRegularFile.at(path));
     }
-    let text = std::fs::read(path).map_err(|error| tls_file_error(path, error))?;
+    let text = std::fs::read(path).map_err(|error| PemFileError::Io(error).at(path))?;
     Ok(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).to_vec())
 }
 
+/// Reads all certificates in a PEM file.
+///
+/// # Errors
+/// If the file is unreadable, is not valid PEM, or has no certificate.
 pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
-    parse_certificates(path, &read_pem_file(path)?)
+    parse_certificates(&read_pem_file(path)?).map_err(|problem| problem.at(path))
 }
 
-pub fn parse_certificates(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err(tls_file_error(path, "there is no certificate in it; it has to be PEM")),
-        found => found.map_err(|error| invalid_pem_error(path, &error)),
+/// Parses all certificates in PEM text.
+///
+/// # Errors
+/// If the text is not valid PEM or has no certificate.
+pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemFileError> {
+    let certificates = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()?;
+    if certificates.is_empty() { Err(PemFileError::NoCertificate) } else { Ok(certificates) }
+}
+
+/// Adds `certificates` to `roots` as trust anchors.
+///
+/// # Errors
+/// [`PemFileError::CorruptCertificate`] for the first certificate that cannot be parsed.
+pub fn add_trust_anchors(roots: &mut RootCertStore, certificates: &[CertificateDer<'_>]) -> Result<(), PemFileError> {
+    for (index, certificate) in certificates.iter().enumerate() {
+        roots.add(certificate.clone()).map_err(|_| PemFileError::CorruptCertificate(index + 1))?;
     }
-}
-
-pub fn invalid_pem_error(path: &Path, error: &pem::Error) -> TlsConfigError {
-    match error {
-        pem::Error::MissingSectionEnd { .. } => tls_file_error(path, "it is cut off: the line with END is missing"),
-        pem::Error::IllegalSectionStart { .. } => {
-            tls_file_error(path, "it is damaged, or no PEM: a line with BEGIN is not whole")
-        }
-        _ => tls_file_error(path, format_args!("it is damaged, or no PEM: {error}")),
-    }
-}
-
-pub fn tls_file_error(path: &Path, detail: impl ToString) -> TlsConfigError {
-    TlsConfigError::File { path: path.to_owned(), detail: detail.to_string() }
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::pem::{TlsConfigError, load_certificates, tls_file_error};
+use crate::pem::{TlsConfigError, add_trust_anchors, load_certificates};
 
 /// Loads the system's root certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Unusable certificates are
 /// skipped, so the result may be empty.
@@ -31,14 +31,12 @@ pub fn tls_client_config(ca: Option<&Path>) -> Result<ClientConfig, TlsConfigErr
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(system_root_certificates());
     if let Some(path) = ca {
-        for certificate in load_certificates(path)? {
-            roots.add(certificate).map_err(|error| tls_file_error(path, error))?;
-        }
+        add_trust_anchors(&mut roots, &load_certificates(path)?).map_err(|problem| problem.at(path))?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| TlsConfigError::Client(error.to_string()))?
+        .map_err(|error| TlsConfigError::Client(Box::new(error)))?
         .with_root_certificates(roots)
         .with_no_client_auth())
 }

@@ -13,16 +13,24 @@ pub(crate) const LISTEN_BACKLOG: i32 = 8192;
 const LISTEN_FDS_START: RawFd = 3;
 
 /// Failure to set up the listening sockets.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ListenError {
     /// Another socket is listening on the address.
-    #[error("{address} is already in use; stop what listens there, or choose another address with --listen")]
+    #[error("{address} is already in use")]
+    #[diagnostic(
+        code(address_in_use),
+        help("Stop the process that listens on the address, or choose another address with --listen.")
+    )]
     InUse {
         /// Requested listen address.
         address: SocketAddr,
     },
     /// Creating, binding or listening on a socket failed.
     #[error("cannot listen on {address}: {source}")]
+    #[diagnostic(
+        code(listen_failed),
+        help("Check that the address belongs to this host. Ports below 1024 need CAP_NET_BIND_SERVICE.")
+    )]
     Io {
         /// Requested listen address.
         address: SocketAddr,
@@ -31,6 +39,10 @@ pub enum ListenError {
     },
     /// A descriptor passed by socket activation is not a listening TCP socket.
     #[error("descriptor {fd} from the service manager is not a listening TCP socket: {source}")]
+    #[diagnostic(
+        code(invalid_inherited_socket),
+        help("Use `ListenStream=` with a TCP address and `Accept=no` in the systemd socket unit.")
+    )]
     Inherited {
         /// Number of the inherited descriptor.
         fd: RawFd,
@@ -140,7 +152,7 @@ fn adopt(passed: usize, count: usize) -> Result<Vec<TcpListener>, ListenError> {
         let socket = SockRef::from(&listener);
         socket.set_cloexec(true).map_err(failed)?;
         if !socket.is_listener().map_err(failed)? {
-            return Err(failed(io::Error::other("it does not listen")));
+            return Err(failed(io::Error::other("socket is not listening")));
         }
         listener.local_addr().map_err(failed)?;
         // Set `TCP_NODELAY` as on our own listeners. Ignore failure, since the socket may not be TCP.

@@ -3,29 +3,45 @@
 use std::io;
 
 /// Reason why io_uring cannot be used by this process.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum IoUringProbeError {
     /// `kernel.io_uring_disabled` or a seccomp filter denies io_uring.
-    #[error(
-        "io_uring is forbidden for this process; set the sysctl kernel.io_uring_disabled=0, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
+    #[error("io_uring is forbidden for this process")]
+    #[diagnostic(
+        code(io_uring_forbidden),
+        help(
+            "Set the sysctl kernel.io_uring_disabled=0, or allow io_uring_setup, io_uring_enter and io_uring_register \
+             in the container's seccomp profile."
+        )
     )]
     Forbidden,
     /// `ENOSYS`: the kernel is too old or built without io_uring, or a container's seccomp profile hides it.
-    #[error(
-        "io_uring is not there: Linux 5.19 or newer is needed, and in a container a seccomp profile that allows io_uring_setup, io_uring_enter and io_uring_register"
+    #[error("io_uring is not available")]
+    #[diagnostic(
+        code(io_uring_unavailable),
+        help(
+            "Use Linux 5.19 or newer. In a container, use a seccomp profile that allows io_uring_setup, io_uring_enter \
+             and io_uring_register."
+        )
     )]
     Missing,
     /// `RLIMIT_MEMLOCK` is too low to create a ring.
-    #[error("the memlock limit is too low for io_uring rings; raise it (`ulimit -l 65536`, systemd: LimitMEMLOCK=64M)")]
+    #[error("the memlock limit is too low for io_uring rings")]
+    #[diagnostic(
+        code(io_uring_memlock),
+        help("Raise the limit with `ulimit -l 65536`, or with `LimitMEMLOCK=64M` in the systemd unit.")
+    )]
     Memlock,
     /// The kernel lacks an io_uring operation that shards need.
-    #[error("this kernel's io_uring lacks {operation}; Linux 5.19 or newer is needed")]
+    #[error("this kernel's io_uring does not support {operation}")]
+    #[diagnostic(code(io_uring_too_old), help("Use Linux 5.19 or newer."))]
     Unsupported {
         /// Name of the missing operation.
         operation: &'static str,
     },
     /// Ring setup failed for another reason.
-    #[error("io_uring cannot be set up: {0}")]
+    #[error("cannot set up io_uring: {0}")]
+    #[diagnostic(code(io_uring_setup_failed))]
     Other(#[from] io::Error),
 }
 

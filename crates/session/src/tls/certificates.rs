@@ -9,9 +9,9 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
+use rustls::{CertificateError, CipherSuite, RootCertStore, ServerConfig};
 use streamcast_sys::{
-    TlsConfigError, invalid_pem_error, load_certificates, parse_certificates, read_pem_file, tls_file_error,
+    PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
@@ -72,10 +72,10 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
     // Prefer AES-128-GCM: all offered suites are secure enough, and it is the fastest.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
-    let pair = |error| TlsConfigError::Pair {
+    let pair = |error: rustls::Error| TlsConfigError::Pair {
         cert: files.cert.clone(),
         key: files.key.clone(),
-        detail: describe_key_error(&error),
+        problem: error.into(),
     };
     let chain = load_certificates(&files.cert)?;
     check_chain(&files.cert, &chain, &provider)?;
@@ -88,19 +88,19 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
             let mut roots = RootCertStore::empty();
             // Read the file once, so that CAs and CRLs are consistent even if it is being replaced.
             let text = read_pem_file(path)?;
-            for certificate in parse_certificates(path, &text)? {
-                roots.add(certificate).map_err(|error| tls_file_error(path, error))?;
-            }
+            let in_file = |problem: PemFileError| problem.at(path);
+            add_trust_anchors(&mut roots, &parse_certificates(&text).map_err(in_file)?).map_err(in_file)?;
             // Each name has a two-byte length prefix.
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
             let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .with_crls(parse_crls(path, &text)?)
+                .with_crls(parse_crls(&text).map_err(in_file)?)
                 // A CA without a CRL is treated as having revoked nothing.
                 .allow_unknown_revocation_status();
             if names_bytes > MAX_CA_HINT_BYTES {
                 verifier = verifier.clear_root_hint_subjects();
             }
-            builder.with_client_cert_verifier(verifier.build().map_err(|error| tls_file_error(path, error))?)
+            let verifier = verifier.build().map_err(|error| in_file(PemFileError::InvalidCrl(error.to_string())))?;
+            builder.with_client_cert_verifier(verifier)
         }
     };
     let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;
@@ -116,34 +116,13 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
     Ok(Arc::new(config))
 }
 
-/// Describes why a certificate and key are unusable, for the operator.
-fn describe_key_error(error: &rustls::Error) -> String {
-    let reason = match error {
-        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            "the key belongs to another certificate; the server's own has to be the first of its chain"
-        }
-        rustls::Error::InvalidCertificate(_) => {
-            "the first certificate is damaged or not of X.509 version 3, which one with a subjectAltName is"
-        }
-        rustls::Error::General(_) => {
-            "the key is damaged or not of a kind that is known: RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, \
-             Ed25519"
-        }
-        error => return error.to_string(),
-    };
-    reason.to_owned()
-}
-
 /// Rejects a chain with an unparsable certificate. Only warns about the validity period, since the local clock may be
 /// wrong.
 fn check_chain(path: &Path, chain: &[CertificateDer<'_>], provider: &CryptoProvider) -> Result<(), TlsConfigError> {
     // Parse as trust anchors, because CA certificates may use versions or extensions that are invalid in a leaf.
-    let is_invalid = |certificate| RootCertStore::empty().add(CertificateDer::clone(certificate)).is_err();
-    if let Some(at) = chain.iter().position(is_invalid) {
-        return Err(tls_file_error(path, format_args!("certificate {} in it is damaged", at + 1)));
-    }
+    add_trust_anchors(&mut RootCertStore::empty(), chain).map_err(|problem| problem.at(path))?;
     if let Some(reason) = chain.first().and_then(|leaf| validity_problem(leaf, UnixTime::now(), provider)) {
-        tracing::warn!(path = %path.display(), "the certificate {reason}, and clients will refuse it");
+        tracing::warn!(path = %path.display(), "the certificate {reason}; clients will reject it");
     }
     Ok(())
 }
@@ -159,23 +138,16 @@ fn validity_problem(leaf: &CertificateDer<'_>, now: UnixTime, provider: &CryptoP
 }
 
 /// Parses the CRLs, which are stored in the CA file as with OpenSSL-based servers.
-fn parse_crls(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsConfigError> {
-    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(text).collect();
-    let lists = lists.map_err(|error| invalid_pem_error(path, &error))?;
+fn parse_crls(text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, PemFileError> {
+    let lists = CertificateRevocationListDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()?;
     let mut issuers = HashSet::new();
     for list in &lists {
-        let list = BorrowedCertRevocationList::from_der(list.as_ref()).map_err(|error| {
-            let reason = "a list of revoked certificates has to be a complete one of version 2, which `openssl ca` writes \
-                       if its configuration has `crlnumber`";
-            tls_file_error(path, format_args!("{error}; {reason}"))
-        })?;
+        let list = BorrowedCertRevocationList::from_der(list.as_ref())
+            .map_err(|error| PemFileError::InvalidCrl(error.to_string()))?;
         // Only the first matching CRL is consulted, and CRLs of different distribution points can match the same
         // certificate.
         if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
-            return Err(tls_file_error(
-                path,
-                "it has two lists of revoked certificates by one authority; keep only the latest",
-            ));
+            return Err(PemFileError::DuplicateCrl);
         }
     }
     Ok(lists)
@@ -183,20 +155,19 @@ fn parse_crls(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListD
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsConfigError> {
     let text = read_pem_file(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+    let classify = |error| match error {
         // PKCS#8 marks encryption in the PEM label; the legacy format uses a `Proc-Type` header.
-        _ if memchr::memmem::find(&text, b"ENCRYPTED").is_some() => tls_file_error(
-            path,
-            "the key is encrypted, and nobody is there to give its password; `openssl pkey -in FILE -out NEW` writes one \
-             that is not",
-        ),
-        pem::Error::NoItemsFound => tls_file_error(path, "there is no private key in it; it has to be PEM"),
-        error => invalid_pem_error(path, &error),
-    })
+        _ if memchr::memmem::find(&text, b"ENCRYPTED").is_some() => PemFileError::EncryptedKey,
+        pem::Error::NoItemsFound => PemFileError::NoPrivateKey,
+        error => error.into(),
+    };
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| classify(error).at(path))
 }
 
 #[cfg(test)]
 mod tests {
+    use streamcast_proto::ErrorExt as _;
+
     use super::*;
 
     const CERT: &str = include_str!("../../../../tests/fixtures/tls/cert.pem");
@@ -208,26 +179,44 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: None };
-        let damaged = |text: &str| text.replacen("\nM", "\n-", 1);
+        let corrupt = |text: &str| text.replacen("\nM", "\n-", 1);
         let section = |name| format!("-----BEGIN {name}-----\nAAAA\n-----END {name}-----\n");
         let old =
             KEY.replace("-----BEGIN PRIVATE KEY-----", "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n");
         for (cert, key, expected) in [
-            (KEY, KEY, "cert.pem: there is no certificate in it"),
-            (&damaged(CERT), KEY, "cert.pem: it is damaged"),
-            (&CERT[..200], KEY, "cert.pem: it is cut off"),
-            (&format!("{CERT}{}", section("CERTIFICATE")), KEY, "cert.pem: certificate 2 in it is damaged"),
-            (&format!("\u{feff}{CERT}"), &section("PRIVATE KEY"), "key.pem: the key is damaged or not of a kind"),
-            (CERT, CERT, "key.pem: there is no private key in it"),
-            (CERT, &damaged(KEY), "key.pem: it is damaged"),
-            (CERT, &KEY.replace("PRIVATE", "ENCRYPTED PRIVATE"), "key.pem: the key is encrypted"),
-            (CERT, &old.replace("END PRIVATE", "END EC PRIVATE"), "key.pem: the key is encrypted"),
-            (CERT, OTHER_KEY, "key.pem: the key belongs to another certificate"),
+            (KEY, KEY, "cert.pem: no certificate found [tls_no_certificate]"),
+            (&corrupt(CERT), KEY, "cert.pem: invalid PEM"),
+            (&CERT[..200], KEY, "cert.pem: truncated PEM: missing END line [tls_invalid_pem]"),
+            (
+                &format!("{CERT}{}", section("CERTIFICATE")),
+                KEY,
+                "cert.pem: certificate 2 is corrupt [tls_corrupt_certificate]",
+            ),
+            (
+                &format!("\u{feff}{CERT}"),
+                &section("PRIVATE KEY"),
+                "key.pem: the private key is corrupt or of an unsupported type [tls_unsupported_key]",
+            ),
+            (CERT, CERT, "key.pem: no private key found [tls_no_private_key]"),
+            (CERT, &corrupt(KEY), "key.pem: invalid PEM"),
+            (
+                CERT,
+                &KEY.replace("PRIVATE", "ENCRYPTED PRIVATE"),
+                "key.pem: the private key is encrypted [tls_key_encrypted]",
+            ),
+            (
+                CERT,
+                &old.replace("END PRIVATE", "END EC PRIVATE"),
+                "key.pem: the private key is encrypted [tls_key_encrypted]",
+            ),
+            (CERT, OTHER_KEY, "key.pem: the private key does not match the certificate [tls_key_mismatch]"),
         ] {
             std::fs::write(&files.cert, cert).unwrap();
             std::fs::write(&files.key, key).unwrap();
-            let message =
-                ReloadableTlsConfig::load(&files, false).err().map(|error| error.to_string()).unwrap_or_default();
+            let message = ReloadableTlsConfig::load(&files, false)
+                .err()
+                .map(|error| error.coded().to_string())
+                .unwrap_or_default();
             assert!(message.contains(expected), "{expected:?} is not in {message:?}");
         }
     }
@@ -238,8 +227,10 @@ mod tests {
         let path = |name: &str| directory.path().join(name);
         let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: Some(path("cert.pem")) };
         let refused = |expected: &str| {
-            let message =
-                ReloadableTlsConfig::load(&files, false).err().map(|error| error.to_string()).unwrap_or_default();
+            let message = ReloadableTlsConfig::load(&files, false)
+                .err()
+                .map(|error| error.coded().to_string())
+                .unwrap_or_default();
             assert!(message.contains(expected), "{message}");
         };
         refused("cert.pem: ");

@@ -26,16 +26,19 @@ const CIPHERS: [(u16, usize); 3] =
     [(TLS_CIPHER_AES_GCM_128, 16), (TLS_CIPHER_AES_GCM_256, 32), (TLS_CIPHER_CHACHA20_POLY1305, 32)];
 
 /// Reason why kTLS is unavailable.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum KernelTlsError {
     /// The `tls` kernel module is missing, or this process cannot load it.
-    #[error("the kernel has no TLS here; load it with `modprobe tls`, if it was built with CONFIG_TLS")]
+    #[error("kernel TLS is not available")]
+    #[diagnostic(code(ktls_unavailable), help("Run `modprobe tls`. The kernel must be built with CONFIG_TLS."))]
     Missing,
     /// The kernel supports kTLS, but none of the broker's ciphers.
-    #[error("the kernel's TLS has none of our ciphers; load them with `modprobe gcm` and `modprobe chacha20poly1305`")]
+    #[error("kernel TLS supports none of the broker's ciphers")]
+    #[diagnostic(code(ktls_no_cipher), help("Run `modprobe gcm` and `modprobe chacha20poly1305`."))]
     NoCipher,
     /// The loopback probe failed for another reason.
-    #[error("the kernel cannot be asked for TLS over 127.0.0.1: {0}")]
+    #[error("cannot probe kernel TLS over 127.0.0.1: {0}")]
+    #[diagnostic(code(ktls_probe_failed), help("The probe needs a working IPv4 loopback interface."))]
     Other(#[from] io::Error),
 }
 
