@@ -192,7 +192,6 @@ impl UngroupedQueue {
 /// The amounts that an append added to the queue gauges, to be subtracted once its outcome is known.
 pub(crate) struct QueueCredit {
     pub stream: usize,
-    pub frames: usize,
     /// Rows counted in the stream's gauge. Zero for an append from an earlier generation, whose counters no longer
     /// exist.
     pub rows: usize,
@@ -202,6 +201,6 @@ pub(crate) struct QueueCredit {
 impl QueueCredit {
     pub(crate) fn new(stream: usize, append: &AppendRequest, is_current_generation: bool) -> Self {
         let (rows, bytes) = (if is_current_generation { append.rows.ends.len() } else { 0 }, append.rows.body.len());
-        Self { stream, frames: append.frames as usize, rows, bytes }
+        Self { stream, rows, bytes }
     }
 }
