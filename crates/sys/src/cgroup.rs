@@ -169,7 +169,11 @@ mod tests {
             ("sys/fs/cgroup/cpu.max", "800000 100000\n"),
         ];
         assert_eq!(quota("0::/a/b\n", V2_MOUNTS, &files), of(1.5, "/sys/fs/cgroup/a/cpu.max"));
-        assert_eq!(quota("0::/\n", V2_MOUNTS, &files), of(8.0, "/sys/fs/cgroup/cpu.max"), "a container of its own");
+        assert_eq!(
+            quota("0::/\n", V2_MOUNTS, &files),
+            of(8.0, "/sys/fs/cgroup/cpu.max"),
+            "container with its own cgroup namespace"
+        );
         assert_eq!(quota("0::/../c\n", V2_MOUNTS, &files[2..]), of(8.0, "/sys/fs/cgroup/cpu.max"));
         assert_eq!(quota("0::/a/b\n", V2_MOUNTS, &files[..1]), None);
         assert_eq!(quota("0::/a/b\n", V2_MOUNTS, &[]), None);

@@ -1,3 +1,15 @@
+//! Linux primitives shared by the broker's crates. Depends on no other crate of the workspace.
+//!
+//! - CPU placement and priority: [`plan_cores`], [`pin_current_thread`], [`lower_thread_priority`].
+//! - Sharing a core: [`throttle`] for background work, [`SharedCoreSignals`] between a shard and the writer.
+//! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`].
+//! - Files: [`create_dir_durable`], [`remove_durable`], [`WritebackWriter`], and [`failpoint`] for crash tests.
+//! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
+//! - TLS: [`load_certificates`], [`tls_client_config`].
+//!
+//! Scheduling requests are best effort: the broker stays correct if the kernel refuses them. Functions named `durable`
+//! return only after the directory change has been fsynced.
+
 mod cgroup;
 mod cores;
 mod disk;

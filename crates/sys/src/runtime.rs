@@ -12,6 +12,7 @@ use tokio::task::{JoinError, JoinHandle};
 pub struct ErasedResult(Box<dyn Any + Send>);
 
 impl ErasedResult {
+    /// Erases the type of `result`.
     pub fn new<T: Send + 'static>(result: T) -> Self {
         Self(Box::new(result))
     }
@@ -22,7 +23,7 @@ impl ErasedResult {
     /// If `T` is not the type of that value.
     pub fn downcast<T: 'static>(self) -> T {
         // panics: callers wrap and unwrap within one generic function, with the same `T`.
-        *self.0.downcast().expect("the type that was put in")
+        *self.0.downcast().expect("the erased result has type T")
     }
 }
 
@@ -43,11 +44,11 @@ fn spawn(work: ErasedBlockingTask) -> JoinHandle<ErasedResult> {
 /// Runs `work` on a temporary single-threaded runtime. Does not wait for abandoned blocking tasks, such as DNS lookups.
 ///
 /// # Errors
-/// If the runtime cannot be created or `work` panics. This includes tokio's panics: it panics if it cannot spawn a
+/// If the runtime cannot be created or `work` panics. tokio panics if it cannot spawn a
 /// blocking thread.
 pub fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work)));
     runtime.shutdown_background();
-    result.map_err(|_| io::Error::other("it ended by a panic, as when the system gives no more threads"))
+    result.map_err(|_| io::Error::other("the task panicked, possibly because no more threads can be spawned"))
 }

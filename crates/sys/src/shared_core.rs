@@ -19,6 +19,7 @@ pub struct SharedCoreSignals {
 
 impl SharedCoreSignals {
     /// Marks the writer as having work, even if it is still asleep.
+    #[inline]
     pub fn set_writer_busy(&self) {
         // The flag is usually set already; skipping the store keeps the cache line shared.
         if !self.writer_busy.load(Relaxed) {
@@ -27,29 +28,34 @@ impl SharedCoreSignals {
     }
 
     /// Marks the writer as waiting for work.
+    #[inline]
     pub fn set_writer_idle(&self) {
         self.writer_busy.store(false, Relaxed);
     }
 
     /// Signals that the writer has sent the shard a commit. The shard interrupts its fan-out pass, so that the new rows
     /// go out with the rest of that pass.
+    #[inline]
     pub fn signal_commit(&self) {
         self.commit_pending.store(true, Relaxed);
     }
 
     /// Returns whether the writer has signalled a commit since the last call, and clears the flag.
     #[must_use]
+    #[inline]
     pub fn take_commit(&self) -> bool {
         self.commit_pending.load(Relaxed) && self.commit_pending.swap(false, Relaxed)
     }
 
     /// Returns whether the writer has work.
     #[must_use]
+    #[inline]
     pub fn is_writer_busy(&self) -> bool {
         self.writer_busy.load(Relaxed)
     }
 
     /// Called by the shard between send batches. Yields the core if the writer has work.
+    #[inline]
     pub fn yield_to_writer(&self) {
         self.batches.store(self.batches.load(Relaxed).wrapping_add(1), Relaxed);
         if self.is_writer_busy() {
@@ -60,6 +66,7 @@ impl SharedCoreSignals {
     /// Returns the number of calls to [`Self::yield_to_writer`]. The writer uses it to distinguish the shard from other
     /// processes that compete for the core.
     #[must_use]
+    #[inline]
     pub fn batches(&self) -> u64 {
         self.batches.load(Relaxed)
     }
@@ -98,12 +105,12 @@ mod tests {
         let core = std::sync::Arc::new(SharedCoreSignals::default());
         let cpu = crate::cores::allowed_cores()[0];
         let ends = std::sync::Arc::new(AtomicBool::new(false));
-        let begun = std::sync::Arc::new(std::sync::Barrier::new(2));
+        let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
         let other = std::thread::spawn({
-            let (ends, begun) = (ends.clone(), begun.clone());
+            let (ends, barrier) = (ends.clone(), barrier.clone());
             move || {
                 crate::cores::try_pin_current_thread(&[cpu]);
-                begun.wait();
+                barrier.wait();
                 while !ends.load(Relaxed) {
                     std::thread::yield_now();
                 }
@@ -111,19 +118,19 @@ mod tests {
         });
         let shard = std::thread::spawn(move || {
             crate::cores::try_pin_current_thread(&[cpu]);
-            begun.wait();
-            let given = |core: &SharedCoreSignals| {
+            barrier.wait();
+            let count_switches = |core: &SharedCoreSignals| {
                 let before = switches();
                 (0..1000).for_each(|_| core.yield_to_writer());
                 switches() - before
             };
-            let kept = given(&core);
+            let idle = count_switches(&core);
             core.set_writer_busy();
-            (kept, given(&core))
+            (idle, count_switches(&core))
         });
-        let (kept, given) = shard.join().unwrap();
+        let (idle, busy) = shard.join().unwrap();
         ends.store(true, Relaxed);
         other.join().unwrap();
-        assert!(kept < 100 && given > 300, "{kept} and {given} of 1,000");
+        assert!(idle < 100 && busy > 300, "{idle} switches while idle, {busy} while busy, in 1,000 calls");
     }
 }

@@ -14,6 +14,7 @@ pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the wall clock in microseconds since the Unix epoch, the unit of row timestamps.
 #[must_use]
+#[inline]
 pub fn now_us() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as i64)
 }
@@ -74,7 +75,7 @@ impl PanicMonitor {
             if let Some(component) = self.panicked_component() {
                 return component;
             }
-            assert!(Instant::now() < until, "nobody is told");
+            assert!(Instant::now() < until, "no panic was reported");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -82,7 +83,7 @@ impl PanicMonitor {
 
 /// Reports to its [`PanicMonitor`] if it is dropped during a panic. A normal exit or an aborted task is not reported.
 #[derive(Debug)]
-#[must_use = "it tells of a panic only while it is held"]
+#[must_use = "a panic is reported only while the guard is held"]
 pub struct PanicGuard {
     panic_monitor: PanicMonitor,
     component: &'static str,
@@ -350,13 +351,14 @@ impl StreamCounters {
     /// Returns the offset after the last existing row below `end`. A reader that stops there never waits for an erased
     /// row.
     #[must_use]
+    #[inline]
     pub fn rows_end(&self, end: i64) -> i64 {
         // A later erasure may have been recorded, either before a lagging shard calls this or between the two loads.
         if self.erased_tail.1.load(Acquire) >= end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
 
-/// Why a WebSocket connection ended; the index into [`ShardCounters::closed_total`].
+/// Reason for the end of a WebSocket connection; the index into [`ShardCounters::closed_total`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseCause {
     /// The peer closed, or its socket failed.
@@ -531,6 +533,7 @@ impl Default for FineHistogramBuckets {
 impl FineHistogramBuckets {
     /// Returns the index of the bucket that counts `value`.
     #[must_use]
+    #[inline]
     pub(crate) fn index(value: u64) -> usize {
         let value = value.max(1);
         let exponent = value.ilog2();
@@ -548,6 +551,7 @@ impl FineHistogramBuckets {
 
 impl Log2Histogram {
     /// Records one observation.
+    #[inline]
     pub fn record(&self, value: u64) {
         let bucket = (64 - value.leading_zeros() as usize).min(self.buckets.len() - 1);
         self.buckets[bucket].fetch_add(1, Relaxed);
@@ -577,8 +581,8 @@ mod tests {
     fn every_value_is_within_the_bounds_of_its_bucket() {
         for value in (0..3_000).chain((12..31).flat_map(|bits| [(1u64 << bits) - 1, 1 << bits, (1 << bits) + 1])) {
             let (low, high) = FineHistogramBuckets::bounds(FineHistogramBuckets::index(value));
-            assert!(low <= value as f64 && (value as f64) < high, "{value} is not from {low} to below {high}");
-            assert!(value < 8 || high <= low * 1.25, "from {low} to {high} is wide");
+            assert!(low <= value as f64 && (value as f64) < high, "{value} is outside {low}..{high}");
+            assert!(value < 8 || high <= low * 1.25, "bucket {low}..{high} is too wide");
         }
         assert_eq!(FineHistogramBuckets::index(u64::MAX), 127);
     }

@@ -8,10 +8,10 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long a throttled thread works between two sleeps.
+/// Working time of a throttled thread between two sleeps.
 const WORK_QUANTUM: Duration = Duration::from_micros(100);
 
-/// How strongly [`throttle`] slows down the background work of the calling thread.
+/// Priority of a thread's background work, which sets how much [`throttle`] slows it down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Priority {
     /// Sleeps 20 µs after each 100 µs of work. For work that a client or a shutdown is waiting for.

@@ -3,7 +3,7 @@
 /// Returns a message suffix for `ENOSPC`, which can mean a lack of either bytes or inodes. Empty for other errors.
 pub fn enospc_hint(error: &std::io::Error) -> &'static str {
     if error.kind() == std::io::ErrorKind::StorageFull {
-        "; its disk lacks bytes or inodes (`df`, `df -i`)"
+        "; the file system is out of bytes or inodes (`df`, `df -i`)"
     } else {
         ""
     }

@@ -19,7 +19,7 @@ pub fn chown_to_parent_owner(path: &Path) {
     if directory.uid() != 0
         && let Err(error) = ignore_not_found(lchown(path, Some(directory.uid()), Some(directory.gid())))
     {
-        tracing::warn!(%error, path = %path.display(), "a file stays root's, and the broker may not be able to use it");
+        tracing::warn!(%error, path = %path.display(), "cannot change the owner of a file created as root; the broker may be unable to use it");
     }
 }
 
@@ -56,8 +56,7 @@ pub fn create_dir_durable_below(required: Option<&Path>, path: &Path) -> io::Res
             // Created concurrently by another thread or process.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_symlink() => {
-                let message =
-                    format!("{} is a link that leads to no directory; is its disk mounted?", directory.display());
+                let message = format!("{} is a dangling symlink; its volume may not be mounted", directory.display());
                 return Err(io::Error::new(error.kind(), message));
             }
             Err(error) => return Err(error),
@@ -135,16 +134,17 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let deep = dir.path().join("a/b/c");
         for _ in 0..2 {
-            create_dir_durable(&deep).expect("made");
+            create_dir_durable(&deep).expect("created");
             assert!(deep.is_dir());
         }
         fs::write(dir.path().join("file"), "").expect("written");
         assert!(create_dir_durable(&dir.path().join("file/below")).is_err());
         assert!(create_dir_durable(&dir.path().join("file")).is_err());
-        std::os::unix::fs::symlink("away", dir.path().join("link")).expect("made");
-        let error = create_dir_durable(&dir.path().join("link/below")).expect_err("it leads nowhere").to_string();
-        assert!(error.contains("/link is a link"), "{error}");
-        create_dir_durable(Path::new("")).expect("the present one is there");
+        std::os::unix::fs::symlink("away", dir.path().join("link")).expect("created");
+        let error =
+            create_dir_durable(&dir.path().join("link/below")).expect_err("the symlink is dangling").to_string();
+        assert!(error.contains("/link is a dangling symlink"), "{error}");
+        create_dir_durable(Path::new("")).expect("the working directory exists");
     }
 
     #[test]
@@ -152,8 +152,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (required, deep) = (dir.path().join("a/b"), dir.path().join("a/b/c/d"));
         assert!(create_dir_durable_below(Some(&required), &deep).is_err() && !dir.path().join("a").exists());
-        create_dir_durable(&required).expect("made");
-        create_dir_durable_below(Some(&required), &deep).expect("made");
+        create_dir_durable(&required).expect("created");
+        create_dir_durable_below(Some(&required), &deep).expect("created");
         assert!(deep.is_dir());
     }
 
@@ -161,12 +161,12 @@ mod tests {
     fn files_created_by_root_get_parent_owner() {
         let dir = tempfile::tempdir().expect("a directory");
         let home = dir.path().join("home");
-        fs::create_dir(&home).expect("made");
+        fs::create_dir(&home).expect("created");
         // Only root can change a file's owner; skip the test otherwise.
         if lchown(&home, Some(12_345), Some(54_321)).is_err() {
             return;
         }
-        create_dir_durable(&home.join("a/b")).expect("made");
+        create_dir_durable(&home.join("a/b")).expect("created");
         fs::write(home.join("a/b/file"), "").expect("written");
         chown_to_parent_owner(&home.join("a/b/file"));
         for created in ["a", "a/b", "a/b/file"] {

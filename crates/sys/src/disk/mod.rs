@@ -1,8 +1,8 @@
 //! File system helpers shared by the journal, the lake and the registry: ownership, durable directory changes and error
 //! classification.
 
-pub(crate) mod enospc;
-pub(crate) mod files;
+mod enospc;
+mod files;
 
 pub use enospc::enospc_hint;
 pub use files::{
