@@ -156,7 +156,7 @@ fn main() {
         if mode == 2
             && let Some(error) = writers.iter().find_map(|writer| enable_ktls(writer).err())
         {
-            println!("no keys for the kernel: {error}");
+            println!("skipping kTLS: {error}");
             continue;
         }
         let mut connections: Vec<_> = writers
@@ -187,7 +187,7 @@ fn main() {
         stop.store(true, Ordering::Relaxed);
         thread.join().expect("the readers");
     }
-    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "way");
+    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "method");
     for (index, (name, _)) in PAYLOADS.iter().enumerate() {
         for (mode, results) in &columns {
             println!("{name:<12} {mode:<12}{}", results[index]);

@@ -58,7 +58,7 @@ fn batched(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8]) {
 
 fn via_sendfile(sendfile_buffer: &mut SendfileBuffer, writers: &[TcpStream], source: u64, bytes: &[u8]) {
     for writer in writers {
-        sendfile_buffer.send(writer.as_raw_fd(), (source, 0), bytes, || true).expect("a file in memory");
+        sendfile_buffer.send(writer.as_raw_fd(), (source, 0), bytes, || true).expect("sendfile is available");
     }
 }
 
@@ -122,7 +122,7 @@ fn main() {
         thread.join().expect("the readers");
         stop.store(false, Ordering::Relaxed);
     }
-    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "way");
+    println!("{:<12} {:<12}{PERCENTILE_HEADERS}", "payload", "method");
     for (row, (name, _)) in PAYLOADS.iter().enumerate() {
         for (method, column) in METHODS.iter().zip(&columns) {
             println!("{name:<12} {method:<12}{}", format_percentiles(column[row].clone()));

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use streamcast_proto::{opcode, push_frame};
 use streamcast_shards::{
-    App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSetup, UpgradeRequest,
+    AcceptNotifier, App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSetup, UpgradeRequest,
     WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
 };
+use streamcast_sys::allowed_cores;
 
 struct EchoApp;
 
@@ -59,8 +60,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let listener = open_listeners(address, 1)?.remove(0);
     println!("echo on ws://{}", listener.local_addr()?);
     let (sender, receiver) = shard_inbox()?;
-    let cores = streamcast_sys::allowed_cores();
-    let accept_notifier = streamcast_shards::AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
+    let cores = allowed_cores();
+    let accept_notifier = AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
     let setup = ShardSetup {
         index: 0,
         core: cores[0],

@@ -294,14 +294,14 @@ impl<A: App> ShardDriver<A> {
             conn.decode_pending = conn.decoder.has_pending();
             return;
         }
-        let mut inbound = std::mem::take(&mut conn.decoder);
+        let mut decoder = std::mem::take(&mut conn.decoder);
         conn.decode_pending = false;
         let limit_bytes = conn.limit_bytes as usize;
-        let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
+        let decoded = decoder.decode(bytes, limit_bytes, |message| self.on_message(id, message));
         let high_bytes = self.engine.watermarks().high_bytes;
         let Some(conn) = self.engine.conn_mut(id) else { return };
         conn.recent_read_bytes = conn.recent_read_bytes.saturating_add(bytes.len() as u32);
-        conn.decoder = inbound;
+        conn.decoder = decoder;
         match decoded {
             Ok(flow) => {
                 conn.decode_pending = flow == DecodeControl::Stop && conn.decoder.has_pending();
@@ -417,7 +417,7 @@ impl<A: App> ShardDriver<A> {
             // Clear the commit flag: the commit that set it is in the inbox.
             let _ = shared.take_commit();
         }
-        let mut taken = 0u32;
+        let mut processed = 0u32;
         while let Some(command) = self.inbox.take() {
             match command {
                 ShardCommand::App(message) => self.app.remote(&mut self.engine, message),
@@ -429,8 +429,8 @@ impl<A: App> ShardDriver<A> {
                 ShardCommand::CloseListener(done) => self.close_listener = Some(done),
                 ShardCommand::Quit => self.quit = true,
             }
-            taken += 1;
-            if begin.elapsed() > if taken.is_multiple_of(16) { ITERATION_BUDGET } else { MAX_INBOX_TIME } {
+            processed += 1;
+            if begin.elapsed() > if processed.is_multiple_of(16) { ITERATION_BUDGET } else { MAX_INBOX_TIME } {
                 break;
             }
         }

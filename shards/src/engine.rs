@@ -71,7 +71,7 @@ impl Default for ShardSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FeedId(pub(crate) u32);
 
-/// How far subscribers of a feed may fall behind.
+/// Backlog limits for each subscriber of a feed.
 #[derive(Debug, Clone, Copy)]
 pub struct FeedLimits {
     /// Maximum backlog in frames for a subscriber whose socket is full or whose replay is in progress.
@@ -358,7 +358,7 @@ impl<S> ShardEngine<S> {
         let slot = &mut feed.slots[slot as usize];
         let boundary = feed.ring.boundary_after(slot.position);
         if boundary > slot.position {
-            debug_assert!(conn.out.is_empty(), "bytes of its own wait for a frame boundary");
+            debug_assert!(conn.out.is_empty(), "private output is queued only at a frame boundary");
             for run in feed.ring.ranges(slot.position, boundary) {
                 conn.push(OutputChunk::Feed(run));
             }

@@ -1,9 +1,41 @@
-//! The fan-out engine of streamcast-uring. It knows cores, sockets, WebSocket frames and bytes; it knows
-//! nothing of rows, schemas, SQL or HTTP routes.
+//! A thread-per-core WebSocket fan-out engine on io_uring.
 //!
-//! A shard is one pinned thread with its own executor, connections and feeds ([`shard::spawn`]). What it does
-//! with connections is an [`App`]'s business, which acts on the shard's [`ShardEngine`]. Other threads reach a shard
-//! through its inbox and in no other way.
+//! A *shard* is one pinned thread that owns a set of connections. A *feed* is a sequence of encoded frames, stored once
+//! per shard and sent to all of its subscribers. The engine handles sockets, WebSocket framing, compression, TLS
+//! records, keepalive and backlog limits. It knows nothing of rows, schemas, storage or HTTP routes, and depends only on
+//! `streamcast-proto` and `streamcast-sys`.
+//!
+//! # Main types
+//!
+//! - [`spawn_shard`] starts a shard from a [`ShardSetup`].
+//! - [`App`] is the application logic that a shard calls.
+//! - [`ShardEngine`] is the application's interface to connections and feeds.
+//! - [`ShardInboxSender`] carries [`ShardCommand`]s from other threads.
+//!
+//! `examples/echo.rs` is a complete server.
+//!
+//! # Invariants
+//!
+//! - Only the shard's thread touches its connections and feeds, and it never blocks on a peer or a disk.
+//! - A peer receives whole frames in order and at most one close frame, which comes last.
+//! - Memory is bounded per subscriber ([`FeedLimits`]) and per shard ([`ShardSettings`]).
+//!
+//! # Examples
+//!
+//! Broadcast a text frame to a feed, and drop the subscribers that are too far behind:
+//!
+//! ```
+//! use streamcast_proto::{opcode, push_frame};
+//! use streamcast_shards::{FeedId, ShardEngine};
+//!
+//! fn broadcast(engine: &mut ShardEngine<()>, feed: FeedId, text: &str) {
+//!     let mut frame = Vec::new();
+//!     push_frame(&mut frame, opcode::OPCODE_TEXT, text.as_bytes());
+//!     for subscriber in engine.append(feed, &frame, &[frame.len() as u32]) {
+//!         engine.drop_lagging(subscriber, 4429, "too slow");
+//!     }
+//! }
+//! ```
 
 mod connection;
 mod driver;

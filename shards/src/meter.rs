@@ -10,12 +10,14 @@ pub struct MemoryMeter(Rc<Cell<u64>>);
 impl MemoryMeter {
     /// Returns the current total in bytes.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> u64 {
         self.0.get()
     }
 
     /// Adds `bytes` to the total until the returned charge is dropped.
     #[must_use]
+    #[inline]
     pub fn charge(&self, bytes: usize) -> MemoryCharge {
         let charge = MemoryCharge { meter: self.clone(), bytes: Cell::new(0) };
         charge.set(bytes);
@@ -33,15 +35,18 @@ pub struct MemoryCharge {
 impl MemoryCharge {
     /// Returns the size of this charge in bytes.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes.get()
     }
 
+    #[inline]
     pub(crate) fn set(&self, bytes: usize) {
         let before = self.bytes.replace(bytes);
         self.meter.0.update(|sum| sum - before as u64 + bytes as u64);
     }
 
+    #[inline]
     pub(crate) fn add(&self, bytes: usize) {
         self.set(self.bytes() + bytes);
     }

@@ -263,20 +263,20 @@ impl<A: App> ShardEventLoop<A> {
         let mut events = std::mem::take(&mut self.events);
         for event in events.drain(..) {
             match event {
-                ReactorEvent::Readable { id, hung_up, still_armed: watched } => {
+                ReactorEvent::Readable { id, hung_up, still_armed } => {
                     let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
                     conn.readable = true;
                     conn.hung_up |= hung_up;
-                    if !watched {
+                    if !still_armed {
                         let fd = conn.fd();
                         self.reactor.poll_readable(fd, id);
                     }
                     self.enqueue_read(id);
                 }
-                ReactorEvent::Writable { id, hung_up, still_armed: watched } => {
+                ReactorEvent::Writable { id, hung_up, still_armed } => {
                     let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
-                    conn.polls_writable = watched || hung_up;
-                    if hung_up && !watched {
+                    conn.polls_writable = still_armed || hung_up;
+                    if hung_up && !still_armed {
                         self.reactor.poll_writable(conn.fd(), id, true);
                     }
                     self.write(id);
@@ -367,7 +367,7 @@ impl<A: App> ShardEventLoop<A> {
             let at_shards: isize = self.driver.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
             let open = (self.http_connections)().saturating_add_signed(at_shards);
             let Some(remaining) = self.driver.engine.settings.max_connections.checked_sub(open + 1) else {
-                self.back_off_accepting(&"max_connections are open");
+                self.back_off_accepting(&"max_connections reached");
                 return Ok(());
             };
             self.driver.engine.lingering.shrink_to(remaining / self.driver.peers.len());
@@ -408,7 +408,7 @@ impl<A: App> ShardEventLoop<A> {
         if self.last_accept_warning.is_none_or(|warned_at| now >= warned_at + ACCEPT_WARNING_INTERVAL) {
             self.last_accept_warning = Some(now);
             let (shard, connections) = (self.driver.index, self.driver.engine.connections());
-            tracing::warn!(shard, connections, %reason, "a shard takes no further connections; they wait, also those of HTTP");
+            tracing::warn!(shard, connections, %reason, "shard stopped accepting; new WebSocket and HTTP connections wait in the accept queue");
         }
     }
 

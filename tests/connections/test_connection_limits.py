@@ -78,7 +78,7 @@ class ConnectionLimits(AsyncTestCase):
             limits = resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE)
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
             late = asyncio.create_task(broker.attach("r"))
-            await eventually(lambda: "takes no further connections" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "the warning")
             publisher.send(row(1).encode())
             self.assertEqual(json.loads(await subscriber.first())[0], 1)
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, limits)

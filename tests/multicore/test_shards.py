@@ -79,7 +79,7 @@ class ManyShards(AsyncTestCase):
     async def test_connections_leave_descriptors_for_files(self):
         async with multicore_broker(stream("r", A), prefix=["prlimit", "--nofile=256"]) as broker:
             connections = [socket.create_connection(("127.0.0.1", broker.port)) for _ in range(256)]
-            await eventually(lambda: "takes no further" in broker.log_path.read_text(), "shards still accept")
+            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "shards still accept")
             # Let the remaining shards reach the limit too.
             await asyncio.sleep(0.5)
             self.assertLessEqual(broker.open_files(), 256 - 24)

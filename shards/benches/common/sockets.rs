@@ -21,9 +21,9 @@ pub(crate) fn socket_pairs(count: usize) -> (Vec<TcpStream>, Vec<TcpStream>) {
     (0..count)
         .map(|_| {
             let reader = TcpStream::connect(address).expect("a connection");
-            let (writer, _) = listener.accept().expect("its other end");
-            writer.set_nodelay(true).expect("an option");
-            reader.set_nonblocking(true).expect("a mode");
+            let (writer, _) = listener.accept().expect("an accepted connection");
+            writer.set_nodelay(true).expect("TCP_NODELAY");
+            reader.set_nonblocking(true).expect("non-blocking mode");
             (writer, reader)
         })
         .unzip()
@@ -51,7 +51,7 @@ pub(crate) fn init_bench(default_rounds: usize) -> (usize, usize, usize, usize) 
     let (sending, reading) = (allowed[0], *allowed.last().expect("a core"));
     pin_current_thread(sending);
     println!(
-        "{sockets} sockets, {rounds} rounds, sender on core {sending}, readers on core {reading}; ns of CPU a send"
+        "{sockets} sockets, {rounds} rounds, sender on core {sending}, readers on core {reading}; CPU ns per send"
     );
     (sockets, rounds, sending, reading)
 }

@@ -74,10 +74,10 @@ impl ReadBufferState {
 
 impl ConnectionBufferBudget {
     pub(crate) fn new_read_state(&self) -> ReadBufferState {
-        let (held, turn) = (self.incoming.charge(0), self.read_permits.charge(0));
+        let (buffered, permit) = (self.incoming.charge(0), self.read_permits.charge(0));
         ReadBufferState {
-            buffered: held,
-            permit: turn,
+            buffered,
+            permit,
             message_complete: false,
             awaits_permit: false,
             last_message_bytes: 0,
@@ -151,9 +151,10 @@ impl<S> ShardEngine<S> {
     /// Records that a complete message of `bytes` is being delivered to the application.
     pub(crate) fn on_message_complete(&mut self, id: ConnId, bytes: usize) {
         let now_s = self.now_s();
-        if let Some(Connection { read_state: intake, .. }) = self.conn_mut(id) {
-            (intake.message_complete, intake.last_message_bytes, intake.partial_since_s) = (true, bytes as u32, now_s);
-            intake.deferrals = 0;
+        if let Some(Connection { read_state, .. }) = self.conn_mut(id) {
+            (read_state.message_complete, read_state.last_message_bytes, read_state.partial_since_s) =
+                (true, bytes as u32, now_s);
+            read_state.deferrals = 0;
         }
     }
 
@@ -163,19 +164,20 @@ impl<S> ShardEngine<S> {
         let (is_over_read_budget, now_s) = (self.is_over_read_budget(), self.now_s());
         // Request heads are small, and unauthenticated peers must not be able to delay other connections.
         let Some(conn) = self.conn_mut(id).filter(|conn| conn.phase != ConnectionPhase::Head) else { return };
-        let Connection { decoder: inbound, read_state: intake, paused, .. } = conn;
+        let Connection { decoder, read_state, paused, .. } = conn;
         if is_over_read_budget {
-            inbound.shrink_below(SMALL_IO_BYTES);
+            decoder.shrink_below(SMALL_IO_BYTES);
         }
-        let buffered_bytes = inbound.buffered_bytes() + if *paused { intake.last_message_bytes as usize } else { 0 };
-        if intake.buffered.bytes() <= SMALL_IO_BYTES {
-            intake.partial_since_s = now_s;
+        let buffered_bytes =
+            decoder.buffered_bytes() + if *paused { read_state.last_message_bytes as usize } else { 0 };
+        if read_state.buffered.bytes() <= SMALL_IO_BYTES {
+            read_state.partial_since_s = now_s;
         }
-        intake.buffered.set(buffered_bytes);
-        intake.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
+        read_state.buffered.set(buffered_bytes);
+        read_state.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
         // With TLS, one read can also return a large part of the next message.
-        if buffered_bytes <= SMALL_IO_BYTES || (intake.message_complete && !*paused) {
-            intake.permit.set(0);
+        if buffered_bytes <= SMALL_IO_BYTES || (read_state.message_complete && !*paused) {
+            read_state.permit.set(0);
         }
     }
 
@@ -186,11 +188,11 @@ impl<S> ShardEngine<S> {
             return Some(max_bytes);
         }
         self.update_read_accounting(id);
-        let intake = &mut self.conn_mut(id)?.read_state;
-        if intake.buffered.bytes() <= SMALL_IO_BYTES || intake.permit.bytes() > 0 {
+        let read_state = &mut self.conn_mut(id)?.read_state;
+        if read_state.buffered.bytes() <= SMALL_IO_BYTES || read_state.permit.bytes() > 0 {
             return Some(SMALL_IO_BYTES);
         }
-        if !std::mem::replace(&mut intake.awaits_permit, true) {
+        if !std::mem::replace(&mut read_state.awaits_permit, true) {
             self.buffers.waiting.push_back(id);
             self.counters.read_waits_total += 1;
         }
@@ -204,16 +206,17 @@ impl<S> ShardEngine<S> {
             let (is_over_read_budget, now_s, granted_bytes) =
                 (self.is_over_read_budget(), self.now_s(), self.buffers.read_permits.bytes());
             let available_bytes = (self.settings.max_shard_buffer_bytes / 4).saturating_sub(granted_bytes);
-            if let Some(Connection { read_state: intake, limit_bytes, .. }) =
+            if let Some(Connection { read_state, limit_bytes, .. }) =
                 self.conn_mut(id).filter(|conn| conn.read_state.awaits_permit)
             {
                 if is_over_read_budget {
                     if granted_bytes > 0 && u64::from(*limit_bytes) > available_bytes {
                         return;
                     }
-                    intake.permit.set(*limit_bytes as usize);
+                    read_state.permit.set(*limit_bytes as usize);
                 }
-                (intake.awaits_permit, intake.message_complete, intake.partial_since_s) = (false, false, now_s);
+                (read_state.awaits_permit, read_state.message_complete, read_state.partial_since_s) =
+                    (false, false, now_s);
                 self.wake(id);
             }
             self.buffers.waiting.pop_front();
@@ -227,9 +230,9 @@ impl<S> ShardEngine<S> {
             return Vec::new();
         }
         let is_late = |conn: &Connection<S>| {
-            let ReadBufferState { buffered: held, partial_since_s, deferred_at_s, .. } = &conn.read_state;
+            let ReadBufferState { buffered, partial_since_s, deferred_at_s, .. } = &conn.read_state;
             let is_over = deferred_at_s.unwrap_or(self.now_s()) > partial_since_s + self.settings.head_timeout_s;
-            !conn.is_read_suspended() && held.bytes() > SMALL_IO_BYTES && is_over
+            !conn.is_read_suspended() && buffered.bytes() > SMALL_IO_BYTES && is_over
         };
         let late = self.conns.iter().filter(|(_, conn)| is_late(conn));
         late.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()

@@ -48,20 +48,19 @@ impl OutputChunk {
     pub(crate) fn text(before: &[u8], shared_text: &Arc<str>, after: &[u8]) -> Self {
         let (length, is_short) =
             (before.len() + shared_text.len() + after.len(), shared_text.len() < MAX_COALESCED_BYTES);
-        let mut bytes_out =
-            Vec::with_capacity(frame_header_bytes(length) + if is_short { length } else { before.len() });
-        push_frame_header(&mut bytes_out, opcode::OPCODE_TEXT, length);
-        bytes_out.extend_from_slice(before);
+        let mut frame = Vec::with_capacity(frame_header_bytes(length) + if is_short { length } else { before.len() });
+        push_frame_header(&mut frame, opcode::OPCODE_TEXT, length);
+        frame.extend_from_slice(before);
         if !is_short {
             return OutputChunk::Spliced(Box::new(SplicedFrame {
-                before: bytes_out,
+                before: frame,
                 shared_text: Arc::clone(shared_text),
                 after: after.into(),
             }));
         }
-        bytes_out.extend_from_slice(shared_text.as_bytes());
-        bytes_out.extend_from_slice(after);
-        OutputChunk::Private(bytes_out)
+        frame.extend_from_slice(shared_text.as_bytes());
+        frame.extend_from_slice(after);
+        OutputChunk::Private(frame)
     }
 
     pub(crate) fn len(&self) -> usize {

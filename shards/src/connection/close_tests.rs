@@ -3,6 +3,8 @@
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 
+use streamcast_proto::{opcode, push_close_frame};
+
 use super::state::{ConnId, ConnectionPhase};
 use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
 use crate::test_support::flush;
@@ -58,7 +60,7 @@ fn read_all(engine: &mut ShardEngine<()>, id: ConnId, socket: &mut UnixStream) -
 /// Encodes a close frame.
 fn close(code: u16, reason: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
-    streamcast_proto::push_close_frame(&mut bytes, code, reason);
+    push_close_frame(&mut bytes, code, reason);
     bytes
 }
 
@@ -149,7 +151,7 @@ fn partial_frame_is_completed_before_close() {
         match by {
             "peer" => {
                 // Queueing a pong moves the rest of the partial frame to the private output queue.
-                engine.push_control(id, streamcast_proto::opcode::OPCODE_PONG, b"");
+                engine.push_control(id, opcode::OPCODE_PONG, b"");
                 engine.conn_mut(id).unwrap().peer_close = Some(1000);
                 engine.echo_close(id);
             }
@@ -181,11 +183,11 @@ fn dropped_subscriber_gets_pongs_only_before_close() {
     flush(&mut engine);
     let begun = (engine.counters.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
     engine.close_after_feed(id, 4429, "slow");
-    engine.push_control(id, streamcast_proto::opcode::OPCODE_PONG, b"");
+    engine.push_control(id, opcode::OPCODE_PONG, b"");
     let rows = |frames: usize| vec![b'x'; frames * FRAME_BYTES];
     let expected = [rows(begun), vec![0x8a, 0], rows(2_000 - begun), close(4429, "slow")].concat();
     assert!(read_all(&mut engine, id, &mut socket) == expected);
-    engine.push_control(id, streamcast_proto::opcode::OPCODE_PONG, b"");
+    engine.push_control(id, opcode::OPCODE_PONG, b"");
     assert!(read_all(&mut engine, id, &mut socket).is_empty());
 }
 
@@ -196,7 +198,7 @@ fn stalled_dropped_subscriber_times_out_despite_pings() {
     engine.close_after_feed(id, 4429, "slow");
     flush(&mut engine);
     for second in 1..=70 {
-        engine.push_control(id, streamcast_proto::opcode::OPCODE_PONG, b"");
+        engine.push_control(id, opcode::OPCODE_PONG, b"");
         engine.tick(second);
     }
     assert!(engine.conn(id).is_none());
@@ -239,7 +241,7 @@ fn held_subscriber_gets_no_live_frames_when_writable() {
         engine.queue_page(id, page());
         flush(&mut engine);
     }
-    assert!(engine.retract_pages(id, |_| true).is_some(), "a socket takes so small a page whole or not at all");
+    assert!(engine.retract_pages(id, |_| true).is_some(), "a small page is sent whole or not at all");
     assert_eq!(engine.with_next_bytes(id, <[u8]>::len), None);
     engine.release(id);
     assert_eq!(engine.with_next_bytes(id, <[u8]>::len), Some(2 * FRAME_BYTES));

@@ -99,7 +99,7 @@ mod tests {
 
         let (mut lingering, _, peer) = with_backlog();
         drop(peer);
-        assert!(is_gone_early(&mut lingering, 1), "it was reset");
+        assert!(is_gone_early(&mut lingering, 1), "a reset socket is closed early");
     }
 
     #[test]

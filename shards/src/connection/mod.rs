@@ -1,7 +1,9 @@
+//! Per-connection state: output queues, buffer limits, timeouts and lingering close.
+
 pub(crate) mod buffers;
 pub(crate) mod chunk;
 #[cfg(test)]
-pub(crate) mod close_tests;
+mod close_tests;
 pub(crate) mod linger;
 pub(crate) mod state;
 pub(crate) mod timer_wheel;

@@ -57,7 +57,7 @@ pub(crate) enum ConnectionPhase {
     Closing,
 }
 
-/// Why a connection ended.
+/// Reason for the end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DisconnectCause {
     /// The peer closed the connection first, or the socket failed.
@@ -217,7 +217,7 @@ impl<S> Connection<S> {
 
     /// Whether the private output queue and the pending ciphertext are both empty.
     pub(crate) fn is_idle(&self) -> bool {
-        self.out.is_empty() && self.tls.as_ref().is_none_or(|secured| secured.pending().is_empty())
+        self.out.is_empty() && self.tls.as_ref().is_none_or(|tls| tls.pending().is_empty())
     }
 
     /// Whether the server, rather than the peer, is the reason that input is not being read.
@@ -234,7 +234,7 @@ impl<S> Connection<S> {
 
     /// Bytes in the private output queue, plus pending ciphertext.
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.out_bytes + self.tls.as_ref().map_or(0, |secured| secured.pending().len())
+        self.out_bytes + self.tls.as_ref().map_or(0, |tls| tls.pending().len())
     }
 
     /// Bytes queued in userspace or in the kernel and not acknowledged by the peer. Makes a system call.
@@ -255,7 +255,7 @@ impl<S> Connection<S> {
 
     /// Like [`Connection::encrypt_next`], but appends to `batch` and returns the range written.
     pub(crate) fn encrypt_next_into(&mut self, limit_bytes: usize, batch: &mut Vec<u8>) -> Option<Range<usize>> {
-        self.consume_next(limit_bytes, |secured, bytes| secured.encrypt_into(bytes, batch))
+        self.consume_next(limit_bytes, |tls, bytes| tls.encrypt_into(bytes, batch))
     }
 
     fn consume_next<R>(
@@ -263,12 +263,12 @@ impl<S> Connection<S> {
         limit_bytes: usize,
         encrypt: impl FnOnce(&mut UserspaceTlsState, &[u8]) -> R,
     ) -> Option<R> {
-        let secured = self.tls.as_mut().filter(|secured| secured.pending().is_empty())?;
+        let tls = self.tls.as_mut().filter(|tls| tls.pending().is_empty())?;
         let chunk = self.out.front()?;
-        let (taken, sealed) =
-            chunk.with_bytes(self.out_sent, limit_bytes, |bytes| (bytes.len(), encrypt(secured, bytes)));
-        self.advance_out(taken);
-        Some(sealed)
+        let (consumed, encrypted) =
+            chunk.with_bytes(self.out_sent, limit_bytes, |bytes| (bytes.len(), encrypt(tls, bytes)));
+        self.advance_out(consumed);
+        Some(encrypted)
     }
 
     /// The socket descriptor, valid while the connection is in the slab.
@@ -443,6 +443,8 @@ pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use streamcast_proto::{opcode, push_frame};
+
     use super::*;
 
     fn conn() -> Connection<()> {
@@ -516,11 +518,7 @@ mod tests {
     fn spliced_frame_is_sent_whole_and_charged_for_private_bytes() {
         let common: std::sync::Arc<str> = "s".repeat(MAX_COALESCED_BYTES).into();
         let mut whole = Vec::new();
-        streamcast_proto::push_frame(
-            &mut whole,
-            streamcast_proto::opcode::OPCODE_TEXT,
-            format!("<<{common}>").as_bytes(),
-        );
+        push_frame(&mut whole, opcode::OPCODE_TEXT, format!("<<{common}>").as_bytes());
         for (sent, keep_private) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
             let mut conn = conn();
             conn.push(OutputChunk::text(b"<<", &common, b">"));

@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(wheel.advance(1), ["past"]);
         assert_eq!(wheel.advance(2), [""; 0]);
         assert_eq!(wheel.advance(40), ["three"]);
-        assert_eq!(wheel.advance(63), ["far"], "looked at early, to be set again");
+        assert_eq!(wheel.advance(63), ["far"], "fires early at the wheel's horizon");
     }
 
     #[test]

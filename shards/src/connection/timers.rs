@@ -157,18 +157,18 @@ mod tests {
     fn pong_timeout_is_suspended_while_reading_is_paused() {
         let (mut engine, id, _theirs) =
             peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
-        let begun = engine.now_s();
+        let start_s = engine.now_s();
         let open = |engine: &ShardEngine<()>| engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open);
         engine.pause_reading(id);
         for second in 1..=60 {
-            engine.tick(begun + second);
+            engine.tick(start_s + second);
         }
         assert!(open(&engine) && engine.conn(id).unwrap().awaiting_pong);
         engine.resume_reading(id);
         for second in 61..=66 {
-            engine.tick(begun + second);
+            engine.tick(start_s + second);
         }
-        assert!(!open(&engine), "it has never answered");
+        assert!(!open(&engine), "the peer never sent a pong");
     }
 
     #[test]
@@ -176,10 +176,10 @@ mod tests {
         for choked in [false, true] {
             let (mut engine, id, _theirs) =
                 peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
-            let begun = engine.now_s();
+            let start_s = engine.now_s();
             let conn = engine.conn_mut(id).unwrap();
             (conn.readable, conn.output_full) = (true, choked);
-            (1..=60).for_each(|second| engine.tick(begun + second));
+            (1..=60).for_each(|second| engine.tick(start_s + second));
             assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == ConnectionPhase::Open), !choked);
         }
     }
@@ -208,14 +208,14 @@ mod tests {
         engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
         engine.start_keepalive(id);
         engine.pause_reading(id);
-        let begun = engine.now_s();
-        (1..=29).for_each(|second| engine.tick(begun + second));
+        let start_s = engine.now_s();
+        (1..=29).for_each(|second| engine.tick(start_s + second));
         // Pretend that the peer has acknowledged the ping.
         engine.conn_mut(id).unwrap().ping_end = 0;
         engine.resume_reading(id);
-        (30..=34).for_each(|second| engine.tick(begun + second));
+        (30..=34).for_each(|second| engine.tick(start_s + second));
         assert!(!engine.is_closing(id));
-        engine.tick(begun + 35);
+        engine.tick(start_s + 35);
         assert!(engine.is_closing(id));
     }
 
@@ -226,9 +226,9 @@ mod tests {
         {
             let (mut engine, id, _theirs) =
                 peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
-            let begun = engine.now_s();
+            let start_s = engine.now_s();
             for second in 1..=60 {
-                engine.tick(begun + second);
+                engine.tick(start_s + second);
                 if second >= from_s {
                     engine.on_pong(id, payload);
                 }
@@ -267,12 +267,12 @@ mod tests {
             let mut engine =
                 ShardEngine::new(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() }).unwrap();
             let (id, mut theirs) = slow_peer(&mut engine);
-            let begun = engine.now_s();
+            let start_s = engine.now_s();
             for second in 1..=35 {
                 if reads && second > 20 {
                     read_some(&mut theirs);
                 }
-                engine.tick(begun + second);
+                engine.tick(start_s + second);
             }
             let phase = engine.conn(id).map(|conn| conn.phase);
             assert_eq!(phase == Some(ConnectionPhase::Open), reads, "{phase:?}");
@@ -285,35 +285,35 @@ mod tests {
         let (id, mut theirs) = slow_peer(&mut engine);
         let conn = engine.conn_mut(id).unwrap();
         (0..4).for_each(|_| read_some(&mut theirs));
-        assert!(!is_ping_in_transit(conn), "its host has the ping, and it keeps up");
+        assert!(!is_ping_in_transit(conn), "the ping is acknowledged and the socket is writable");
         conn.blocked = true;
         assert!(is_ping_in_transit(conn));
-        assert!((0..100).any(|_| !is_ping_in_transit(conn)), "it has stopped reading");
+        assert!((0..100).any(|_| !is_ping_in_transit(conn)), "the peer has stopped reading");
     }
 
     #[test]
     fn close_waits_for_socket_buffer_to_drain() {
         let mut engine = ShardEngine::new(ShardSettings { close_timeout_s: 10, ..ShardSettings::default() }).unwrap();
         let (id, mut theirs) = slow_peer(&mut engine);
-        let begun = engine.now_s();
+        let start_s = engine.now_s();
         engine.close(id, 4429, "slow");
         for round in 0..10 {
             read_some(&mut theirs);
-            (1..=10).for_each(|second| engine.tick(begun + 10 * round + second));
-            assert!(engine.conn(id).is_some(), "let go after {round} rounds");
+            (1..=10).for_each(|second| engine.tick(start_s + 10 * round + second));
+            assert!(engine.conn(id).is_some(), "dropped after {round} rounds");
         }
     }
 
     #[test]
     fn ping_interval_is_independent_of_pong_timeout() {
-        for (answered_after_s, wanted) in [(0, vec![10, 20, 30, 40]), (15, vec![10, 35, 60, 85])] {
+        for (answered_after_s, expected) in [(0, vec![10, 20, 30, 40]), (15, vec![10, 35, 60, 85])] {
             let (mut engine, id, _theirs) =
                 peer(ShardSettings { ping_s: 10, pong_timeout_s: 60, ..ShardSettings::default() });
-            let begun = engine.now_s();
+            let start_s = engine.now_s();
             let mut pings = Vec::new();
             let mut pinged = None;
-            for second in 1..=wanted[3] + 5 {
-                engine.tick(begun + second);
+            for second in 1..=expected[3] + 5 {
+                engine.tick(start_s + second);
                 if engine.conn(id).unwrap().awaiting_pong && pinged.is_none() {
                     pings.push(second);
                     pinged = Some(second);
@@ -323,17 +323,17 @@ mod tests {
                     pinged = None;
                 }
             }
-            assert_eq!(pings, wanted);
+            assert_eq!(pings, expected);
         }
     }
 
     #[test]
     fn unsolicited_pongs_do_not_delay_ping() {
         let (mut engine, id, _theirs) = peer(ShardSettings { ping_s: 20, ..ShardSettings::default() });
-        let begun = engine.now_s();
+        let start_s = engine.now_s();
         for second in 1..=20 {
             engine.on_pong(id, PING_PAYLOAD);
-            engine.tick(begun + second);
+            engine.tick(start_s + second);
         }
         assert!(engine.conn(id).unwrap().awaiting_pong);
     }

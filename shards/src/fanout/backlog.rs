@@ -39,9 +39,9 @@ impl BroadcastFeed {
             self.oversized.0.push_back((start, self.ring.end()));
         }
         let frames = waiting + ends.len();
-        let kept_bytes =
+        let retained_bytes =
             self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| DeflateFeedState::overhead_bytes(frames));
-        if frames <= limits.max_backlog_frames && kept_bytes <= limits.max_backlog_bytes {
+        if frames <= limits.max_backlog_frames && retained_bytes <= limits.max_backlog_bytes {
             return Vec::new();
         }
         let lagging = self.slots.iter().filter(|slot| self.exceeds_backlog(slot, offered));
@@ -178,6 +178,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
+    use streamcast_proto::opcode;
     use streamcast_sys::SharedCoreSignals;
 
     use crate::connection::state::{ConnId, ConnectionPhase};
@@ -233,7 +234,7 @@ mod tests {
         let peer = TestSubscriber::subscribed(&mut engine, feed);
         append(&mut engine, feed, 10, 100);
         assert!(engine.has_sendable_over(feed, 500));
-        engine.push_control(peer.id, streamcast_proto::opcode::OPCODE_PONG, b"again");
+        engine.push_control(peer.id, opcode::OPCODE_PONG, b"again");
         assert!(!engine.has_sendable_over(feed, 500));
     }
 
@@ -283,15 +284,15 @@ mod tests {
         assert_eq!(append(&mut engine, feed, 2_000, 1_000), []);
         flush(&mut engine);
         assert_eq!(append(&mut engine, feed, 20, 1_000), []);
-        assert_eq!(append(&mut engine, feed, 50, 1_000), [], "what has just come is not judged");
+        assert_eq!(append(&mut engine, feed, 50, 1_000), [], "newly appended frames do not count");
         let mut taken = 0;
         while taken < 2_070_000 {
             let more = reads.read(&mut engine, 100_000);
-            assert!(more > 0, "it is cut off after {taken} bytes");
+            assert!(more > 0, "no progress after {taken} bytes");
             taken += more;
             flush(&mut engine);
         }
-        assert_eq!(append(&mut engine, feed, 1, 1_000), [stalls.id], "70 frames behind the batch it is in");
+        assert_eq!(append(&mut engine, feed, 1, 1_000), [stalls.id], "70 frames of backlog after the oversized batch");
     }
 
     #[test]
@@ -305,7 +306,7 @@ mod tests {
         assert_eq!(append(&mut engine, feed, 200, 10), []);
         assert_eq!(append(&mut engine, feed, 1, 10), []);
         assert_eq!(append(&mut engine, feed, 200, 10), []);
-        assert_eq!(append(&mut engine, feed, 1, 10), [peer.id], "a second one counts");
+        assert_eq!(append(&mut engine, feed, 1, 10), [peer.id], "a second oversized batch counts");
     }
 
     #[test]
@@ -313,7 +314,7 @@ mod tests {
         let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
         let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
         let peer = TestSubscriber::subscribed(&mut engine, feed);
-        assert_eq!(append(&mut engine, feed, 1, 20_000), [], "it had everything before");
+        assert_eq!(append(&mut engine, feed, 1, 20_000), [], "a caught-up subscriber accepts any batch");
         assert_eq!(append(&mut engine, feed, 1, 10), [peer.id]);
     }
 

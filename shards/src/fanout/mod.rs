@@ -1,3 +1,5 @@
+//! Fan-out: feeds, their subscribers and backlog limits, and the send phase of the event loop.
+
 pub(crate) mod backlog;
 pub(crate) mod deflate;
 pub(crate) mod flush;

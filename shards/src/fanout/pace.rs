@@ -135,11 +135,11 @@ struct FanoutPass {
 
 impl BroadcastFeed {
     pub(crate) fn new(limits: FeedLimits, meter: MemoryMeter) -> Self {
-        let (ring, large, pass) = (FrameRing::new(meter), OversizedBatches::default(), FanoutPass::default());
+        let (ring, oversized, pass) = (FrameRing::new(meter), OversizedBatches::default(), FanoutPass::default());
         Self {
             ring,
             slots: Vec::new(),
-            oversized: large,
+            oversized,
             limits,
             scheduled: false,
             cursor: 0,
@@ -157,8 +157,8 @@ impl BroadcastFeed {
             && self.pass.frames >= MIN_FRAMES_PER_SEND
             && !self.pass.left_backlog
             && !self.is_full();
-        let begun = self.pass.started.filter(|_| is_delayed)?;
-        Some((begun + pacer.interval).max(self.pass.ended.unwrap_or(begun) + pacer.interval / MIN_GAP_DIVISOR))
+        let started = self.pass.started.filter(|_| is_delayed)?;
+        Some((started + pacer.interval).max(self.pass.ended.unwrap_or(started) + pacer.interval / MIN_GAP_DIVISOR))
     }
 
     /// Feed position that a subscriber which keeps up could have reached by now.

@@ -182,7 +182,7 @@ impl FrameRing {
         self.segments.back().map_or(0, |segment| SEGMENT_BYTES.saturating_sub(segment.bytes.borrow().len()))
     }
 
-    /// How many retained frames end at or before `position`.
+    /// Number of retained frames that end at or before `position`.
     fn frames_before(&self, position: u64) -> usize {
         // Fast paths: most subscribers are at the start or the end.
         if position >= self.end {
@@ -241,15 +241,15 @@ impl FrameRing {
     /// Returns the bytes in `from..to` as ranges that stay valid after the ring is trimmed.
     #[must_use]
     pub(crate) fn ranges(&self, from: u64, to: u64) -> Vec<SegmentRange> {
-        let mut ranges_out = Vec::new();
+        let mut ranges = Vec::new();
         let mut position = from;
         while position < to {
             let Some(segment) = self.segment_at(position) else { break };
             let end = segment.end().min(to);
-            ranges_out.push(SegmentRange { segment: Rc::clone(segment), start: position, end });
+            ranges.push(SegmentRange { segment: Rc::clone(segment), start: position, end });
             position = end;
         }
-        ranges_out
+        ranges
     }
 
     /// Frees the frames that end at or before `position`, the lowest position of any subscriber.
@@ -334,10 +334,10 @@ mod tests {
     fn ranges_outlive_trimming() {
         let mut ring = FrameRing::default();
         append(&mut ring, &[b"aa", b"bbb"]);
-        let ranges_out = ring.ranges(1, 5);
+        let ranges = ring.ranges(1, 5);
         ring.trim(5);
         append(&mut ring, &[b"later"]);
-        ranges_out[0].segment.with_bytes(1, 4, |bytes| assert_eq!(bytes, b"abbb"));
+        ranges[0].segment.with_bytes(1, 4, |bytes| assert_eq!(bytes, b"abbb"));
         assert_eq!(read(&ring, 5, 10), b"later");
     }
 
@@ -374,8 +374,8 @@ mod tests {
     fn frame_larger_than_segment_is_contiguous() {
         let mut ring = FrameRing::default();
         append(&mut ring, &[b"a", &vec![1; SEGMENT_BYTES * 2], b"b"]);
-        let ranges_out = ring.ranges(1, 1 + 2 * SEGMENT_BYTES as u64);
-        assert_eq!(ranges_out.len(), 1);
+        let ranges = ring.ranges(1, 1 + 2 * SEGMENT_BYTES as u64);
+        assert_eq!(ranges.len(), 1);
     }
 
     proptest! {

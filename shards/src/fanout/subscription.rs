@@ -165,7 +165,7 @@ impl<S> ShardEngine<S> {
     /// Appends whole frames to a feed; `ends` are their end positions within `bytes`.
     ///
     /// Returns the subscribers that exceed a backlog limit. Before the next append, the caller must pass each to
-    /// [`ShardEngine::drop_lagging`] or [`ShardEngine::unsubscribe`].
+    /// [`ShardEngine::drop_lagging`] or [`ShardEngine::leave`].
     ///
     /// Only the byte limit applies to a subscriber whose socket is writable. A subscriber that was caught up and is not
     /// held accepts a batch of any size. A remote subscriber gets a grace period for TCP slow start.

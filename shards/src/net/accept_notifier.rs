@@ -9,6 +9,8 @@ use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
+use streamcast_sys::confine_current_thread;
+
 use crate::driver::ShardCommand;
 use crate::inbox::ShardInboxSender;
 
@@ -38,8 +40,8 @@ impl AcceptNotifier {
         let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
         let watched = Arc::clone(&epoll);
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
-            let _held = guard;
-            streamcast_sys::confine_current_thread(&cores);
+            let _guard = guard;
+            confine_current_thread(&cores);
             watch(&watched, &inboxes);
         })?;
         Ok(Self { epoll })
@@ -73,7 +75,7 @@ fn watch<R>(epoll: &OwnedFd, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
         let count = unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS as i32, -1) };
         if count < 0 {
             let error = io::Error::last_os_error();
-            assert!(error.kind() == io::ErrorKind::Interrupted, "the listeners cannot be watched: {error}");
+            assert!(error.kind() == io::ErrorKind::Interrupted, "epoll_wait on the listeners failed: {error}");
         }
         for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
             let shard = event.u64 as usize;

@@ -80,7 +80,7 @@ impl BoundListeners {
     /// # Errors
     /// [`ListenError::InUse`] if another process started listening on the address after it was bound.
     pub fn listen(self) -> Result<Vec<TcpListener>, ListenError> {
-        let open_listeners = || -> io::Result<()> {
+        let start = || -> io::Result<()> {
             // Check again: two bound sockets do not conflict until one of them listens.
             check_address_free(self.address)?;
             for socket in &self.sockets {
@@ -89,7 +89,7 @@ impl BoundListeners {
             }
             Ok(())
         };
-        open_listeners().map_err(|source| listen_error(self.address, source))?;
+        start().map_err(|source| listen_error(self.address, source))?;
         Ok(self.sockets.into_iter().map(TcpListener::from).collect())
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn listen_fails_if_another_socket_listened_first() {
         let bound = bind_listeners(loopback(), 2).unwrap();
-        assert!(TcpStream::connect(bound.address()).is_err(), "nobody listens yet");
+        assert!(TcpStream::connect(bound.address()).is_err(), "the sockets are not listening yet");
         let other = open_listeners(bound.address(), 1).unwrap();
         assert!(matches!(bound.listen(), Err(ListenError::InUse { .. })));
         drop(other);

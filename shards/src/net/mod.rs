@@ -1,3 +1,5 @@
+//! Socket I/O: listening, accepting, readiness polling and sending.
+
 pub(crate) mod accept_notifier;
 pub(crate) mod accept_polling;
 pub(crate) mod batch_sender;

@@ -259,7 +259,7 @@ mod tests {
         sender.write_all(b"row").unwrap();
         let began = std::time::Instant::now();
         while reactor.ring.completion().is_empty() {
-            assert!(began.elapsed() < LONG, "no event comes by itself");
+            assert!(began.elapsed() < LONG, "no completion arrived");
             std::thread::yield_now();
         }
         reactor.wait(LONG, &mut events).unwrap();

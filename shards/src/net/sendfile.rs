@@ -123,7 +123,7 @@ impl SendfileBuffer {
             self.file.as_ref().map_or(Ok(0), |file| file.metadata().map(|found| found.blocks() * 512))?;
         if allocated_bytes >= bytes.len() as u64 + MAX_PAGE_BYTES {
             return Err(io::Error::other(
-                "files in memory are made of huge pages; write never to /sys/kernel/mm/transparent_hugepage/shmem_enabled",
+                "memfd uses huge pages; set /sys/kernel/mm/transparent_hugepage/shmem_enabled to `never`",
             ));
         }
         Ok(())
@@ -141,7 +141,7 @@ impl SendfileBuffer {
 
     fn disable(&mut self, error: &io::Error) {
         self.file = None;
-        tracing::warn!(%error, "a shard copies frames for each subscriber from now on: it cannot send them from a file in memory");
+        tracing::warn!(%error, "sendfile disabled on this shard; frames are copied for each subscriber");
     }
 }
 

@@ -33,7 +33,7 @@ pub trait TlsRecordLayer: Send {
     fn close_notify(&mut self, ciphertext: &mut Vec<u8>);
 }
 
-/// Where the TLS records of a connection are encrypted and decrypted.
+/// TLS mode of a connection: none, userspace or kernel.
 pub enum TlsMode {
     /// The connection does not use TLS.
     Plaintext,
@@ -89,7 +89,7 @@ impl UserspaceTlsState {
 
     /// Encrypts onto the end of `batch` and returns the range written. No ciphertext may be pending.
     pub(crate) fn encrypt_into(&mut self, plaintext: &[u8], batch: &mut Vec<u8>) -> Range<usize> {
-        debug_assert!(self.pending().is_empty(), "what is pending has to be sent first");
+        debug_assert!(self.pending().is_empty(), "pending ciphertext must be sent first");
         let begin = batch.len();
         let _ = self.cipher.encrypt(plaintext, batch);
         begin..batch.len()

@@ -55,7 +55,7 @@ impl<S> ShardEngine<S> {
     pub(crate) fn charge_key_usage(&mut self, id: ConnId, bytes: usize) {
         let Some(conn) = self.conn_mut(id) else { return };
         if conn.ktls.as_mut().is_some_and(|keys| keys.spend(bytes))
-            || conn.tls.as_ref().is_some_and(|secured| secured.is_exhausted())
+            || conn.tls.as_ref().is_some_and(|tls| tls.is_exhausted())
         {
             self.close(id, CLOSE_CODE, KEYS_EXHAUSTED_REASON);
         }

@@ -33,16 +33,16 @@ pub enum WebSocketViolation {
     #[error("{0}")]
     Protocol(&'static str),
     /// A text message or close reason is not valid UTF-8; close code 1007.
-    #[error("a text message is not UTF-8")]
+    #[error("invalid UTF-8 in a text message")]
     NotUtf8,
     /// A message exceeds the size limit; close code 1009. Detected from the frame header, before the payload arrives.
-    #[error("a message of {size_bytes} bytes is over the limit")]
+    #[error("message of {size_bytes} bytes exceeds the size limit")]
     TooBig {
         /// Message size in bytes, summed over the fragments announced so far.
         size_bytes: u64,
     },
     /// A large message stayed incomplete for too long under memory pressure; close code 1013.
-    #[error("a message has been unfinished for too long")]
+    #[error("incomplete message timed out")]
     Unfinished,
 }
 
@@ -107,7 +107,7 @@ impl WebSocketDecoder {
 
     /// Puts back the buffer returned by [`WebSocketDecoder::take_pending`].
     pub(crate) fn restore_pending(&mut self, bytes: Vec<u8>) {
-        debug_assert!(self.pending.is_empty(), "more has come meanwhile");
+        debug_assert!(self.pending.is_empty(), "input was buffered after take_pending");
         self.pending = bytes;
     }
 
@@ -203,27 +203,27 @@ impl WebSocketDecoder {
     fn validate_header(&self, header: &FrameHeader, length: u64, limit_bytes: usize) -> Result<(), WebSocketViolation> {
         let begins_message = matches!(header.opcode, OpCode::Data(Data::Text | Data::Binary));
         if header.rsv1 && !(self.allows_compressed && begins_message) || header.rsv2 || header.rsv3 {
-            return Err(WebSocketViolation::Protocol("a reserved bit is set and no extension was agreed"));
+            return Err(WebSocketViolation::Protocol("reserved bit set without a negotiated extension"));
         }
         if header.mask.is_none() {
-            return Err(WebSocketViolation::Protocol("frames from a client must be masked"));
+            return Err(WebSocketViolation::Protocol("unmasked client frame"));
         }
         match header.opcode {
             OpCode::Control(Control::Reserved(_)) | OpCode::Data(Data::Reserved(_)) => {
-                Err(WebSocketViolation::Protocol("a reserved opcode"))
+                Err(WebSocketViolation::Protocol("reserved opcode"))
             }
-            OpCode::Control(_) if !header.is_final => {
-                Err(WebSocketViolation::Protocol("a control frame is fragmented"))
-            }
+            OpCode::Control(_) if !header.is_final => Err(WebSocketViolation::Protocol("fragmented control frame")),
             OpCode::Control(_) if length > 125 => {
-                Err(WebSocketViolation::Protocol("a control frame is longer than 125 bytes"))
+                Err(WebSocketViolation::Protocol("control frame longer than 125 bytes"))
             }
             OpCode::Control(_) => Ok(()),
             OpCode::Data(data) => {
                 match (data, self.fragmented_text) {
-                    (Data::Continue, None) => return Err(WebSocketViolation::Protocol("a continuation of nothing")),
+                    (Data::Continue, None) => {
+                        return Err(WebSocketViolation::Protocol("continuation frame without a message"));
+                    }
                     (Data::Text | Data::Binary, Some(_)) => {
-                        return Err(WebSocketViolation::Protocol("a new message inside a fragmented one"));
+                        return Err(WebSocketViolation::Protocol("new message inside a fragmented message"));
                     }
                     _ => {}
                 }
@@ -283,7 +283,7 @@ fn read_header(bytes: &[u8]) -> Result<Option<(FrameHeader, usize, u64)>, WebSoc
     match FrameHeader::parse(&mut cursor) {
         Ok(Some((header, length))) => Ok(Some((header, cursor.position() as usize, length))),
         Ok(None) => Ok(None),
-        Err(_) => Err(WebSocketViolation::Protocol("a malformed frame header")),
+        Err(_) => Err(WebSocketViolation::Protocol("malformed frame header")),
     }
 }
 
@@ -299,11 +299,11 @@ fn missing_bytes(pending: &[u8]) -> Result<Option<usize>, WebSocketViolation> {
 fn close_payload(payload: &[u8]) -> Result<Option<(u16, &str)>, WebSocketViolation> {
     match payload {
         [] => Ok(None),
-        [_] => Err(WebSocketViolation::Protocol("a close frame of one byte")),
+        [_] => Err(WebSocketViolation::Protocol("close frame with a one-byte payload")),
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             if !matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
-                return Err(WebSocketViolation::Protocol("a close code that must not be sent"));
+                return Err(WebSocketViolation::Protocol("invalid close code"));
             }
             let reason = simdutf8::basic::from_utf8(reason).map_err(|_| WebSocketViolation::NotUtf8)?;
             Ok(Some((code, reason)))

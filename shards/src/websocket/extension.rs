@@ -90,7 +90,7 @@ mod tests {
             assert_eq!(negotiated(&[offer]), None, "{offer}");
         }
         let second = "permessage-deflate; server_no_context_takeover, permessage-deflate";
-        assert_eq!(negotiated(&[second]), Some(RESPONSE), "the next offer may do");
+        assert_eq!(negotiated(&[second]), Some(RESPONSE), "a later offer can be accepted");
         assert_eq!(negotiate_deflate([b"\xffpermessage-deflate".as_slice()].into_iter()), None);
     }
 

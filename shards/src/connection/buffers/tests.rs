@@ -2,6 +2,8 @@
 
 use std::os::unix::net::UnixStream;
 
+use streamcast_proto::opcode;
+
 use super::*;
 use crate::connection::chunk::OutputChunk;
 use crate::engine::ShardSettings;
@@ -129,7 +131,7 @@ fn partial_message_times_out_only_while_read_and_blocking_others() {
     assert_eq!(engine.stalled_partial_messages(), [sits]);
     engine.abort(sits);
     advance_clock(&mut engine, 60);
-    assert!(ids.iter().all(|id| !engine.is_closing(*id)), "their pongs are not read");
+    assert!(ids.iter().all(|id| !engine.is_closing(*id)), "connections waiting for a permit must not time out");
     granted_permits(&mut engine);
     engine.resume_reading(paused);
     advance_clock(&mut engine, 10);
@@ -169,7 +171,7 @@ fn replay_pages_shrink_under_memory_pressure() {
     drop(being_read);
     assert_eq!(size(&mut engine, second), Some(REPLAY_PAGE_BYTES));
     engine.queue(second, vec![0; 100]);
-    engine.push_control(second, streamcast_proto::opcode::OPCODE_PONG, b"");
+    engine.push_control(second, opcode::OPCODE_PONG, b"");
     engine.abort(first);
     assert_eq!(engine.outgoing_bytes(), 102);
     engine.conn_mut(second).unwrap().advance_out(102);

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 
 use flate2::{Decompress, FlushDecompress};
-use streamcast_proto::opcode;
+use streamcast_proto::{frame_payload, opcode, push_frame, split_first_frame};
 
 use super::*;
 use crate::connection::state::ConnectionPhase;
@@ -26,19 +26,19 @@ impl TestInflater {
 
     fn messages(&mut self, mut frames: &[u8]) -> Vec<String> {
         let mut messages = Vec::new();
-        while let Some((first, rest)) = streamcast_proto::split_first_frame(frames) {
-            let mut message = streamcast_proto::frame_payload(first).to_vec();
+        while let Some((first, rest)) = split_first_frame(frames) {
+            let mut message = frame_payload(first).to_vec();
             if first[0] & RSV1_COMPRESSED != 0 {
                 message.extend_from_slice(&SYNC_FLUSH_TRAILER);
                 let mut plain = Vec::with_capacity(1 << 20);
-                self.inflate.decompress_vec(&message, &mut plain, FlushDecompress::Sync).expect("it can be inflated");
+                self.inflate.decompress_vec(&message, &mut plain, FlushDecompress::Sync).expect("valid deflate data");
                 message = plain;
                 self.compressed += 1;
             }
             messages.push(String::from_utf8(message).expect("text"));
             frames = rest;
         }
-        assert!(frames.is_empty(), "half a frame");
+        assert!(frames.is_empty(), "trailing partial frame");
         messages
     }
 }
@@ -51,13 +51,13 @@ struct TestSubscriber {
 }
 
 impl TestSubscriber {
-    fn subscribed(engine: &mut ShardEngine<()>, feed: FeedId, inflates: bool) -> Self {
+    fn subscribed(engine: &mut ShardEngine<()>, feed: FeedId, accepts_deflate: bool) -> Self {
         let (ours, socket) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
         ours.set_nonblocking(true).unwrap();
         let id = engine.insert(ours.into());
         let conn = engine.conn_mut(id).unwrap();
-        (conn.phase, conn.accepts_deflate) = (ConnectionPhase::Open, inflates);
+        (conn.phase, conn.accepts_deflate) = (ConnectionPhase::Open, accepts_deflate);
         engine.subscribe(id, feed, false);
         Self { id, socket, inflater: TestInflater::new(), received: Vec::new() }
     }
@@ -93,7 +93,7 @@ fn rows(numbers: std::ops::Range<usize>) -> Vec<String> {
 fn frames(rows: &[String]) -> (Vec<u8>, Vec<u32>) {
     let (mut bytes, mut ends) = (Vec::new(), Vec::new());
     for row in rows {
-        streamcast_proto::push_frame(&mut bytes, opcode::OPCODE_TEXT, row.as_bytes());
+        push_frame(&mut bytes, opcode::OPCODE_TEXT, row.as_bytes());
         ends.push(bytes.len() as u32);
     }
     (bytes, ends)
@@ -141,11 +141,11 @@ fn subscribers_receive_every_row_regardless_of_join_time() {
     }
     flush(&mut engine);
     for (first, peer) in &mut peers {
-        let inflates = engine.accepts_deflate(peer.id);
+        let accepts_deflate = engine.accepts_deflate(peer.id);
         peer.read(&mut engine);
         assert_eq!(peer.messages(), rows(*first..3_000));
         let compressed = peer.inflater.compressed;
-        assert!(if inflates {
+        assert!(if accepts_deflate {
             compressed >= 3_000 - *first - 2 * RESET_INTERVAL_FRAMES as usize
         } else {
             compressed == 0
@@ -167,7 +167,7 @@ fn leaving_compressed_feed_returns_next_row_prefix() {
     append(&mut engine, feed, 0..10);
     flush(&mut engine);
     append(&mut engine, feed, 10..20);
-    let row_10 = |prefix: &[u8]| streamcast_proto::frame_payload(prefix).starts_with(b"[10,");
+    let row_10 = |prefix: &[u8]| frame_payload(prefix).starts_with(b"[10,");
     assert_eq!(engine.subscribers_with_unsent(feed, row_10), [peer.id]);
     assert!(engine.leave(peer.id).is_some_and(|prefix| row_10(&prefix)));
     assert_eq!(engine.subscribers_with_unsent(feed, row_10), []);
@@ -191,8 +191,8 @@ fn rows_queued_at_feed_switch_can_be_retracted() {
     append_within_budget(&mut engine, feed, 200..300);
     append(&mut engine, feed, 300..310);
     assert!(engine.retract_pages(late.id, |_| false).is_none());
-    let prefix = engine.retract_pages(late.id, |first| streamcast_proto::frame_payload(first).starts_with(b"[200,"));
-    assert!(prefix.is_some(), "they are its own");
+    let prefix = engine.retract_pages(late.id, |first| frame_payload(first).starts_with(b"[200,"));
+    assert!(prefix.is_some(), "the rows are in the private output queue");
     flush(&mut engine);
     late.read(&mut engine);
     assert_eq!(late.messages(), rows(300..310));
@@ -207,7 +207,7 @@ fn backlog_limit_applies_to_compressed_feed() {
         let lagging = append(&mut engine, feed, number..number + 500);
         flush(&mut engine);
         number += 500;
-        assert!(number < 1_000_000, "nothing is bounded");
+        assert!(number < 1_000_000, "the backlog limit was never reached");
         if let Some(lagging) = lagging.first() {
             break *lagging;
         }
@@ -220,7 +220,7 @@ fn backlog_limit_applies_to_compressed_feed() {
     let close = peer.received.split_off(peer.received.len() - 12);
     assert_eq!(&close[..4], [0x88, 10, 0x11, 0x4d]);
     let got = peer.messages();
-    assert_eq!(got, rows(0..got.len()), "what was accepted for it, without a gap");
+    assert_eq!(got, rows(0..got.len()), "the final frames have no gap");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn feed_switch_completes_partial_frame_before_close() {
     flush(&mut engine);
     assert!(engine.conn(late.id).unwrap().blocked);
     append_within_budget(&mut engine, feed, 200..400);
-    assert!(engine.feeds[feed.0 as usize].slots.is_empty(), "it has changed over");
+    assert!(engine.feeds[feed.0 as usize].slots.is_empty(), "the subscriber has switched feeds");
     engine.echo_close(late.id);
     late.read(&mut engine);
     assert_eq!(late.received.split_off(late.received.len() - 4), [0x88, 2, 0x03, 0xe8]);
@@ -291,26 +291,26 @@ fn frames_are_uncompressed_when_budget_is_spent() {
     peer.read(&mut engine);
     assert_eq!(peer.messages(), rows(0..300));
     assert_eq!(peer.inflater.compressed, 200);
-    let beside = engine.feeds[feed.0 as usize].deflate_feed.unwrap();
-    let compressor = &mut engine.feeds[beside as usize].deflated.as_mut().unwrap().compressor;
-    for is_careful in [false, true] {
+    let companion = engine.feeds[feed.0 as usize].deflate_feed.unwrap();
+    let compressor = &mut engine.feeds[companion as usize].deflated.as_mut().unwrap().compressor;
+    for is_high_level in [false, true] {
         compressor.frames = RESET_INTERVAL_FRAMES;
         compressor.reset_context(compressor.since + 2 * SLOW_FEED_INTERVAL);
-        assert_eq!(compressor.is_high_level, is_careful, "care is for when none went past");
+        assert_eq!(compressor.is_high_level, is_high_level, "skipped frames rule out the high level");
     }
 }
 
 #[test]
 fn budget_refills_with_share_of_other_time() {
-    let begun = Instant::now();
-    let at = |ms| begun + Duration::from_millis(ms);
-    let mut allowance = CompressionTimeBudget { left_ns: MAX_BURST_NS, updated_at: begun };
-    assert!(allowance.update(at(4), true) && !allowance.update(at(9), true));
-    assert_eq!(allowance.left_ns, -4_000_000, "what was too much has to be earned, too");
-    assert!(!allowance.update(at(25), false) && allowance.update(at(26), false));
-    allowance.update(at(10_000), false);
-    assert_eq!(allowance.left_ns, MAX_BURST_NS);
-    assert!(!allowance.update(at(12_000), true) && allowance.update(at(12_021), false), "a stall is not earned again");
+    let start = Instant::now();
+    let at = |ms| start + Duration::from_millis(ms);
+    let mut budget = CompressionTimeBudget { left_ns: MAX_BURST_NS, updated_at: start };
+    assert!(budget.update(at(4), true) && !budget.update(at(9), true));
+    assert_eq!(budget.left_ns, -4_000_000, "an overrun becomes debt");
+    assert!(!budget.update(at(25), false) && budget.update(at(26), false));
+    budget.update(at(10_000), false);
+    assert_eq!(budget.left_ns, MAX_BURST_NS);
+    assert!(!budget.update(at(12_000), true) && budget.update(at(12_021), false), "debt from a stall is capped");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn number_of_compressors_is_limited() {
     append(&mut engine, *feed, 5..9);
     flush(&mut engine);
     last.read(&mut engine);
-    assert_eq!((last.messages(), last.inflater.compressed), (rows(5..9), 4), "there is room again");
+    assert_eq!((last.messages(), last.inflater.compressed), (rows(5..9), 4), "capacity is available again");
 }
 
 #[test]
@@ -369,8 +369,8 @@ fn compressed_page_is_self_contained_with_plain_first_frame() {
 #[test]
 fn slow_feed_uses_higher_level_for_small_rows() {
     let (small, large) = (frames(&rows(0..RESET_INTERVAL_FRAMES as usize)), frames(&["[1,".repeat(1_000)]));
-    let begun = Instant::now();
-    let mut compressor = FrameCompressor::new(begun);
+    let start = Instant::now();
+    let mut compressor = FrameCompressor::new(start);
     let push = |compressor: &mut FrameCompressor| {
         let (mut out, mut start) = (Vec::new(), 0);
         for end in &small.1 {
@@ -380,14 +380,14 @@ fn slow_feed_uses_higher_level_for_small_rows() {
         out
     };
     let quick = push(&mut compressor);
-    compressor.reset_context(begun + SLOW_FEED_INTERVAL / 2);
+    compressor.reset_context(start + SLOW_FEED_INTERVAL / 2);
     assert!(!compressor.is_high_level);
     push(&mut compressor);
-    compressor.reset_context(begun + SLOW_FEED_INTERVAL * 2);
+    compressor.reset_context(start + SLOW_FEED_INTERVAL * 2);
     assert!(compressor.is_high_level);
-    let careful = push(&mut compressor);
-    assert!(careful.len() < quick.len());
-    let mut mixed = careful;
+    let thorough = push(&mut compressor);
+    assert!(thorough.len() < quick.len());
+    let mut mixed = thorough;
     compressor.push(&large.0, &mut mixed);
     assert!(!compressor.is_high_level);
     assert_eq!(TestInflater::new().messages(&mixed).len(), RESET_INTERVAL_FRAMES as usize + 1);
@@ -425,7 +425,7 @@ fn frame_prefixes_count_as_backlog() {
         refill_budget(&mut engine);
         !engine.append(feed, &bytes, &ends).is_empty()
     };
-    let count = (1..1_000).find(&mut append).expect("it is too far behind before its frames are");
+    let count = (1..1_000).find(&mut append).expect("prefixes count towards the byte limit");
     assert!(count * FRAME_PREFIX_BYTES <= 10_000, "{count} frames");
     assert!(engine.backlog_bytes() > 10_000);
     flush(&mut engine);

@@ -54,23 +54,23 @@ impl SimulatedShard {
 #[test]
 fn saturation_needs_low_idle_time_and_large_sends() {
     let mut shard = SimulatedShard::new();
-    assert!(!shard.windows(6, 50), "with time left");
+    assert!(!shard.windows(6, 50), "with idle time");
     assert!(!shard.windows(0, 2), "with small sends");
     assert!(shard.windows(5, 3));
-    assert!(shard.window(12, 50), "the space it gets by waiting must not end the waiting");
+    assert!(shard.window(12, 50), "idle time gained by pacing must not end pacing");
     assert!(!shard.window(13, 50));
-    assert!(!shard.windows(12, 50), "calm again");
+    assert!(!shard.windows(12, 50), "no longer saturated");
     assert!(shard.windows(0, 50));
     shard.now += ms(500);
     shard.pacer.record_wait(shard.now - ms(500), shard.now, shard.frames);
-    assert!(!shard.pacer.is_saturated(), "after silence");
+    assert!(!shard.pacer.is_saturated(), "after an idle period");
 }
 
 #[test]
 fn machine_stalls_do_not_cause_saturation() {
     let mut shard = SimulatedShard::new();
     for _ in 0..5 {
-        assert!(!shard.window(0, 15), "the pause");
+        assert!(!shard.window(0, 15), "the stall");
         assert!(!shard.window(0, 4), "catching up");
         assert!(!shard.window(2, 1));
     }
@@ -119,12 +119,12 @@ fn feed_is_delayed_only_when_saturated_with_large_passes() {
     append(&mut feed, 3);
     feed.begin_pass(now);
     feed.begin_pass(now + ms(1));
-    assert_eq!(feed.delayed_until(&pacer), Some(now + PASS_INTERVAL), "a pass with what was left is no pass");
+    assert_eq!(feed.delayed_until(&pacer), Some(now + PASS_INTERVAL), "a pass of leftovers does not count");
     feed.cursor = 1;
     assert_eq!(feed.delayed_until(&pacer), None, "in the middle of a pass");
     feed.cursor = 0;
     pacer.busy_windows = 0;
-    assert_eq!(feed.delayed_until(&pacer), None, "with time left");
+    assert_eq!(feed.delayed_until(&pacer), None, "with idle time");
     let (feed, pacer, _) = feed_after_pass(2, LIMITS);
     assert_eq!(feed.delayed_until(&pacer), None, "with small sends");
     assert_eq!(BroadcastFeed::new(LIMITS, MemoryMeter::default()).delayed_until(&pacer), None, "before the first pass");
@@ -138,7 +138,7 @@ fn long_pass_is_followed_by_minimum_gap() {
         assert_eq!(feed.delayed_until(&pacer), Some(now + ms(until)));
         feed.begin_pass(now + ms(30));
         feed.end_pass(now + ms(31));
-        assert_eq!(feed.delayed_until(&pacer), Some(now + ms(until)), "a pass with what was left is no pass");
+        assert_eq!(feed.delayed_until(&pacer), Some(now + ms(until)), "a pass of leftovers does not count");
         append(&mut feed, 3);
         feed.begin_pass(now + ms(40));
         feed.end_pass(now + ms(40 + took));
@@ -184,7 +184,7 @@ fn feed_is_not_delayed_with_full_send_or_large_backlog() {
     feed.note_position(60_000 - FULL_SEND_BYTES + 1);
     assert!(feed.delayed_until(&pacer).is_some());
     feed.note_position(60_000 - FULL_SEND_BYTES);
-    assert!(feed.delayed_until(&pacer).is_none(), "somebody has more to get");
+    assert!(feed.delayed_until(&pacer).is_none(), "a subscriber is far behind");
 }
 
 fn frames(engine: &mut ShardEngine<()>, feed: FeedId, count: u8) {
@@ -211,14 +211,14 @@ fn delayed_feed_is_sent_after_interval_or_when_unsaturated() {
     engine.pacer.interval = ms(3_600_000);
     frames(&mut engine, feed, 5);
     engine.flush(deadline(), None).unwrap();
-    assert_eq!((read(), engine.next_feed_deadline()), (5, None), "the first pass waits for nothing");
+    assert_eq!((read(), engine.next_feed_deadline()), (5, None), "the first pass is not delayed");
 
     frames(&mut engine, feed, 5);
     engine.flush(deadline(), None).unwrap();
     frames(&mut engine, feed, 2);
     engine.flush(deadline(), None).unwrap();
     assert!(engine.next_feed_deadline().is_some_and(|until| until > Instant::now() + ms(1_000_000)));
-    assert_eq!((read(), engine.has_output()), (0, false), "it rests, and nothing else is to be done");
+    assert_eq!((read(), engine.has_output()), (0, false), "the feed is delayed and no other output is ready");
     engine.pacer.interval = Duration::ZERO;
     engine.flush(deadline(), None).unwrap();
     assert_eq!((read(), engine.next_feed_deadline()), (7, None));
@@ -257,7 +257,7 @@ fn pacing_delay_does_not_count_as_lag() {
     frames(&mut engine, feed, 200);
     engine.flush(Instant::now() + ms(60_000), None).unwrap();
     let mut bytes = [0; 256];
-    assert_eq!(theirs.read(&mut bytes).unwrap(), 210, "the batch ends the rest");
+    assert_eq!(theirs.read(&mut bytes).unwrap(), 210, "a large batch ends the delay");
 }
 
 /// Subscribes `count` connections and returns their client sockets.

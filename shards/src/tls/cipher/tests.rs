@@ -169,7 +169,7 @@ fn feed_and_private_frames_stay_ordered_across_short_writes() {
     }
     let until = Instant::now() + Duration::from_secs(60);
     while peers.iter().any(|peer| !is_fully_sent(&engine, peer.id)) {
-        assert!(Instant::now() < until, "not all is sent");
+        assert!(Instant::now() < until, "output is still pending");
         engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
         for peer in &mut peers {
             peer.read(1 << 16);

@@ -1,6 +1,7 @@
 //! Tests of the WebSocket decoder with input split at arbitrary points.
 
 use proptest::prelude::*;
+use streamcast_proto::push_frame_header;
 
 use super::*;
 
@@ -8,7 +9,7 @@ const LIMIT_BYTES: usize = 1000;
 
 fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    streamcast_proto::push_frame_header(&mut bytes, first & 0x0F, payload.len());
+    push_frame_header(&mut bytes, first & 0x0F, payload.len());
     bytes[0] = first;
     bytes[1] |= 0x80;
     bytes.extend_from_slice(&[1, 2, 3, 4]);
@@ -84,7 +85,7 @@ fn invalid_frames_are_protocol_violations() {
         ("reserved bit", frame(0xC1, b"a")),
         ("reserved data opcode", frame(0x83, b"a")),
         ("reserved control opcode", frame(0x8B, b"a")),
-        ("continuation of nothing", frame(0x80, b"a")),
+        ("unexpected continuation", frame(0x80, b"a")),
         ("fragmented ping", frame(0x09, b"a")),
         ("long ping", frame(0x89, &[0; 126])),
         ("nested message", [frame(0x01, b"a"), frame(0x81, b"b")].concat()),
@@ -218,7 +219,7 @@ fn compressed_message_is_passed_as_binary_if_negotiated() {
     };
     assert!(decoder.decode(&mut message.clone(), LIMIT_BYTES, &mut each).is_ok());
     assert_eq!(seen, 1);
-    assert!(decoded(&message, 100).is_err(), "nothing was agreed");
+    assert!(decoded(&message, 100).is_err(), "compression was not negotiated");
     // RSV1 is valid only on the first frame of a data message (RFC 7692 section 6).
     for wrong in [frame(0xC9, b""), [frame(0x01, b"a"), frame(0xC0, b"b")].concat()] {
         let mut decoder = WebSocketDecoder { allows_compressed: true, ..WebSocketDecoder::default() };
