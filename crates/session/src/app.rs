@@ -18,21 +18,21 @@ use streamcast_shards::{
 };
 use streamcast_sys::{BrokerTelemetry, CloseCause, LogRateLimiter, ShardCounters};
 
-use super::hub::{BlockSubscriptionState, StreamHub};
-use super::publisher::PublisherSession;
-use super::subscriber::{STALL_TIMEOUT, SubscriberSession};
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrants;
+use crate::hub::{BlockSubscriptionState, StreamHub};
 use crate::job_batch::WriterJobBatch;
 use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, SessionMessage};
+use crate::publisher::PublisherSession;
 use crate::stream_table::{ServedStream, SharedStreamTable, StreamTable};
-
-/// A loop iteration longer than this is counted as a stall.
-const STALL_THRESHOLD: Duration = Duration::from_millis(10);
+use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 
 /// Largest backlog still sent to a subscriber when its stream stops: one full transaction. More would delay the close
 /// frame too long.
 const MAX_FINAL_BACKLOG_BYTES: u64 = 8 << 20;
+
+/// The shard engine, instantiated for broker sessions.
+pub(crate) type SessionEngine = ShardEngine<ConnectionSession>;
 
 /// Handles and settings that a shard's sessions need from the rest of the broker.
 pub struct SessionContext {
@@ -101,22 +101,22 @@ pub struct SessionApp {
     /// Live-only streams on which this shard currently applies [backpressure](super::backpressure).
     pub(super) backpressured_streams: Vec<u32>,
     /// Bytes of pending conflated rows at the last tick.
-    conflated_bytes: u64,
+    pub(super) conflated_bytes: u64,
     /// Rate limiter for warnings about subscribers that close with 1009.
     too_large_log: LogRateLimiter,
-    outbox: WriterJobBatch,
+    job_batch: WriterJobBatch,
 }
 
 impl SessionApp {
     /// Creates the application for one shard.
     #[must_use]
     pub fn new(context: SessionContext) -> Self {
-        let catalog = context.streams.current();
+        let streams = context.streams.current();
         let mut app = Self {
             filter_budget: FilterMemoryBudget::new(context.max_shard_filter_bytes),
-            outbox: WriterJobBatch::new(context.shares_core),
+            job_batch: WriterJobBatch::new(context.shares_core),
             context,
-            streams: catalog,
+            streams,
             streams_version: 0,
             erasures_seen: 0,
             skips_blocks: false,
@@ -151,8 +151,8 @@ impl SessionApp {
     }
 
     /// Queues a job for the writer. It is submitted in the next loop iteration, or immediately if the batch is full.
-    pub(super) fn submit_job(&mut self, engine: &mut ShardEngine<ConnectionSession>, job: WriterJob) {
-        if self.outbox.push(job) {
+    pub(super) fn submit_job(&mut self, engine: &mut SessionEngine, job: WriterJob) {
+        if self.job_batch.push(job) {
             self.flush_jobs();
         } else {
             engine.request_iteration();
@@ -162,10 +162,10 @@ impl SessionApp {
     /// Merges an append into the previous job; see [`WriterJobBatch::merge`].
     #[expect(
         clippy::result_large_err,
-        reason = "it is given back as it came; a box would be an allocation for each frame"
+        reason = "the error returns the request unchanged; boxing it would allocate per frame"
     )]
     pub(super) fn merge(&mut self, append: AppendRequest) -> Result<(), AppendRequest> {
-        if self.outbox.merge(append)? {
+        if self.job_batch.merge(append)? {
             self.flush_jobs();
         }
         Ok(())
@@ -173,7 +173,7 @@ impl SessionApp {
 
     /// Submits the batched jobs to the writer.
     fn flush_jobs(&mut self) {
-        let jobs = self.outbox.take();
+        let jobs = self.job_batch.take();
         if jobs.is_empty() {
             return;
         }
@@ -192,22 +192,18 @@ impl SessionApp {
     }
 
     /// Closes a connection with a protocol close reason (docs/reference/protocol.md, "Close codes").
-    pub(super) fn close(&self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, reason: &CloseReason) {
+    pub(super) fn close(&self, engine: &mut SessionEngine, id: ConnId, reason: &CloseReason) {
         engine.close(id, reason.code(), &reason.reason());
     }
 
     /// Closes a connection instead of sending its greeting.
-    pub(super) fn refuse(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, reason: &CloseReason) {
+    pub(super) fn refuse(&mut self, engine: &mut SessionEngine, id: ConnId, reason: &CloseReason) {
         self.end_session(engine, id);
         self.close(engine, id, reason);
     }
 
     /// Ends a connection's session, leaving only the close to send. Returns the session if it was a subscriber.
-    fn end_session(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-    ) -> Option<Box<SubscriberSession>> {
+    fn end_session(&mut self, engine: &mut SessionEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
         let session = engine.session(id)?;
         let ended = if session.is_dropped() { ConnectionSession::Dropped } else { ConnectionSession::Refused };
         let ConnectionSession::Subscriber(subscriber) = std::mem::replace(session, ended) else { return None };
@@ -237,7 +233,7 @@ impl SessionApp {
 
     fn begin(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         (parsed, run): (Result<RequestTarget, InvalidTarget>, PublisherRun),
     ) -> Result<(), CloseReason> {
@@ -257,7 +253,7 @@ impl SessionApp {
     }
 
     /// Subscribes this shard to a stream's blocks, unless it has done so already.
-    pub(super) fn request_blocks(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32) {
+    pub(super) fn request_blocks(&mut self, engine: &mut SessionEngine, stream: u32) {
         let shard = self.context.shard;
         let hub = &mut self.hubs[stream as usize];
         if hub.interest != BlockSubscriptionState::Off {
@@ -281,23 +277,14 @@ impl SessionApp {
         self.context.inboxes[shard].send(ShardCommand::App(message), bytes);
     }
 
-    fn on_interest_confirmed(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        stream: u32,
-        end_offset: Option<i64>,
-    ) {
+    fn on_interest_confirmed(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
         let hub = &mut self.hubs[stream as usize];
         hub.interest = BlockSubscriptionState::On;
         hub.frontier = end_offset;
         self.attach_waiting(engine, stream);
     }
 
-    pub(super) fn handle_lagging(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        lagging: Vec<LaggingSubscriber>,
-    ) {
+    pub(super) fn handle_lagging(&mut self, engine: &mut SessionEngine, lagging: Vec<LaggingSubscriber>) {
         for lagging in lagging {
             self.on_subscriber_lagging(engine, lagging);
         }
@@ -305,14 +292,14 @@ impl SessionApp {
 
     /// Flushes a stream's pending conflated rows. A subscriber that leaves a feed computes its resume offset from the
     /// feed's contents.
-    pub(super) fn send_conflated(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32) {
+    pub(super) fn send_conflated(&mut self, engine: &mut SessionEngine, stream: u32) {
         if let Some(hub) = self.hubs.get_mut(stream as usize) {
             let lagging = hub.send_conflated(engine, true);
             self.handle_lagging(engine, lagging);
         }
     }
 
-    fn stop_publishers(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: Option<u32>) {
+    fn stop_publishers(&mut self, engine: &mut SessionEngine, stream: Option<u32>) {
         if stream.is_none() {
             self.stopping = true;
             engine.shorten_head_timeouts();
@@ -328,11 +315,11 @@ impl SessionApp {
     }
 
     /// Closes the subscribers of one or all streams. Subscribers that keep up receive their remaining rows first.
-    fn stop_subscribers(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: Option<u32>) {
-        let of = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
+    fn stop_subscribers(&mut self, engine: &mut SessionEngine, stream: Option<u32>) {
+        let is_stopping = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
         let mut subscribers = Vec::new();
         for stream in 0..self.hubs.len() {
-            if of(&self.hubs[stream].stream) {
+            if is_stopping(&self.hubs[stream].stream) {
                 self.send_conflated(engine, stream as u32);
                 subscribers.extend(self.hubs[stream].subscribers.iter().copied());
             }
@@ -366,8 +353,12 @@ impl SessionApp {
         }
         for session in engine.closing_sessions() {
             match session {
-                ConnectionSession::Subscriber(subscriber) if of(subscriber.stream()) => subscriber.detach_from_stream(),
-                ConnectionSession::Publisher(publisher) if of(&publisher.stream) => publisher.detach_from_stream(),
+                ConnectionSession::Subscriber(subscriber) if is_stopping(subscriber.stream()) => {
+                    subscriber.detach_from_stream()
+                }
+                ConnectionSession::Publisher(publisher) if is_stopping(&publisher.stream) => {
+                    publisher.detach_from_stream()
+                }
                 _ => {}
             }
         }
@@ -393,12 +384,7 @@ impl App for SessionApp {
     type Session = ConnectionSession;
     type Remote = SessionMessage;
 
-    fn admit(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-        head: &mut UpgradeRequest,
-    ) -> UpgradeDecision {
+    fn admit(&mut self, engine: &mut SessionEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
         let admission = self.authorize_upgrade(engine, id, head);
         if self.context.compression && matches!(admission, UpgradeDecision::Accept) && !target_access(&head.target).1 {
             head.extension = negotiate_deflate(head.values("sec-websocket-extensions"));
@@ -406,18 +392,13 @@ impl App for SessionApp {
         admission
     }
 
-    fn opened(
-        &mut self,
-        _: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-        head: &UpgradeRequest,
-    ) -> ConnectionSession {
+    fn opened(&mut self, _: &mut SessionEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
         self.grants.insert(id, head);
         let run = head.values(RUN_HEADER).find_map(PublisherRun::parse).unwrap_or_default();
         ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }
 
-    fn started(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn started(&mut self, engine: &mut SessionEngine, id: ConnId) {
         self.refresh_streams();
         engine.set_message_limit(id, self.streams.limits.transport_max_bytes as usize);
         let Some(session) = engine.session(id) else { return };
@@ -427,17 +408,17 @@ impl App for SessionApp {
         }
     }
 
-    fn message(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, payload: &mut [u8], _text: bool) {
+    fn message(&mut self, engine: &mut SessionEngine, id: ConnId, payload: &mut [u8], _text: bool) {
         // Messages from subscribers are discarded (docs/reference/protocol.md, "Transport").
         if matches!(engine.session(id), Some(ConnectionSession::Publisher(_))) {
             self.publish(engine, id, payload);
         }
     }
 
-    fn violation(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, violation: WebSocketViolation) {
+    fn violation(&mut self, engine: &mut SessionEngine, id: ConnId, violation: WebSocketViolation) {
         let reason = match violation {
-            WebSocketViolation::Protocol(what) => {
-                tracing::debug!(what, "a peer broke the protocol");
+            WebSocketViolation::Protocol(detail) => {
+                tracing::debug!(detail, "WebSocket protocol violation");
                 CloseReason::ProtocolError
             }
             WebSocketViolation::NotUtf8 => CloseReason::InvalidUtf8,
@@ -453,17 +434,14 @@ impl App for SessionApp {
         }
     }
 
-    fn peer_closed(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn peer_closed(&mut self, engine: &mut SessionEngine, id: ConnId) {
         // Warn, because a client inbox would silently reconnect and fail on the same row forever.
         if engine.peer_close_code(id) == Some(1009)
             && let Some(ConnectionSession::Subscriber(subscriber)) = engine.session(id)
             && self.too_large_log.is_due(Instant::now())
         {
             let stream = subscriber.stream().name.as_str();
-            tracing::warn!(
-                stream,
-                "a subscriber has left because a row is too large for it (1009); it needs a larger max_size"
-            );
+            tracing::warn!(stream, "subscriber closed with 1009: a row exceeds the client's max_size");
         }
         match engine.session(id) {
             Some(ConnectionSession::Publisher(_)) => self.on_publisher_close(engine, id),
@@ -471,13 +449,7 @@ impl App for SessionApp {
         }
     }
 
-    fn closed(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-        session: ConnectionSession,
-        ended: DisconnectCause,
-    ) {
+    fn closed(&mut self, engine: &mut SessionEngine, id: ConnId, session: ConnectionSession, ended: DisconnectCause) {
         self.grants.remove(id);
         if !session.is_dropped() {
             self.count_closed(close_cause(ended));
@@ -492,15 +464,15 @@ impl App for SessionApp {
         }
     }
 
-    fn resumed(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn resumed(&mut self, engine: &mut SessionEngine, id: ConnId) {
         self.retry_backpressured(engine, id);
     }
 
-    fn drained(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn drained(&mut self, engine: &mut SessionEngine, id: ConnId) {
         self.next_page(engine, id);
     }
 
-    fn remote(&mut self, engine: &mut ShardEngine<ConnectionSession>, message: SessionMessage) {
+    fn remote(&mut self, engine: &mut SessionEngine, message: SessionMessage) {
         self.refresh_streams();
         match message {
             SessionMessage::Commit { blocks, outcomes } => {
@@ -546,7 +518,7 @@ impl App for SessionApp {
                 self.on_claimed(engine, conn, last_seq, last_offset)
             }
             SessionMessage::ClaimFailed { conn, detail } => {
-                tracing::error!(detail, "a publisher's mark cannot be read");
+                tracing::error!(detail, "cannot read a publisher's mark");
                 self.close(engine, conn, &CloseReason::InternalError);
             }
             SessionMessage::CredentialChecked { conn } => {
@@ -571,12 +543,12 @@ impl App for SessionApp {
         }
     }
 
-    fn alarm(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    fn alarm(&mut self, engine: &mut SessionEngine) {
         self.send_due(engine);
         self.remove_unused_filters(engine);
     }
 
-    fn before_send(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    fn before_send(&mut self, engine: &mut SessionEngine) {
         self.apply_announced_erasures(engine);
     }
 
@@ -584,7 +556,7 @@ impl App for SessionApp {
         self.flush_jobs();
     }
 
-    fn tick(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    fn tick(&mut self, engine: &mut SessionEngine) {
         self.clean_up_streams(engine);
         self.remove_unused_filters(engine);
         self.measure_backpressured(engine);
@@ -593,34 +565,9 @@ impl App for SessionApp {
         self.conflated_bytes = self.hubs.iter().map(StreamHub::conflated_bytes).sum::<usize>() as u64;
     }
 
-    fn iteration_finished(&mut self, engine: &mut ShardEngine<ConnectionSession>, busy_time: Duration) {
+    fn iteration_finished(&mut self, engine: &mut SessionEngine, busy_time: Duration) {
         self.relieve_backpressure(engine);
-        let engine_counters = engine.counters;
-        let counters = self.counters();
-        counters.connections.store(engine.connections() as i64, Relaxed);
-        counters.accepted_total.store(engine_counters.accepted_total, Relaxed);
-        counters.accept_errors_total.store(engine_counters.accept_errors_total, Relaxed);
-        counters.delivered_frames_total.store(engine_counters.delivered_frames_total, Relaxed);
-        counters.sent_bytes_total.store(engine_counters.sent_bytes_total, Relaxed);
-        counters.sends_total.store(engine_counters.sends_total, Relaxed);
-        counters.deflate_read_bytes_total.store(engine_counters.deflate_read_bytes_total, Relaxed);
-        counters.deflate_output_bytes_total.store(engine_counters.deflate_output_bytes_total, Relaxed);
-        counters.zero_copy_bytes_total.store(engine_counters.zero_copy_bytes_total, Relaxed);
-        counters.undeflated_frames_total.store(engine_counters.undeflated_frames_total, Relaxed);
-        counters.received_bytes_total.store(engine_counters.received_bytes_total, Relaxed);
-        counters.read_waits_total.store(engine_counters.read_waits_total, Relaxed);
-        counters.incoming_bytes.store(engine.incoming_bytes() as i64, Relaxed);
-        counters.outgoing_bytes.store(engine.outgoing_bytes() as i64, Relaxed);
-        counters.feed_bytes.store((engine.backlog_bytes() + self.conflated_bytes) as i64, Relaxed);
-        counters.filter_bytes.store(self.filter_budget.used_bytes() as i64, Relaxed);
-        counters.feeds.store(engine.feeds() as i64, Relaxed);
-        counters.loop_iterations_total.store(engine_counters.loop_iterations_total, Relaxed);
-        counters.tls_shard_connections.store(engine_counters.tls_shard_connections as i64, Relaxed);
-        counters.tls_kernel_connections.store(engine_counters.tls_kernel_connections as i64, Relaxed);
-        if busy_time > STALL_THRESHOLD {
-            counters.stalls_total.fetch_add(1, Relaxed);
-        }
-        counters.loop_iteration_max_us.fetch_max(busy_time.as_micros() as u64, Relaxed);
+        self.export_metrics(engine, busy_time);
     }
 }
 

@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_proto::FrameBlock;
-use streamcast_shards::{LaggingSubscriber, LoadSheddingState, ShardEngine};
+use streamcast_shards::{LaggingSubscriber, LoadSheddingState};
 
-use super::app::{ConnectionSession, SessionApp};
+use crate::app::{ConnectionSession, SessionApp, SessionEngine};
 
 impl SessionApp {
     /// Sheds backlog if necessary, appends the block to the stream's feeds, and advances the frontier.
-    pub(super) fn append(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32, block: &FrameBlock) {
+    pub(super) fn append(&mut self, engine: &mut SessionEngine, stream: u32, block: &FrameBlock) {
         self.shed_backlog(engine);
         let hub = &mut self.hubs[stream as usize];
         let is_durable = hub.stream.durable();
@@ -26,7 +26,7 @@ impl SessionApp {
         self.handle_lagging(engine, outcome.lagging);
     }
 
-    fn shed_backlog(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    fn shed_backlog(&mut self, engine: &mut SessionEngine) {
         let mut shedding = LoadSheddingState::default();
         while let Some(mut lagging) = engine.shed(&mut shedding) {
             // Never shed a writable subscriber of a live-only stream. Publisher backpressure already keeps its backlog

@@ -7,10 +7,8 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use streamcast_shards::ShardEngine;
-
-use super::app::{ConnectionSession, SessionApp};
-use super::hub::StreamHub;
+use crate::app::{SessionApp, SessionEngine};
+use crate::hub::StreamHub;
 use crate::message::SessionMessage;
 use crate::stream_table::ServedStream;
 
@@ -34,7 +32,7 @@ impl ServedStream {
 }
 
 impl StreamHub {
-    fn has_send_backlog(&self, engine: &ShardEngine<ConnectionSession>) -> bool {
+    fn has_send_backlog(&self, engine: &SessionEngine) -> bool {
         self.feeds().any(|feed| engine.has_sendable_over(feed, BACKPRESSURE_BYTES as u64))
     }
 }
@@ -42,7 +40,7 @@ impl StreamHub {
 impl SessionApp {
     /// Records that `bytes` were appended to a live-only stream's feeds, and applies backpressure if the shard is
     /// behind.
-    pub(super) fn check_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>, stream: u32, bytes: usize) {
+    pub(super) fn check_backpressure(&mut self, engine: &SessionEngine, stream: u32, bytes: usize) {
         let hub = &mut self.hubs[stream as usize];
         hub.unchecked_bytes += bytes;
         if hub.unchecked_bytes < BACKPRESSURE_BYTES / CHECKS_PER_THRESHOLD {
@@ -56,7 +54,7 @@ impl SessionApp {
     }
 
     /// Lifts this shard's backpressure from the streams that it has caught up with.
-    pub(super) fn relieve_backpressure(&mut self, engine: &ShardEngine<ConnectionSession>) {
+    pub(super) fn relieve_backpressure(&mut self, engine: &SessionEngine) {
         let mut backpressured = std::mem::take(&mut self.backpressured_streams);
         for stream in backpressured.extract_if(.., |stream| !self.hubs[*stream as usize].has_send_backlog(engine)) {
             self.release_fanout_bytes(stream, BACKPRESSURE_BYTES);

@@ -154,7 +154,7 @@ pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: 
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::RowFramer;
+    use streamcast_proto::{RowFramer, frame_payload};
 
     use super::*;
 
@@ -176,10 +176,10 @@ mod tests {
 
     fn offsets(frames: &[u8]) -> Vec<i64> {
         let offset = |frame| {
-            let text = std::str::from_utf8(streamcast_proto::frame_payload(frame)).expect("text");
+            let text = std::str::from_utf8(frame_payload(frame)).expect("text");
             text[1..text.find(',').expect("a row")].parse().expect("an offset")
         };
-        streamcast_proto::iter_frames(frames).map(offset).collect()
+        iter_frames(frames).map(offset).collect()
     }
 
     fn take(latest: &mut ConflationBuffer, frame: &[u8]) {
@@ -190,39 +190,39 @@ mod tests {
 
     #[test]
     fn latest_row_per_key_is_flushed_in_order_at_interval() {
-        let (begun, interval) = (Instant::now(), Duration::from_millis(250));
+        let (start, interval) = (Instant::now(), Duration::from_millis(250));
         let mut latest = ConflationBuffer::new(by_symbol(interval));
-        assert_eq!(latest.due(begun), None);
+        assert_eq!(latest.due(start), None);
         for (offset, symbol) in [(1, 1), (2, 2), (3, 1), (4, 3), (5, 1)] {
             take(&mut latest, &frame_of(offset, symbol));
         }
-        assert_eq!(latest.due(begun), Some(begun), "the first need not wait");
-        let (frames, ends) = latest.flush(begun);
+        assert_eq!(latest.due(start), Some(start), "the first flush is immediate");
+        let (frames, ends) = latest.flush(start);
         assert_eq!((offsets(&frames), ends.len()), (vec![2, 4, 5], 3));
-        assert_eq!(latest.due(begun), None);
+        assert_eq!(latest.due(start), None);
         take(&mut latest, &frame_of(6, 2));
-        assert_eq!(latest.due(begun), Some(begun + interval));
-        assert_eq!(offsets(&latest.flush(begun + interval).0), [6]);
+        assert_eq!(latest.due(start), Some(start + interval));
+        assert_eq!(offsets(&latest.flush(start + interval).0), [6]);
     }
 
     #[test]
     fn updates_use_bounded_memory_and_many_keys_flush_early() {
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut latest = ConflationBuffer::new(by_symbol(Duration::from_secs(60)));
-        latest.flush(begun);
+        latest.flush(start);
         for offset in 0..300_000 {
             take(&mut latest, &frame_of(offset, offset as usize % 100));
             assert!(latest.memory_bytes() <= 64 * 1024, "{}", latest.memory_bytes());
         }
-        assert!(latest.due(begun) > Some(begun));
-        assert_eq!(offsets(&latest.flush(begun).0), (299_900..300_000).collect::<Vec<_>>());
+        assert!(latest.due(start) > Some(start));
+        assert_eq!(offsets(&latest.flush(start).0), (299_900..300_000).collect::<Vec<_>>());
         let mut offset = 0;
-        while latest.due(begun) != Some(begun) {
+        while latest.due(start) != Some(start) {
             take(&mut latest, &frame_of(offset, offset as usize));
             offset += 1;
         }
         assert!(latest.live_bytes <= MAX_PENDING_BYTES + 100);
-        assert_eq!(offsets(&latest.flush(begun).0), (0..offset).collect::<Vec<_>>());
+        assert_eq!(offsets(&latest.flush(start).0), (0..offset).collect::<Vec<_>>());
     }
 
     #[test]

@@ -7,9 +7,8 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use streamcast_proto::FrameBlock;
-use streamcast_shards::ShardEngine;
 
-use super::app::{ConnectionSession, SessionApp};
+use crate::app::{SessionApp, SessionEngine};
 use crate::stream_table::{ServedStream, SharedStreamTable};
 
 /// Summary of a stream's erasures in this process. Both fields are 0 before the first erasure.
@@ -34,7 +33,7 @@ impl SharedStreamTable {
 
 impl SessionApp {
     /// Retracts unsent rows of streams with an announced erasure whose block this shard has not processed yet.
-    pub(super) fn apply_announced_erasures(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn apply_announced_erasures(&mut self, engine: &mut SessionEngine) {
         let erasures = self.context.streams.erasures.load(Acquire);
         if std::mem::replace(&mut self.erasures_seen, erasures) == erasures {
             return;
@@ -50,12 +49,7 @@ impl SessionApp {
     }
 
     /// Appends a block of a durable stream and retracts any rows that have been erased.
-    pub(super) fn append_durable(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        stream: u32,
-        block: &FrameBlock,
-    ) {
+    pub(super) fn append_durable(&mut self, engine: &mut SessionEngine, stream: u32, block: &FrameBlock) {
         if self.skips_blocks {
             return;
         }
@@ -70,12 +64,7 @@ impl SessionApp {
     }
 
     /// Handles a skipped block, after which the stream ends at `end_offset`.
-    pub(super) fn skip_block(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        stream: u32,
-        end_offset: Option<i64>,
-    ) {
+    pub(super) fn skip_block(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
         self.counters().skipped_blocks_total.fetch_add(1, Relaxed);
         self.send_conflated(engine, stream);
         // Handle the subscribers first, so that their replays start at the frontier before the gap.

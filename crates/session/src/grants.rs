@@ -9,11 +9,9 @@ use streamcast_auth::{
     AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult, SessionGrant, without_ticket,
 };
 use streamcast_proto::{CloseReason, target_access};
-use streamcast_shards::{
-    ConnId, ShardCommand, ShardEngine, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest,
-};
+use streamcast_shards::{ConnId, ShardCommand, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest};
 
-use super::app::{ConnectionSession, SessionApp};
+use crate::app::{ConnectionSession, SessionApp, SessionEngine};
 use crate::message::SessionMessage;
 
 /// Access grants of a shard's open connections. Empty if no policy is configured.
@@ -110,7 +108,7 @@ impl SessionApp {
     /// retried.
     pub(super) fn authorize_upgrade(
         &mut self,
-        engine: &ShardEngine<ConnectionSession>,
+        engine: &SessionEngine,
         id: ConnId,
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
@@ -123,9 +121,9 @@ impl SessionApp {
         let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else {
             return UpgradeDecision::HandOff;
         };
-        let has_waited = self.grants.checked.remove(&id);
+        let is_reattempt = self.grants.checked.remove(&id);
         match authenticator.try_authenticate(&AuthRequestHead {
-            is_reattempt: has_waited,
+            is_reattempt,
             ..AuthRequestHead::new("GET", &head.target, fields, peer)
         }) {
             FastAuthResult::Authenticated(principal) => {
@@ -148,7 +146,7 @@ impl SessionApp {
     }
 
     /// Closes the connections whose grants have expired.
-    pub(super) fn close_expired_sessions(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn close_expired_sessions(&mut self, engine: &mut SessionEngine) {
         // Remaining entries belong to closed connections; at worst a credential is checked again.
         self.grants.checked.clear();
         for id in self.grants.take_expired(&self.context.authenticator, SystemTime::now()) {
@@ -167,6 +165,7 @@ mod tests {
     use std::time::Duration;
 
     use streamcast_auth::{GrantSet, PolicySources, Principal};
+    use streamcast_sys::PanicMonitor;
 
     use super::*;
 
@@ -204,27 +203,27 @@ mod tests {
         let authenticator = Authenticator::open(
             &PolicySources { policy: Some(path.clone()), keys: None },
             || (),
-            &streamcast_sys::PanicMonitor::default(),
+            &PanicMonitor::default(),
         )
         .expect("a policy");
         let FastAuthResult::Authenticated(principal) =
             authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", [].into_iter(), None))
         else {
-            panic!("nobody is let in")
+            panic!("anonymous access is denied")
         };
-        let given = || {
+        let request = || {
             let grant =
                 SessionGrant { principal: principal.clone(), action: AuthAction::DataRead, stream: "r".to_owned() };
             UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
         };
         let (mut grants, now) = (ConnectionGrants::default(), SystemTime::now());
         let id = |index| ConnId { index, generation: 1 };
-        grants.insert(id(0), &given());
+        grants.insert(id(0), &request());
         assert!(grants.take_expired(&authenticator, now).is_empty());
         std::fs::write(&path, "").expect("written");
         authenticator.reload().expect("another policy");
         assert_eq!(grants.take_expired(&authenticator, now), [id(0)]);
-        grants.insert(id(1), &given());
+        grants.insert(id(1), &request());
         assert_eq!(grants.take_expired(&authenticator, now), [id(1)]);
         assert!(grants.take_expired(&authenticator, now).is_empty());
     }

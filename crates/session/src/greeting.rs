@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use streamcast_proto::{GreetingRef, Schema};
-use streamcast_shards::{ConnId, ShardEngine};
+use streamcast_shards::ConnId;
 
-use super::app::{ConnectionSession, text_frame};
+use crate::app::{SessionEngine, text_frame};
 use crate::stream_table::ServedStream;
 
 impl ServedStream {
@@ -40,7 +40,7 @@ impl EncodedGreeting {
         Self { json, schema_at, schema: greeting.schema.cloned() }
     }
 
-    pub(super) fn queue(self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    pub(super) fn queue(self, engine: &mut SessionEngine, id: ConnId) {
         let (before, after) = self.json.split_at(self.schema_at);
         match &self.schema {
             Some(schema) => engine.queue_text(id, before, schema, after),

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use streamcast_proto::{CompiledFilter, FilterIndex, FrameBlock, RowIndex, row_of_frame};
-use streamcast_shards::{ConnId, FeedId, FeedLimits, LaggingSubscriber, MemoryCharge, ShardEngine};
+use streamcast_shards::{ConnId, FeedId, FeedLimits, LaggingSubscriber, MemoryCharge};
 
-use super::app::ConnectionSession;
+use crate::app::{ConnectionSession, SessionEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
 use crate::stream_table::ServedStream;
 
@@ -92,7 +92,7 @@ type ConflationTimerHeap = BinaryHeap<Reverse<(Instant, u32)>>;
 
 impl FilteredFeed {
     /// Appends any pending conflated rows to the feed.
-    fn send_conflated(&mut self, engine: &mut ShardEngine<ConnectionSession>, now: Instant) -> Vec<LaggingSubscriber> {
+    fn send_conflated(&mut self, engine: &mut SessionEngine, now: Instant) -> Vec<LaggingSubscriber> {
         let Some(conflation_buffer) =
             self.conflation_buffer.as_mut().filter(|conflation_buffer| conflation_buffer.due(now).is_some())
         else {
@@ -105,8 +105,8 @@ impl FilteredFeed {
     /// Flushes pending conflated rows if they are due or exceed `max_bytes`; otherwise makes sure that a timer is set.
     fn send_or_schedule(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        (timers, index_in_hub): (&mut ConflationTimerHeap, u32),
+        engine: &mut SessionEngine,
+        (timers, slot_index): (&mut ConflationTimerHeap, u32),
         max_bytes: usize,
     ) -> Vec<LaggingSubscriber> {
         let Some(conflation_buffer) = &self.conflation_buffer else { return Vec::new() };
@@ -119,7 +119,7 @@ impl FilteredFeed {
         // An existing timer is never later than `due`, and is rescheduled when it fires.
         if self.timer.is_none() {
             self.timer = Some(due);
-            timers.push(Reverse((due, index_in_hub)));
+            timers.push(Reverse((due, slot_index)));
             engine.wake_at(due);
         }
         Vec::new()
@@ -198,7 +198,7 @@ impl StreamHub {
 
     /// Returns the feed for `selector`, creating it if necessary. Subscribers with equal selectors share a feed.
     /// Pending conflated rows must be [flushed](StreamHub::flush_conflated_feed) before a subscriber joins.
-    pub(super) fn feed(&mut self, engine: &mut ShardEngine<ConnectionSession>, selector: &FeedSelector) -> FeedId {
+    pub(super) fn feed(&mut self, engine: &mut SessionEngine, selector: &FeedSelector) -> FeedId {
         let limits = self.limits();
         let FeedSelector { predicate, conflation, reservation } = selector;
         match predicate.as_ref().zip(selector.key()) {
@@ -213,7 +213,7 @@ impl StreamHub {
                 // Remove one unused filter for each new one, so that churn cannot grow the dispatch index beyond the
                 // peak feed count.
                 self.remove_unused_filter();
-                let at = self.free_slots.pop().map_or(self.filtered.len(), |index_in_hub| index_in_hub as usize);
+                let at = self.free_slots.pop().map_or(self.filtered.len(), |slot_index| slot_index as usize);
                 if at == self.filtered.len() {
                     self.filtered.push(None);
                 }
@@ -251,11 +251,7 @@ impl StreamHub {
 
     /// Flushes all conflated feeds, or only those above their memory share, which shrinks as feeds are added. Returns
     /// the lagging subscribers.
-    pub(super) fn send_conflated(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        all: bool,
-    ) -> Vec<LaggingSubscriber> {
+    pub(super) fn send_conflated(&mut self, engine: &mut SessionEngine, all: bool) -> Vec<LaggingSubscriber> {
         if self.conflated == 0 {
             return Vec::new();
         }
@@ -272,22 +268,18 @@ impl StreamHub {
     }
 
     /// Flushes the conflated feeds that are due and sets the next alarm.
-    pub(super) fn send_due(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        now: Instant,
-    ) -> Vec<LaggingSubscriber> {
+    pub(super) fn send_due(&mut self, engine: &mut SessionEngine, now: Instant) -> Vec<LaggingSubscriber> {
         let (mut lagging, max_bytes) = (Vec::new(), self.conflation_share_bytes());
-        while let Some(&Reverse((due, index_in_hub))) = self.timers.peek() {
+        while let Some(&Reverse((due, slot_index))) = self.timers.peek() {
             if due > now {
                 engine.wake_at(due);
                 break;
             }
             self.timers.pop();
             // The slot may have been reused by another feed.
-            if let Some(filtered) = self.filtered[index_in_hub as usize].as_mut().filter(|it| it.timer == Some(due)) {
+            if let Some(filtered) = self.filtered[slot_index as usize].as_mut().filter(|it| it.timer == Some(due)) {
                 filtered.timer = None;
-                lagging.append(&mut filtered.send_or_schedule(engine, (&mut self.timers, index_in_hub), max_bytes));
+                lagging.append(&mut filtered.send_or_schedule(engine, (&mut self.timers, slot_index), max_bytes));
             }
         }
         lagging
@@ -296,11 +288,11 @@ impl StreamHub {
     /// Flushes the pending conflated rows of the feed for `selector` only.
     pub(super) fn flush_conflated_feed(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         selector: &FeedSelector,
     ) -> Vec<LaggingSubscriber> {
-        let index_in_hub = selector.key().and_then(|key| self.by_key.get(&key));
-        let filtered = index_in_hub.and_then(|index_in_hub| self.filtered.get_mut(*index_in_hub as usize)?.as_mut());
+        let slot_index = selector.key().and_then(|key| self.by_key.get(&key));
+        let filtered = slot_index.and_then(|slot_index| self.filtered.get_mut(*slot_index as usize)?.as_mut());
         filtered.map_or_else(Vec::new, |filtered| filtered.send_conflated(engine, Instant::now()))
     }
 
@@ -317,8 +309,8 @@ impl StreamHub {
             .sum()
     }
 
-    fn filtered_feed(&self, index_in_hub: u32) -> Option<&FilteredFeed> {
-        self.filtered.get(index_in_hub as usize)?.as_ref()
+    fn filtered_feed(&self, slot_index: u32) -> Option<&FilteredFeed> {
+        self.filtered.get(slot_index as usize)?.as_ref()
     }
 
     /// Appends a block to every feed. The caller advances the frontier.
@@ -327,7 +319,7 @@ impl StreamHub {
     /// above their equal share skip the rest of the block.
     pub(super) fn append(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         block: &FrameBlock,
         index: &mut RowIndex,
     ) -> LaggingAfterAppend {
@@ -348,13 +340,13 @@ impl StreamHub {
             let frame = block.frame(number);
             let row = row_of_frame(frame);
             index.scan(schema, row);
-            dispatch.candidates(row, index, |index_in_hub| {
-                let Some(Some(filtered)) = filtered.get_mut(index_in_hub as usize) else { return };
+            dispatch.candidates(row, index, |slot_index| {
+                let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { return };
                 if !filtered.predicate.matches_indexed(row, index) {
                     return;
                 }
                 let usage = filtered.usage.get_or_insert_with(|| {
-                    touched.push(index_in_hub);
+                    touched.push(slot_index);
                     FilteredBlockUsage::default()
                 });
                 usage.is_overrun |= budget_bytes <= 0 && usage.bytes + frame.len() as isize > share_bytes;
@@ -375,8 +367,8 @@ impl StreamHub {
             });
         }
         let mut lag_frames = 0;
-        for index_in_hub in touched.drain(..) {
-            let Some(Some(filtered)) = filtered.get_mut(index_in_hub as usize) else { continue };
+        for slot_index in touched.drain(..) {
+            let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { continue };
             lag_frames = lag_frames.max(engine.lag_frames(filtered.feed));
             if filtered.usage.take().is_some_and(|usage| usage.is_overrun) {
                 // Flush first, because subscribers resume from the feed's contents. Any that lag as a result are
@@ -384,7 +376,7 @@ impl StreamHub {
                 filtered.send_conflated(engine, Instant::now());
                 outcome.overrun.append(&mut engine.overrun(filtered.feed));
             } else if filtered.conflation_buffer.is_some() {
-                outcome.lagging.append(&mut filtered.send_or_schedule(engine, (timers, index_in_hub), conflated_bytes));
+                outcome.lagging.append(&mut filtered.send_or_schedule(engine, (timers, slot_index), conflated_bytes));
             } else {
                 outcome.lagging.append(&mut engine.append(filtered.feed, &filtered.bytes, &filtered.ends));
             }
@@ -399,7 +391,7 @@ impl StreamHub {
     }
 
     /// Lag of the slowest subscriber: in frames on a feed, or in rows if it was switched back to replay.
-    pub(super) fn measure_lag(&mut self, engine: &mut ShardEngine<ConnectionSession>) -> i64 {
+    pub(super) fn measure_lag(&mut self, engine: &mut SessionEngine) -> i64 {
         let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
         let frontier = self.frontier.unwrap_or(0);
         self.demoted.retain(|id| {
@@ -410,7 +402,7 @@ impl StreamHub {
     }
 
     /// Reports all subscribers as lagging, after the shard has skipped a block.
-    pub(super) fn overrun(&self, engine: &ShardEngine<ConnectionSession>) -> Vec<LaggingSubscriber> {
+    pub(super) fn overrun(&self, engine: &SessionEngine) -> Vec<LaggingSubscriber> {
         self.feeds().flat_map(|feed| engine.overrun(feed)).collect()
     }
 
@@ -421,24 +413,24 @@ impl StreamHub {
 
     /// Removes one unused filter from the dispatch index. Returns `false` if there is none.
     pub(super) fn remove_unused_filter(&mut self) -> bool {
-        let Some((index_in_hub, predicate, _reservation)) = self.unused_filters.pop() else { return false };
-        self.dispatch.remove(index_in_hub, &predicate);
-        self.free_slots.push(index_in_hub);
+        let Some((slot_index, predicate, _reservation)) = self.unused_filters.pop() else { return false };
+        self.dispatch.remove(slot_index, &predicate);
+        self.free_slots.push(slot_index);
         true
     }
 
     /// Removes feeds without subscribers. Returns `true` if the stream has been idle long enough to stop receiving its
     /// blocks.
-    pub(super) fn remove_unused_feeds(&mut self, engine: &mut ShardEngine<ConnectionSession>) -> bool {
+    pub(super) fn remove_unused_feeds(&mut self, engine: &mut SessionEngine) -> bool {
         let unused_before = self.unused_filters.len();
-        for (index_in_hub, slot) in self.filtered.iter_mut().enumerate() {
+        for (slot_index, slot) in self.filtered.iter_mut().enumerate() {
             if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
                 self.conflated -= usize::from(filtered.conflation_buffer.is_some());
-                self.unused_filters.push((index_in_hub as u32, filtered.predicate, filtered.reservation));
+                self.unused_filters.push((slot_index as u32, filtered.predicate, filtered.reservation));
             }
         }
         if self.unused_filters.len() > unused_before {
-            self.by_key.retain(|_, index_in_hub| self.filtered[*index_in_hub as usize].is_some());
+            self.by_key.retain(|_, slot_index| self.filtered[*slot_index as usize].is_some());
         }
         if !self.filtered.is_empty() && self.free_slots.len() == self.filtered.len() {
             // Free the allocations, because a hub is never dropped, even after its stream is deleted.

@@ -32,7 +32,7 @@ impl WriterJobBatch {
     /// returns it as the error. On success, returns whether the batch should be submitted now.
     #[expect(
         clippy::result_large_err,
-        reason = "it is given back as it came; a box would be an allocation for each frame"
+        reason = "the error returns the request unchanged; boxing it would allocate per frame"
     )]
     pub(super) fn merge(&mut self, append: AppendRequest) -> Result<bool, AppendRequest> {
         let last = match self.jobs.last_mut() {
@@ -95,12 +95,12 @@ mod tests {
             _ => None,
         };
         let mut batch = WriterJobBatch::new(false);
-        assert_eq!(merge(&mut batch, append(1, 5)), None, "nothing is there");
+        assert_eq!(merge(&mut batch, append(1, 5)), None, "the batch is empty");
         batch.push(append(1, 5));
         assert_eq!(merge(&mut batch, append(1, 7)), Some(false));
         assert_eq!(merge(&mut batch, append(2, 5)), None, "another connection");
         batch.push(append(2, 5));
-        assert_eq!(merge(&mut batch, append(1, 5)), None, "the order stays");
+        assert_eq!(merge(&mut batch, append(1, 5)), None, "merging must not reorder jobs");
         assert_eq!(merge(&mut batch, append(2, FLUSH_BYTES)), Some(true));
         let jobs = batch.take();
         let WriterJob::Append(first) = &jobs[0] else { panic!("rows") };
@@ -110,7 +110,7 @@ mod tests {
             append.claim = Some("p".into());
         }
         batch.push(claimed);
-        assert_eq!(merge(&mut batch, append(3, 5)), None, "numbered rows are judged frame by frame");
+        assert_eq!(merge(&mut batch, append(3, 5)), None, "exactly-once frames are never merged");
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         assert!(!batch.push(WriterJob::SetInterest(0, 0, 0)));
         assert_eq!(batch.take().len(), 201);
         assert!(batch.take().is_empty());
-        assert!(!batch.push(append(1, FLUSH_BYTES / 2)), "what went counts no more");
+        assert!(!batch.push(append(1, FLUSH_BYTES / 2)), "take resets the byte count");
         assert!(batch.push(append(2, FLUSH_BYTES / 2)));
         let tokens = batch.take().into_iter().map(|job| match job {
             WriterJob::Append(append) => append.token,

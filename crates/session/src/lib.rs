@@ -1,7 +1,37 @@
-//! Sessions: what a shard does with the connections of subscribers and publishers (wire.md sections 1 to 9).
+//! Publisher and subscriber sessions: the WebSocket protocol of the broker (docs/reference/protocol.md).
 //!
-//! The session room knows the wire, schemas and the shard's engine. The log is behind two channels: jobs for
-//! the writer, pages from the readers. Nothing here waits.
+//! [`SessionApp`] is the [`App`](streamcast_shards::App) that runs on every shard. It authorizes upgrades, sends
+//! greetings, validates publish frames, and delivers rows from replays and live feeds. The crate also has the server
+//! side of TLS ([`ReloadableTlsConfig`], [`KernelTls`]). It depends on the `shards`, `journal`, `auth`, `proto` and
+//! `sys` crates.
+//!
+//! A shard reaches the rest of the broker through its [`SessionContext`]: it sends jobs to the journal writer and page
+//! requests to the replay readers, and gets their results as [`SessionMessage`]s. All shards find streams in one
+//! [`SharedStreamTable`].
+//!
+//! # Invariants
+//!
+//! - Session code runs on a shard thread and never waits for a disk or a peer.
+//! - A publisher gets its replies in frame order.
+//! - A subscriber joins a feed and reads the frontier in one step, so replay and live rows neither overlap nor leave a
+//!   gap.
+//!
+//! # Examples
+//!
+//! Each thread caches a snapshot of the stream table and refreshes it after a change:
+//!
+//! ```
+//! use streamcast_session::{SharedStreamTable, StreamTable, StreamTableLimits};
+//!
+//! let limits = StreamTableLimits::new(1 << 20, 64 << 20, Box::new(|| 0), |_| false);
+//! let shared = SharedStreamTable::new(StreamTable::new(limits));
+//! let (mut version, mut snapshot) = (0, shared.current());
+//!
+//! shared.change(|table| table.with_reserved(&["trades".to_owned()]));
+//! assert!(shared.refresh(&mut version, &mut snapshot));
+//! assert!(!shared.refresh(&mut version, &mut snapshot));
+//! assert!(snapshot.find("trades").is_none());
+//! ```
 
 mod app;
 mod append;
@@ -14,6 +44,7 @@ mod greeting;
 mod hub;
 mod job_batch;
 mod message;
+mod metrics;
 mod periodic;
 mod publisher;
 mod stream_table;
@@ -29,5 +60,7 @@ pub use stream_table::{
     CapacityWaiters, ServedStream, SharedStreamTable, StreamSettings, StreamTable, StreamTableLimits, load_end_offset,
 };
 pub use subscriber::SubscriberSession;
-pub use tls::ktls::KernelTlsError;
-pub use tls::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles, TlsRecordTracker};
+pub use tls::{
+    EstablishedTlsSession, KernelTls, KernelTlsError, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles,
+    TlsRecordTracker,
+};

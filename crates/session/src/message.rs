@@ -199,16 +199,16 @@ mod tests {
         };
         sender.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
         send();
-        assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4, "the last one there is room for");
+        assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4, "the last block that fits");
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4);
         assert!(matches!(inbox.take(), Some(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }))));
         assert_eq!(take(), (1, 1));
         let skipped = inbox.take();
         assert!(matches!(skipped, Some(ShardCommand::App(SessionMessage::Skipped { stream: 3, end_offset: Some(8) }))));
-        assert_eq!(take(), (0, 1), "publishers are answered nevertheless");
+        assert_eq!(take(), (0, 1), "outcomes are still delivered");
         send();
-        assert_eq!(take(), (1, 1), "there is room again");
+        assert_eq!(take(), (1, 1), "capacity is available again");
     }
 
     #[test]

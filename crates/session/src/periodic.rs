@@ -4,10 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_journal::WriterJob;
-use streamcast_shards::ShardEngine;
 
-use super::app::{ConnectionSession, SessionApp};
-use super::hub::BlockSubscriptionState;
+use crate::app::{SessionApp, SessionEngine};
+use crate::hub::BlockSubscriptionState;
 use crate::message::SessionMessage;
 
 /// Time budget for removing unused filters in one loop iteration.
@@ -23,7 +22,7 @@ impl SessionApp {
     }
 
     /// Sends the conflated rows that are due.
-    pub(super) fn send_due(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn send_due(&mut self, engine: &mut SessionEngine) {
         let (now, mut lagging) = (Instant::now(), Vec::new());
         self.timed_streams.retain(|&stream| {
             let hub = &mut self.hubs[stream as usize];
@@ -34,7 +33,7 @@ impl SessionApp {
     }
 
     /// Removes unused feeds and cancels block delivery for idle streams. Runs once per second.
-    pub(super) fn clean_up_streams(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn clean_up_streams(&mut self, engine: &mut SessionEngine) {
         let shard = self.context.shard;
         for index in 0..self.hubs.len() {
             let lagging = self.hubs[index].send_conflated(engine, false);
@@ -57,7 +56,7 @@ impl SessionApp {
     }
 
     /// Samples subscriber lag once per second, so that it is reported even when no rows arrive.
-    pub(super) fn measure_lag(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn measure_lag(&mut self, engine: &mut SessionEngine) {
         let mut worst = 0;
         for hub in &mut self.hubs {
             let lag = hub.measure_lag(engine);
@@ -70,7 +69,7 @@ impl SessionApp {
     }
 
     /// Removes unused filters for a bounded time, and sets an alarm to continue if any remain.
-    pub(super) fn remove_unused_filters(&mut self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn remove_unused_filters(&mut self, engine: &mut SessionEngine) {
         let until = Instant::now() + FILTER_CLEANUP_BUDGET;
         for &stream in &self.timed_streams {
             while self.hubs[stream as usize].remove_unused_filter() {

@@ -12,12 +12,12 @@ use streamcast_proto::{
     build_block, opcode, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply,
     push_rejected_reply,
 };
-use streamcast_shards::{ConnId, ShardEngine};
+use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
 
-use super::app::{ConnectionSession, SessionApp, text_frame};
-use super::greeting::EncodedGreeting;
-use super::hub::BlockSubscriptionState;
+use crate::app::{ConnectionSession, SessionApp, SessionEngine, text_frame};
+use crate::greeting::EncodedGreeting;
+use crate::hub::BlockSubscriptionState;
 use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
 
@@ -27,7 +27,7 @@ const MAX_EXPANDED_BYTES: usize = 256 * 1024;
 /// Retrying waiting publishers stops after this many failures, because there may be thousands at every commit.
 const MAX_FAILED_RETRIES: usize = 16;
 
-/// How to close a publisher connection once all its replies are queued.
+/// The close to perform on a publisher connection once all its replies are queued.
 enum PublisherCloseAction {
     /// Close with the given reason.
     Close(CloseReason),
@@ -150,7 +150,7 @@ impl PublisherSession {
 impl SessionApp {
     pub(super) fn begin_publisher(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
         publisher: Option<String>,
@@ -182,7 +182,7 @@ impl SessionApp {
                 // Pause until the claim is resolved and the greeting with the publisher's mark is queued.
                 engine.pause_reading(id);
                 let read_at = Instant::now();
-                let (generation, token, has_left) =
+                let (generation, token, is_disconnected) =
                     (stream.counters.generation, self.token(id), engine.has_peer_hung_up(id));
                 self.submit_job(
                     engine,
@@ -191,7 +191,7 @@ impl SessionApp {
                         generation,
                         publisher,
                         token,
-                        is_disconnected: has_left,
+                        is_disconnected,
                         read_at,
                         run,
                     },
@@ -204,7 +204,7 @@ impl SessionApp {
 
     fn greet_publisher(
         &self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         stream: &ServedStream,
         mark: Option<PublisherMarkRef<'_>>,
@@ -219,7 +219,7 @@ impl SessionApp {
 
     pub(super) fn on_claimed(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         last_seq: u64,
         last_offset: Option<i64>,
@@ -233,7 +233,7 @@ impl SessionApp {
     }
 
     /// Handles a publish frame (docs/reference/protocol.md, "Publishing").
-    pub(super) fn publish(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, payload: &[u8]) {
+    pub(super) fn publish(&mut self, engine: &mut SessionEngine, id: ConnId, payload: &[u8]) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         if session.ending.is_some() {
             return;
@@ -324,7 +324,7 @@ impl SessionApp {
     }
 
     /// Submits a frame for which capacity has been reserved.
-    fn submit(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, frame: PublishFrame) {
+    fn submit(&mut self, engine: &mut SessionEngine, id: ConnId, frame: PublishFrame) {
         let token = self.token(id);
         let shard = self.context.shard;
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
@@ -377,7 +377,7 @@ impl SessionApp {
 
     /// Retries a stream's waiting publishers, oldest first. A failed retry registers for the next wakeup, on behalf of
     /// the untried ones too.
-    pub(super) fn retry_waiting_publishers(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32) {
+    pub(super) fn retry_waiting_publishers(&mut self, engine: &mut SessionEngine, stream: u32) {
         let stream = stream as usize;
         let mut untried = std::mem::take(&mut self.hubs[stream].waiting_publishers);
         while self.hubs[stream].waiting_publishers.len() < MAX_FAILED_RETRIES
@@ -394,7 +394,7 @@ impl SessionApp {
     }
 
     /// Updates the gauge of bytes waiting for queue capacity.
-    pub(super) fn measure_backpressured(&self, engine: &mut ShardEngine<ConnectionSession>) {
+    pub(super) fn measure_backpressured(&self, engine: &mut SessionEngine) {
         let waiting = self.hubs.iter().flat_map(|hub| &hub.waiting_publishers);
         let sizes = waiting.map(|id| match engine.session(*id) {
             Some(ConnectionSession::Publisher(session)) => {
@@ -409,7 +409,7 @@ impl SessionApp {
     }
 
     /// Submits the backpressured frame if there is capacity; otherwise pauses reading again.
-    pub(super) fn retry_backpressured(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    pub(super) fn retry_backpressured(&mut self, engine: &mut SessionEngine, id: ConnId) {
         let is_open = !engine.is_closing(id);
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let Some(waiting_frame) = session.backpressured.take().filter(|_| is_open) else {
@@ -434,7 +434,7 @@ impl SessionApp {
 
     /// Resumes reading if allowed. A frame that waited for the window is submitted when reading resumes, so that it
     /// shares a transaction with the following frames.
-    fn resume_if_allowed(&self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn resume_if_allowed(&self, engine: &mut SessionEngine, id: ConnId) {
         if let Some(ConnectionSession::Publisher(session)) = engine.session(id)
             && session.may_read()
         {
@@ -443,11 +443,7 @@ impl SessionApp {
     }
 
     /// Handles commit outcomes, which arrive in frame order for each connection.
-    pub(super) fn on_outcomes(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        outcomes: Vec<(ConnId, AppendOutcome)>,
-    ) {
+    pub(super) fn on_outcomes(&mut self, engine: &mut SessionEngine, outcomes: Vec<(ConnId, AppendOutcome)>) {
         let mut last = None;
         for (id, outcome) in outcomes {
             if last.is_some_and(|last| last != id) {
@@ -490,7 +486,7 @@ impl SessionApp {
     }
 
     /// Queues the ready replies, then closes the connection or resumes reading.
-    fn after_replies(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn after_replies(&mut self, engine: &mut SessionEngine, id: ConnId) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let replies = std::mem::take(&mut session.replies);
         let ending = if session.pending_replies.is_empty() { session.ending.take() } else { None };
@@ -508,21 +504,16 @@ impl SessionApp {
     }
 
     /// Stops accepting frames, and closes with `reason` once all accepted frames are answered.
-    pub(super) fn end_publisher(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-        reason: CloseReason,
-    ) {
+    pub(super) fn end_publisher(&mut self, engine: &mut SessionEngine, id: ConnId, reason: CloseReason) {
         self.end(engine, id, PublisherCloseAction::Close(reason));
     }
 
     /// Handles the peer's close frame. Accepted frames are answered before the close is echoed.
-    pub(super) fn on_publisher_close(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    pub(super) fn on_publisher_close(&mut self, engine: &mut SessionEngine, id: ConnId) {
         self.end(engine, id, PublisherCloseAction::Echo);
     }
 
-    fn end(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, ending: PublisherCloseAction) {
+    fn end(&mut self, engine: &mut SessionEngine, id: ConnId, ending: PublisherCloseAction) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         session.drop_backpressured();
         session.ending.get_or_insert(ending);
@@ -532,7 +523,7 @@ impl SessionApp {
 
     pub(super) fn on_publisher_removed(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         mut publisher: PublisherSession,
     ) {
@@ -548,7 +539,7 @@ impl SessionApp {
     }
 
     /// Sequences rows of a live-only stream on its home shard, and distributes the block to the interested shards.
-    pub(super) fn sequence_live_rows(&mut self, engine: &mut ShardEngine<ConnectionSession>, live: LiveOnlyRows) {
+    pub(super) fn sequence_live_rows(&mut self, engine: &mut SessionEngine, live: LiveOnlyRows) {
         let hub = &self.hubs[live.stream as usize];
         let count = live.rows.count() as u32;
         let counters = &hub.stream.counters;

@@ -229,7 +229,7 @@ impl StreamTable {
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
         for stream in streams {
-            debug_assert_eq!(stream.index, next.next_index(), "a stream is at its index");
+            debug_assert_eq!(stream.index, next.next_index(), "stream indexes must be consecutive");
             next.reserved_names.remove(&stream.name);
             next.by_name.insert(stream.name.clone(), stream.index);
             if let Some(journal_id) = stream.journal_id {
@@ -334,7 +334,7 @@ impl StreamTable {
     pub(crate) fn request_capacity(&self, stream: &ServedStream, shard: usize) {
         if stream.waiting_shards.add(shard) && stream.durable() {
             // panics: never, because the limits own both ends of the channel.
-            self.limits.capacity_requests.0.send(stream.index).expect("the receiver is there");
+            self.limits.capacity_requests.0.send(stream.index).expect("the limits own the receiver");
         }
         // Pairs with the writer's fence before `take_capacity_requests`: either the caller's next check sees the
         // capacity, or the writer sees this request.

@@ -11,15 +11,13 @@ use streamcast_proto::{
     ReplayRefusal, ReplayStartRequest, RequestTarget, RequestedOffset, RowFilter, Schema, frame_bytes_below,
     offset_of_frame,
 };
-use streamcast_shards::{
-    ConnId, LaggingSubscriber, MemoryCharge, REPLAY_PAGE_BYTES, ShardCommand, ShardEngine, deflate_page,
-};
+use streamcast_shards::{ConnId, LaggingSubscriber, MemoryCharge, REPLAY_PAGE_BYTES, ShardCommand, deflate_page};
 use streamcast_sys::CloseCause;
 
-use super::app::{ConnectionSession, SessionApp};
-use super::greeting::EncodedGreeting;
-use super::hub::{BlockSubscriptionState, FeedSelector};
+use crate::app::{ConnectionSession, SessionApp, SessionEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec, conflate_page};
+use crate::greeting::EncodedGreeting;
+use crate::hub::{BlockSubscriptionState, FeedSelector};
 use crate::message::SessionMessage;
 use crate::stream_table::{ServedStream, load_end_offset};
 
@@ -160,7 +158,7 @@ impl SubscriberSession {
 impl SessionApp {
     pub(super) fn begin_subscriber(
         &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
+        engine: &mut SessionEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
         target: RequestTarget,
@@ -207,7 +205,7 @@ impl SessionApp {
     }
 
     /// Joins the feed, or first resolves the replay's start offset. The shard must be receiving the stream's blocks.
-    pub(super) fn attach(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    pub(super) fn attach(&mut self, engine: &mut SessionEngine, id: ConnId) {
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let hub = &mut self.hubs[stream.index as usize];
@@ -236,7 +234,7 @@ impl SessionApp {
     }
 
     /// Retries attaching the waiting subscribers after the frontier has been set or advanced.
-    pub(super) fn attach_waiting(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32) {
+    pub(super) fn attach_waiting(&mut self, engine: &mut SessionEngine, stream: u32) {
         let hub = &mut self.hubs[stream as usize];
         if hub.interest == BlockSubscriptionState::On && !hub.waiting.is_empty() {
             for id in std::mem::take(&mut hub.waiting) {
@@ -246,12 +244,7 @@ impl SessionApp {
     }
 
     /// Handles the resolved start offset of a replay, or its refusal.
-    pub(super) fn on_resolved(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        id: ConnId,
-        resolution: ReplayDecision,
-    ) {
+    pub(super) fn on_resolved(&mut self, engine: &mut SessionEngine, id: ConnId, resolution: ReplayDecision) {
         if !matches!(engine.session(id), Some(ConnectionSession::Subscriber(_))) {
             return;
         }
@@ -259,7 +252,7 @@ impl SessionApp {
             ReplayDecision::Serve { start } => self.join(engine, id, Some(start)),
             ReplayDecision::Refuse(refusal) => self.refuse(engine, id, &refusal_close_reason(refusal)),
             ReplayDecision::Failed(detail) => {
-                tracing::error!(detail, "the log cannot be read");
+                tracing::error!(detail, "replay read failed");
                 self.close(engine, id, &CloseReason::InternalError);
             }
         }
@@ -267,7 +260,7 @@ impl SessionApp {
 
     /// Joins the feed and reads the frontier in one step, then sends the greeting (docs/reference/protocol.md,
     /// "Greeting").
-    fn join(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, start: Option<i64>) {
+    fn join(&mut self, engine: &mut SessionEngine, id: ConnId, start: Option<i64>) {
         self.flush_conflated_for(engine, id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let hub = &mut self.hubs[session.stream.index as usize];
@@ -310,7 +303,7 @@ impl SessionApp {
     }
 
     /// Requests the next replay page, unless enough output is queued.
-    pub(super) fn next_page(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    pub(super) fn next_page(&mut self, engine: &mut SessionEngine, id: ConnId) {
         let is_due =
             |phase: &SubscriberPhase| matches!(phase, SubscriberPhase::Replay(replay) if replay.reading.is_none());
         if engine.is_closing(id)
@@ -354,7 +347,7 @@ impl SessionApp {
     }
 
     /// Handles a replay page from a reader.
-    pub(super) fn on_page(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, page: ReplayPage) {
+    pub(super) fn on_page(&mut self, engine: &mut SessionEngine, id: ConnId, page: ReplayPage) {
         let accepts_deflate = engine.accepts_deflate(id);
         let peer_is_waiting = accepts_deflate && engine.undelivered_bytes(id) < REPLAY_PAGE_BYTES / 4;
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
@@ -368,7 +361,7 @@ impl SessionApp {
         }
         match page {
             ReplayPage::Failed(detail) => {
-                tracing::error!(detail, stream = session.stream.name, "the log cannot be read");
+                tracing::error!(detail, stream = session.stream.name, "replay read failed");
                 self.close(engine, id, &CloseReason::InternalError);
             }
             ReplayPage::Rows { mut frames, next, done, .. } => {
@@ -404,7 +397,7 @@ impl SessionApp {
     }
 
     /// Handles a replay that has reached its end offset: switches to the live feed, or extends the replay.
-    fn on_replay_end(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn on_replay_end(&mut self, engine: &mut SessionEngine, id: ConnId) {
         self.flush_conflated_for(engine, id);
         let is_late = engine.lags_too_far_for_deflate(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
@@ -436,11 +429,7 @@ impl SessionApp {
     }
 
     /// Switches a lagging subscriber to replay, or drops it (docs/reference/protocol.md, "Backpressure").
-    pub(super) fn on_subscriber_lagging(
-        &mut self,
-        engine: &mut ShardEngine<ConnectionSession>,
-        lagging: LaggingSubscriber,
-    ) {
+    pub(super) fn on_subscriber_lagging(&mut self, engine: &mut SessionEngine, lagging: LaggingSubscriber) {
         let id = lagging.conn;
         let stuck = engine.is_stalled(id, STALL_TIMEOUT);
         // If the socket is writable, the shard is at fault rather than the subscriber.
@@ -460,7 +449,7 @@ impl SessionApp {
 
     /// Ensures that erased rows are not sent. Subscribers with unsent rows at or before an `erased` offset continue by
     /// replay, which omits them. `erased` must be sorted.
-    pub(super) fn retract_erased(&mut self, engine: &mut ShardEngine<ConnectionSession>, stream: u32, erased: &[i64]) {
+    pub(super) fn retract_erased(&mut self, engine: &mut SessionEngine, stream: u32, erased: &[i64]) {
         self.send_conflated(engine, stream);
         let first_from = |offset: i64| erased.get(erased.partition_point(|erased| *erased < offset)).copied();
         let is_before = |frame: &[u8]| offset_of_frame(frame).is_some_and(|offset| first_from(offset).is_some());
@@ -518,7 +507,7 @@ impl SessionApp {
 
     /// Flushes a conflated feed before a subscriber joins or leaves it, so that the feed is complete up to the
     /// frontier.
-    fn flush_conflated_for(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId) {
+    fn flush_conflated_for(&mut self, engine: &mut SessionEngine, id: ConnId) {
         if let Some(ConnectionSession::Subscriber(session)) = engine.session(id)
             && session.conflates()
         {
@@ -529,7 +518,7 @@ impl SessionApp {
     }
 
     /// Removes a subscriber from its feed and continues by replay, at `from` or else at its first unsent row.
-    pub(super) fn demote(&mut self, engine: &mut ShardEngine<ConnectionSession>, id: ConnId, from: Option<i64>) {
+    pub(super) fn demote(&mut self, engine: &mut SessionEngine, id: ConnId, from: Option<i64>) {
         self.flush_conflated_for(engine, id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let replaying = matches!(session.phase, SubscriberPhase::Replay(_));

@@ -4,13 +4,13 @@
 //! shard, with either a userspace [`streamcast_shards::TlsRecordLayer`] or its keys installed in the kernel
 //! ([`KernelTls`]).
 
-pub(crate) mod certificates;
-pub(crate) mod crypto_info;
-pub(crate) mod ktls;
-pub(crate) mod record_boundary;
-pub(crate) mod record_layer;
+mod certificates;
+mod crypto_info;
+mod ktls;
+mod record_boundary;
+mod record_layer;
 
 pub use certificates::{ReloadableTlsConfig, TlsFiles};
-pub use ktls::{EstablishedTlsSession, KernelTls};
+pub use ktls::{EstablishedTlsSession, KernelTls, KernelTlsError};
 pub use record_boundary::TlsRecordTracker;
 pub use record_layer::RustlsRecordLayer;

@@ -83,7 +83,11 @@ impl RustlsRecordLayer {
         let (since, count) =
             self.empty_records.filter(|(since, _)| now < *since + EMPTY_RECORD_WINDOW).unwrap_or((now, 0));
         self.empty_records = Some((since, count + 1));
-        if count < MAX_EMPTY_RECORDS { Ok(()) } else { Err(io::Error::other("too many records that say nothing")) }
+        if count < MAX_EMPTY_RECORDS {
+            Ok(())
+        } else {
+            Err(io::Error::other("too many TLS records without application data"))
+        }
     }
 
     fn drain_output(&mut self, ciphertext: &mut Vec<u8>) -> io::Result<()> {
@@ -235,7 +239,7 @@ mod tests {
         };
         assert!((0..150).all(|_| !record.is_exhausted() && is_received(&mut record)));
         assert!(record.is_exhausted() && is_received(&mut record));
-        assert!(!(0..10).all(|_| is_received(&mut record)), "rustls goes on beyond the limit");
+        assert!(!(0..10).all(|_| is_received(&mut record)), "rustls keeps encrypting beyond the limit");
     }
 
     #[test]
@@ -282,7 +286,11 @@ mod tests {
         assert!(!record.decrypt(&more, &mut plaintext, &mut ciphertext).unwrap());
         assert_eq!(plaintext.len(), MAX_EMPTY_RECORDS as usize + 1);
         assert!(
-            record.decrypt(&flood, &mut plaintext, &mut ciphertext).unwrap_err().to_string().contains("say nothing")
+            record
+                .decrypt(&flood, &mut plaintext, &mut ciphertext)
+                .unwrap_err()
+                .to_string()
+                .contains("without application data")
         );
     }
 }

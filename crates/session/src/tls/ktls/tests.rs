@@ -22,8 +22,8 @@ const SUITES: [CipherSuite; 6] = [
 /// Returns a `KernelTls` that assumes support for every version and cipher.
 fn assume_all_supported() -> KernelTls {
     let versions = [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2];
-    let known = versions.into_iter().flat_map(|version| CIPHERS.map(|(cipher, _)| (version, cipher))).collect();
-    KernelTls { supported: known, failed: AtomicBool::new(false) }
+    let supported = versions.into_iter().flat_map(|version| CIPHERS.map(|(cipher, _)| (version, cipher))).collect();
+    KernelTls { supported, failed: AtomicBool::new(false) }
 }
 
 struct TlsConnectionPair {
@@ -34,7 +34,7 @@ struct TlsConnectionPair {
 /// Returns a loopback TLS connection that has exchanged data in both directions.
 fn connected(suite: CipherSuite) -> TlsConnectionPair {
     let mut provider = rustls::crypto::ring::default_provider();
-    provider.cipher_suites.retain(|known| known.suite() == suite);
+    provider.cipher_suites.retain(|supported| supported.suite() == suite);
     let provider = Arc::new(provider);
     let version =
         if provider.cipher_suites[0].tls13().is_some() { &rustls::version::TLS13 } else { &rustls::version::TLS12 };
@@ -87,12 +87,12 @@ fn offloaded_session_round_trips_for_every_suite() {
     let probed = KernelTls::probe();
     let kernel = assume_all_supported();
     for suite in SUITES {
-        let TlsConnectionPair { client: (mut client, mut ours), server: (keys, mut socket) } = connected(suite);
-        let version = keys.protocol_version().unwrap();
-        let encryption = kernel
-            .offload(&socket, EstablishedTlsSession { connection: keys, records: TlsRecordTracker::default() })
+        let TlsConnectionPair { client: (mut client, mut ours), server: (connection, mut socket) } = connected(suite);
+        let version = connection.protocol_version().unwrap();
+        let mode = kernel
+            .offload(&socket, EstablishedTlsSession { connection, records: TlsRecordTracker::default() })
             .unwrap();
-        match (&probed, encryption) {
+        match (&probed, mode) {
             (Ok(probed), TlsMode::Kernel { blocks }) => {
                 let found = cipher(suite).unwrap();
                 assert!(probed.supported.contains(&(version, found)));
@@ -133,28 +133,29 @@ fn falls_back_to_userspace_when_offload_is_unsafe() {
     let suite = CipherSuite::TLS13_AES_128_GCM_SHA256;
     let unknown = KernelTls { supported: Vec::new(), ..assume_all_supported() };
     let failed = KernelTls { failed: AtomicBool::new(true), ..assume_all_supported() };
-    let queue_output = |keys: &mut ServerConnection| keys.writer().write_all(b"more").unwrap();
+    let queue_output = |connection: &mut ServerConnection| connection.writer().write_all(b"more").unwrap();
     for (kernel, at_edge, more) in [
         (&assume_all_supported(), false, false),
         (&assume_all_supported(), true, true),
         (&unknown, true, false),
         (&failed, true, false),
     ] {
-        let TlsConnectionPair { server: (mut keys, socket), .. } = connected(suite);
+        let TlsConnectionPair { server: (mut connection, socket), .. } = connected(suite);
         if more {
-            queue_output(&mut keys);
+            queue_output(&mut connection);
         }
-        let mut edge = TlsRecordTracker::default();
-        edge.advance(if at_edge { &[] } else { &[23] });
-        let encryption = kernel.offload(&socket, EstablishedTlsSession { connection: keys, records: edge }).unwrap();
-        assert!(matches!(encryption, TlsMode::Userspace(_)), "{at_edge} {more}");
+        let mut records = TlsRecordTracker::default();
+        records.advance(if at_edge { &[] } else { &[23] });
+        let mode = kernel.offload(&socket, EstablishedTlsSession { connection, records }).unwrap();
+        assert!(matches!(mode, TlsMode::Userspace(_)), "{at_edge} {more}");
     }
 }
 
 #[test]
 fn display_lists_supported_ciphers() {
-    let known = assume_all_supported().to_string();
+    let supported = assume_all_supported().to_string();
     assert!(
-        known.starts_with("TLS 1.3 AES-128-GCM, TLS 1.3 AES-256-GCM, ") && known.ends_with("TLS 1.2 ChaCha20-Poly1305")
+        supported.starts_with("TLS 1.3 AES-128-GCM, TLS 1.3 AES-256-GCM, ")
+            && supported.ends_with("TLS 1.2 ChaCha20-Poly1305")
     );
 }
