@@ -116,13 +116,13 @@ fn check_rejects_what_startup_rejects() {
     let (plain, nested) = (stream(SCHEMA), stream(&SCHEMA.replace(r#"{"type": "integer"}"#, &deep)));
     for (files, arguments, err) in [
         (vec![], &secured[..], "cert.pem: No such file"),
-        (vec![("cert.pem", KEY), ("key.pem", KEY)], &secured, "cert.pem: there is no certificate in it"),
-        (vec![("cert.pem", CERT), ("key.pem", OTHER_KEY)], &secured, "belongs to another certificate"),
+        (vec![("cert.pem", KEY), ("key.pem", KEY)], &secured, "cert.pem: no certificate found"),
+        (vec![("cert.pem", CERT), ("key.pem", OTHER_KEY)], &secured, "the private key does not match the certificate"),
         // The `[tls]` section complements the command-line options and is incomplete without them.
         (
             vec![("streamcast.toml", KERNEL), ("cert.pem", CERT), ("key.pem", OTHER_KEY)],
             &secured,
-            "belongs to another certificate",
+            "the private key does not match the certificate",
         ),
         (vec![("streamcast.toml", KERNEL)], &[], "give both --tls-cert and --tls-key"),
         (
@@ -420,7 +420,7 @@ fn unusable_value_is_reported_with_its_line() {
         ("\n[auth]\npolicy = 'none'\n", "3:10: none: No such file"),
         ("[auth]\nkeys = 'none'\n", "2:8: none: there is no such file of keys"),
         ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
-        ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: there is no certificate"),
+        ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: no certificate found"),
         ("\nroot = 'file'\n", "2:8: file: the data root is no directory"),
         ("root = 'file/a/b'\n", "1:8: file/a/b: the data root lies below something that is no directory"),
         ("root = '/proc/a/b'\n", "1:8: /proc/a/b: the data root lies in a file system of the kernel"),

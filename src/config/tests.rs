@@ -248,10 +248,7 @@ fn errors_have_position_message_and_help() {
         ("listen = \"8765\"".into(), "1:10: `8765` is no address to listen on; write ADDRESS:PORT"),
         ("listen = 8765".into(), "1:10: `listen` must be a string in quotes, not 8765"),
         ("root = \"\"".into(), "1:8: a path cannot be empty"),
-        (
-            "cores = \"one\"".into(),
-            "1:9: `one` is not a list of cores: `one` is not a number; write numbers and ranges",
-        ),
+        ("cores = \"one\"".into(), "1:9: invalid core list `one`: `one` is not a number"),
         ("cores = -1".into(), "1:9: `cores` must be"),
         ("registry = 1".into(), "1:12: `registry` must be a table, not 1"),
         ("[registry]\nbroker_id = \"\"".into(), "2:13: `broker_id` must have 1 to 128 bytes"),

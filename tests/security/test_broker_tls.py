@@ -463,9 +463,9 @@ class ClientCertificates(TlsTestCase):
             self.assertEqual(codes(await self.response_with_certificate(own)), [101])
         earlier = revocation(authority, kept[0])
         for lists, says in [
-            ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "a list of revoked certificates has to be"),
-            (earlier + revocation(authority, revoked[0]), "keep only the latest"),
-            (earlier + revocation(authority, revoked[0], "http://ca.example/crl"), "keep only the latest"),
+            ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "invalid certificate revocation list"),
+            (earlier + revocation(authority, revoked[0]), "two certificate revocation lists from one CA"),
+            (earlier + revocation(authority, revoked[0], "http://ca.example/crl"), "two certificate revocation lists from one CA"),
         ]:
             signers.write_text(before + lists)
             await self.reload(says)
