@@ -22,7 +22,7 @@ impl ConnectionToken {
         (self.shard as u64) << 56 | self.conn.to_word()
     }
 
-    /// The inverse of [`ConnectionToken::to_word`].
+    /// Unpacks a token from the `u64` form that writer jobs carry.
     #[must_use]
     pub fn from_word(word: u64) -> Self {
         Self { shard: (word >> 56) as usize, conn: ConnId::from_word(word) }
