@@ -140,6 +140,15 @@ mod tests {
         assert_eq!(tokens.cursor(1), "cur_g_JSyGtXhlp8bQc9LKUlQg");
         assert_eq!(tokens.entry_id(1), "ent_dt3xXoNCBdmCM-dGvXDokw");
         assert_eq!(tokens.batch_id(1_795_979_200_460_601, 1), "01a228b3-c7cc-7000-8000-000000000c6e");
+        for (offset, cursor, entry_id) in [
+            (2, "cur_ldYg7pw1gV14p4cxAFj8Sg", "ent_XK606LYXNis6ePSJJ3WxJQ"),
+            (256, "cur_FLMlF23NOxK1Onx-vzi6wQ", "ent_T03KERhPDDPKHFfHx5eAjw"),
+            (1 << 32, "cur_fblqrjFtdY6T3ttRuqDVYw", "ent_8XjTkuNbyI6OXcAfUO0svg"),
+            (i64::MAX, "cur_NdykiX-XZbk4e0__9enWbg", "ent_up9VFgxJzNy2u6r_n_rz2g"),
+        ] {
+            assert_eq!((tokens.cursor(offset).as_str(), tokens.entry_id(offset).as_str()), (cursor, entry_id));
+            assert_eq!((tokens.decode_cursor(cursor), tokens.decode_entry_id(entry_id)), (Some(offset), Some(offset)));
+        }
     }
 
     #[test]
