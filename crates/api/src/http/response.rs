@@ -7,13 +7,15 @@ use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
 
 /// Failure to start or stop the HTTP server.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum HttpServerError {
     /// The HTTP thread or its tokio runtime could not be created.
-    #[error("the http thread did not start: {0}; check the limits on threads and open files")]
+    #[error("cannot start the HTTP thread: {0}")]
+#[diagnostic(code(http_thread_start), help("Raise the limits on processes and open files (`ulimit -u`, `ulimit -n`)."))]
     Start(#[from] std::io::Error),
     /// The HTTP thread panicked.
-    #[error("the http thread ended by itself, which is a defect; the log has its last words")]
+    #[error("the HTTP thread panicked")]
+#[diagnostic(code(http_thread_panicked), help("This is a bug. Report it with the panic message from the broker's log."))]
     Panicked,
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
@@ -42,16 +43,18 @@ struct HttpServerState {
 }
 
 /// Reason why the HTTP server rejected and closed a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum AdoptError {
     /// The connection limit is reached, in total or for the peer's address.
-    #[error("of {max_http_connections} http connections none is left for this address")]
+    #[error("connection limit of {max_http_connections} reached, in total or for this address")]
+#[diagnostic(code(http_connection_limit), help("Reuse connections, or retry later. One address may hold seven eighths of the limit."))]
     Full {
         /// The total limit that applied to the connection.
         max_http_connections: usize,
     },
     /// The HTTP server has stopped.
-    #[error("http is not served any more")]
+    #[error("the HTTP server has stopped")]
+#[diagnostic(code(http_server_stopped))]
     Stopped,
 }
 
@@ -139,8 +142,8 @@ impl HttpServerHandle {
                     Ok(socket) => {
                         // The connection may upgrade to a WebSocket, and shards expect `TCP_NODELAY`.
                         let _ = socket.set_nodelay(true);
-                        if let Err(refused) = http.enqueue(socket, Vec::new(), true) {
-                            tracing::debug!(%refused, "a control connection is refused");
+                        if let Err(error) = http.enqueue(socket, Vec::new(), true) {
+                            tracing::debug!(error = %error.coded(), "a control connection is refused");
                         }
                     }
                     Err(error) => {

@@ -3,10 +3,14 @@
 use std::path::PathBuf;
 
 /// Failure to open, read or write the registry.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum RegistryError {
     /// An SQLite call failed.
-    #[error("cannot {action} of the registry {}: {source}", .path.display())]
+    #[error("registry {}: cannot {action}: {source}", .path.display())]
+    #[diagnostic(
+        code(registry_io),
+        help("Check free space and permissions in the data root, and that no other process has locked registry.db.")
+    )]
     Sql {
         /// The action that failed, as a verb phrase.
         action: &'static str,
@@ -17,19 +21,41 @@ pub enum RegistryError {
     },
     /// The WAL left by the previous process could not be made durable.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Unsynced(#[from] streamcast_journal::WalSyncError),
-    /// The file is not a registry, or has a newer format.
-    #[error("{} is not a registry that this program can read: {what}", .path.display())]
-    NotARegistry {
+    /// The registry file is not an SQLite database.
+    #[error("registry {} is not an SQLite database", .path.display())]
+    #[diagnostic(
+        code(registry_not_a_database),
+        help("Restore registry.db from a backup, or move it and its -wal file aside and declare the streams again.")
+    )]
+    NotADatabase {
         /// Path of the file.
         path: PathBuf,
-        /// Description of what the file is instead.
-        what: String,
+    },
+    /// The registry file is an SQLite database of another application.
+    #[error("registry {} is a database of another program", .path.display())]
+    #[diagnostic(code(registry_foreign_database), help("Check the data root path, or move the file aside."))]
+    ForeignDatabase {
+        /// Path of the file.
+        path: PathBuf,
+    },
+    /// The registry was written by a newer version of the broker.
+    #[error("registry {} has format {found}, newer than the supported format {supported}", .path.display())]
+    #[diagnostic(code(registry_format_too_new), help("Run the broker version that wrote the registry, or a later one."))]
+    FormatTooNew {
+        /// Path of the registry database.
+        path: PathBuf,
+        /// Format version stored in the file.
+        found: i32,
+        /// Newest format version that this build can read.
+        supported: i32,
     },
     /// The registry was created by a broker with a different `broker_id`.
-    #[error(
-        "the registry {} belongs to the broker {recorded:?}, and this one is called {configured:?}; set broker_id to the former, or move the registry away",
-        .path.display()
+    #[error("registry {} belongs to broker {recorded:?}, but broker_id is {configured:?}", .path.display())]
+    #[diagnostic(
+        code(broker_id_mismatch),
+        help("Set broker_id to the id stored in the registry, or move registry.db aside.")
     )]
     BrokerIdMismatch {
         /// Path of the registry database.
@@ -40,22 +66,42 @@ pub enum RegistryError {
         configured: String,
     },
     /// A row of the registry cannot be parsed or refers to a missing row.
-    #[error("the registry {} is damaged: {what}; restore it from a backup", .path.display())]
+    #[error("registry {} is corrupt: {detail}", .path.display())]
+    #[diagnostic(code(registry_corrupt), help("Restore registry.db from a backup."))]
     Corrupt {
         /// Path of the registry database.
         path: PathBuf,
         /// Description of the corrupt row.
-        what: String,
+        detail: String,
     },
     /// A stream is declared both in the configuration file and in the registry.
-    #[error(
-        "stream {name:?} is declared in the configuration and in the registry; rename it in the configuration, or take it out of the registry with `streamcast-uring undeclare`"
+    #[error("stream {name:?} is declared in both the configuration and the registry")]
+    #[diagnostic(
+        code(stream_configured_and_declared),
+        help("Rename the stream in the configuration, or remove its declaration with `streamcast-uring undeclare`.")
     )]
     DuplicateStream {
         /// Name of the stream.
         name: String,
     },
+    /// The configuration no longer has the storage profile revision under which a stream was declared.
+    #[error("storage profile {profile:?} with revision {revision:?} is not configured (stream ETag: {etag})")]
+    #[diagnostic(
+        code(storage_profile_missing),
+        help(
+            "Add that revision back to [registry.profiles]. To adopt a new revision instead, PUT the declaration again with the ETag in If-Match, or retry the failed migration."
+        )
+    )]
+    ProfileMissing {
+        /// Name of the profile in the stream's declaration.
+        profile: String,
+        /// Revision of the profile when the declaration was accepted.
+        revision: String,
+        /// Current entity tag of the stream, for the `If-Match` header of a new declaration.
+        etag: String,
+    },
     /// The registry's worker thread could not be started.
-    #[error("the registry's thread cannot start: {0}; raise the limit on processes (`ulimit -u`)")]
+    #[error("cannot start the registry thread: {0}")]
+    #[diagnostic(code(registry_thread_start), help("Raise the process limit (TasksMax, `ulimit -u`)."))]
     Thread(std::io::Error),
 }

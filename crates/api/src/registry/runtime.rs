@@ -43,8 +43,9 @@ pub struct StreamAdmission {
 }
 
 /// Failure of a stream state transition. The text is logged; API clients see only `transition_failed`.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 #[error("{0}")]
+#[diagnostic(code(transition_failed), help("Fix the cause that the broker logged, then repeat the same request."))]
 pub struct TransitionError(pub String);
 
 impl TransitionError {

@@ -113,7 +113,7 @@ impl RegistryStore {
 
     fn prepare(&mut self, broker_id: &str) -> Result<(), RegistryError> {
         let path = self.path.clone();
-        let fail = move |source| RegistryError::Sql { action: "read the head", path: path.clone(), source };
+        let fail = move |source| RegistryError::Sql { action: "read the header", path: path.clone(), source };
         let format = read_format_version(&self.connection, &self.path)?;
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
         self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
@@ -143,7 +143,7 @@ impl RegistryStore {
     /// # Errors
     /// Fails on an SQLite or disk error.
     pub(crate) fn truncate_wal(&self) -> Result<bool, RegistryError> {
-        let fail = |source| RegistryError::Sql { action: "empty the write-ahead log", path: self.path.clone(), source };
+        let fail = |source| RegistryError::Sql { action: "truncate the WAL", path: self.path.clone(), source };
         let is_empty = checkpoint_with_timeout(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)?;
         sync_wal(&self.path)?;
         Ok(is_empty)
@@ -156,7 +156,7 @@ impl RegistryStore {
         let mut records = Vec::new();
         for row in rows {
             let (name, record) = row.map_err(fail)?;
-            records.push(record.ok_or_else(|| self.corrupt(format!("the stream {name:?}")))?);
+            records.push(record.ok_or_else(|| self.corrupt(format!("invalid record of stream {name:?}")))?);
         }
         let mut statement = self
             .connection
@@ -169,11 +169,11 @@ impl RegistryStore {
         let mut pending = Vec::new();
         for row in rows {
             let (id, operation) = row.map_err(fail)?;
-            pending.push(operation.ok_or_else(|| self.corrupt(format!("the operation {id}")))?);
+            pending.push(operation.ok_or_else(|| self.corrupt(format!("invalid record of operation {id}")))?);
         }
         let expected = records.iter().filter(|record| record.pending.is_some()).count();
         if expected != pending.len() {
-            return Err(self.corrupt("a stream waits for an operation that is not there".to_owned()));
+            return Err(self.corrupt("a stream's pending operation is missing".to_owned()));
         }
         let collection =
             self.connection.query_row("SELECT collection FROM broker", [], |row| row.get::<_, i64>(0)).map_err(fail)?;
@@ -220,7 +220,7 @@ impl RegistryStore {
         match found {
             None => Ok(None),
             Some(Some(operation)) => Ok(Some(operation)),
-            Some(None) => Err(self.corrupt(format!("the operation {id}"))),
+            Some(None) => Err(self.corrupt(format!("invalid record of operation {id}"))),
         }
     }
 
@@ -265,7 +265,7 @@ impl RegistryStore {
             }
             Ok(())
         };
-        self.transact(write).map_err(|source| RegistryError::Sql { action: "keep a change", path, source })
+        self.transact(write).map_err(|source| RegistryError::Sql { action: "store a mutation", path, source })
     }
 
     /// Stores an updated record and the new status of its operation.
@@ -288,7 +288,7 @@ impl RegistryStore {
             }
             Ok(())
         };
-        self.transact(write).map_err(|source| RegistryError::Sql { action: "keep a step", path, source })
+        self.transact(write).map_err(|source| RegistryError::Sql { action: "update a stream", path, source })
     }
 
     fn transact(&mut self, write: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
@@ -308,8 +308,8 @@ impl RegistryStore {
         RegistryError::Sql { action, path: self.path.clone(), source }
     }
 
-    fn corrupt(&self, what: String) -> RegistryError {
-        RegistryError::Corrupt { path: self.path.clone(), what: format!("{what} cannot be read") }
+    fn corrupt(&self, detail: String) -> RegistryError {
+        RegistryError::Corrupt { path: self.path.clone(), detail }
     }
 }
 
@@ -325,7 +325,7 @@ fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Resu
 
 /// Enables full syncs and checkpoint on close, and rewrites the existing WAL so that it is known to be durable.
 fn enable_durable_writes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
-    let fail = |source| RegistryError::Sql { action: "choose settings", path: path.to_owned(), source };
+    let fail = |source| RegistryError::Sql { action: "configure the connection", path: path.to_owned(), source };
     keep_wal_on_close(connection, false).map_err(fail)?;
     connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
     Ok(rewrite_wal(connection, path)?)
@@ -333,25 +333,21 @@ fn enable_durable_writes(connection: &Connection, path: &Path) -> Result<(), Reg
 
 /// Returns the registry's format version, or 0 for an empty database. Rejects other files and newer formats.
 fn read_format_version(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
-    let fail = |source| RegistryError::Sql { action: "read the head", path: path.to_owned(), source };
-    let not_a_registry = |what: String| RegistryError::NotARegistry { path: path.to_owned(), what };
+    let fail = |source| RegistryError::Sql { action: "read the header", path: path.to_owned(), source };
     let pragma = |name: &str| connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
     let (application, format) = match (pragma("application_id"), pragma("user_version")) {
         (Ok(application), Ok(format)) => (application, format),
         (Err(error), _) | (_, Err(error)) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) => {
-            let what = "it is no database; put it back from a backup, or move it and its -wal away and declare the streams again";
-            return Err(not_a_registry(what.to_owned()));
+            return Err(RegistryError::NotADatabase { path: path.to_owned() });
         }
         (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
     };
     let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).map_err(fail)?;
     if application != APPLICATION_ID && (application != 0 || format != 0 || tables != 0) {
-        return Err(not_a_registry("it is the database of another program".to_owned()));
+        return Err(RegistryError::ForeignDatabase { path: path.to_owned() });
     }
     if format > FORMAT_VERSION {
-        return Err(not_a_registry(format!(
-            "its format is {format}, a later one than {FORMAT_VERSION}; run the version that wrote it"
-        )));
+        return Err(RegistryError::FormatTooNew { path: path.to_owned(), found: format, supported: FORMAT_VERSION });
     }
     Ok(format)
 }
@@ -395,8 +391,8 @@ fn read_rows(root: &Path) -> Result<Vec<(String, Option<RegistryRecord>)>, Regis
 /// As [`read_declarations`], and if the stream's record is corrupt.
 pub fn read_declaration(root: &Path, stream: &str) -> Result<Option<RegistryRecord>, RegistryError> {
     let Some((_, record)) = read_rows(root)?.into_iter().find(|(name, _)| name == stream) else { return Ok(None) };
-    let what = format!("the declaration of stream {stream:?} cannot be read");
-    record.map(Some).ok_or_else(|| RegistryError::Corrupt { path: root.join(REGISTRY_FILE), what })
+    let detail = format!("invalid record of stream {stream:?}");
+    record.map(Some).ok_or_else(|| RegistryError::Corrupt { path: root.join(REGISTRY_FILE), detail })
 }
 
 /// Binds a declared stream to the UUID that it has after a restore. A stream that was never served stays unbound.
@@ -408,7 +404,7 @@ pub fn rebind_stream(root: &Path, stream: &str, stream_id: &str) -> Result<(), R
     let Some(connection) = open_offline(&path)? else { return Ok(()) };
     let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
     connection.execute(sql, [stream, stream_id]).map(drop).map_err(|source| RegistryError::Sql {
-        action: "write a stream",
+        action: "rebind a stream",
         path: path.clone(),
         source,
     })
@@ -434,7 +430,7 @@ pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, RegistryError
         }
         Ok(())
     });
-    outcome.map(|()| existed).map_err(|source| store.sql("take a stream out", source))
+    outcome.map(|()| existed).map_err(|source| store.sql("remove a declaration", source))
 }
 
 fn put_record(transaction: &Transaction<'_>, record: &RegistryRecord) -> rusqlite::Result<usize> {

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::is_s3_uri;
+use streamcast_proto::{ErrorExt as _, is_s3_uri};
 
 use super::error::RegistryError;
 use super::handle::RegistryShared;
@@ -281,12 +281,9 @@ impl OperationRunner<'_> {
 
     fn stream_spec(&self, record: &RegistryRecord) -> Result<DeclaredStreamSpec, TransitionError> {
         let profile = self.shared.profile(record).map_err(|_| {
-            TransitionError(format!(
-                "it was declared under the profile {:?} with revision {:?}, which the configuration does not have; put that into \
-                 [registry.profiles]. If the revision is meant to be another, PUT its definition again with If-Match: {}, \
-                 or repeat a migration that has failed (docs/operations.md)",
-                record.definition.storage_profile, record.profile_revision, revision_etag(record.revision)
-            ))
+            let error = RegistryError::ProfileMissing {
+profile: record.definition.storage_profile.clone(), revision: record.profile_revision.clone(), etag: revision_etag(record.revision) };
+TransitionError(format!("{}; help: {}", error.coded(), error.help_text().unwrap_or_default()))
         })?;
         Ok(DeclaredStreamSpec {
             name: record.name.clone(),
@@ -322,7 +319,7 @@ impl OperationRunner<'_> {
                 // Do not delay startup for a failing disk. The worker retries the write, or the next start repeats the
                 // operation.
                 Err(error) if self.booting => {
-                    tracing::error!(%error, "a step of an operation cannot be kept yet");
+                    tracing::error!(error = %error.coded(), "a step of an operation cannot be kept yet");
                     drop(store);
                     self.shared.queue().unpersisted.extend(operation.cloned());
                     self.shared.state().update(record.clone(), operation.cloned());
@@ -331,7 +328,7 @@ impl OperationRunner<'_> {
                 Err(error) => {
                     drop(store);
                     if !std::mem::replace(&mut is_logged, true) {
-                        tracing::error!(%error, "a step of an operation cannot be kept; trying again until it is");
+                        tracing::error!(error = %error.coded(), "a step of an operation cannot be kept; trying again until it is");
                     }
                     let queue = self.shared.queue();
                     if queue.closing {
