@@ -14,7 +14,6 @@ pub(crate) mod name;
 pub(crate) mod read;
 pub(crate) mod scan;
 pub(crate) mod service;
-pub(crate) mod sip;
 pub(crate) mod time;
 pub(crate) mod token;
 pub(crate) mod validator;

@@ -9,8 +9,7 @@
 
 use data_encoding::BASE64URL_NOPAD;
 use sha2::{Digest as _, Sha256};
-
-use super::sip::{self, Key};
+use siphasher::sip::SipHasher24;
 
 const CURSOR_PREFIX: &str = "cur_";
 const ENTRY_PREFIX: &str = "ent_";
@@ -24,8 +23,8 @@ const STREAM_BITS: u32 = 11;
 /// Encodes and decodes the cursors, entry ids and batch ids of one stream.
 #[derive(Debug, Clone)]
 pub(crate) struct CursorCodec {
-    mac_key: Key,
-    cipher_key: Key,
+    mac: SipHasher24,
+    cipher: SipHasher24,
     stream_bits: u64,
 }
 
@@ -39,11 +38,12 @@ impl CursorCodec {
             bytes.copy_from_slice(&digest[index * 8..][..8]);
             u64::from_le_bytes(bytes)
         };
-        let check = Key(word(0), word(1));
+        let mac = SipHasher24::new_with_keys(word(0), word(1));
+let cipher = SipHasher24::new_with_keys(word(2), word(3));
         Self {
-            mac_key: check,
-            cipher_key: Key(word(2), word(3)),
-            stream_bits: sip::hash(check, 0, 0) & ((1 << STREAM_BITS) - 1),
+            mac,
+            cipher,
+            stream_bits: hash_words(&mac, 0, 0) & ((1 << STREAM_BITS) - 1),
         }
     }
 
@@ -95,8 +95,8 @@ impl CursorCodec {
     }
 
     fn push_code(&self, out: &mut Vec<u8>, kind: u64, offset: i64) {
-        let check = sip::hash(self.mac_key, kind, offset as u64);
-        let masked = offset as u64 ^ sip::hash(self.cipher_key, kind, check);
+        let check = hash_words(&self.mac, kind, offset as u64);
+        let masked = offset as u64 ^ hash_words(&self.cipher, kind, check);
         let mut code = [0; 16];
         code[..8].copy_from_slice(&check.to_le_bytes());
         code[8..].copy_from_slice(&masked.to_le_bytes());
@@ -112,10 +112,15 @@ impl CursorCodec {
         let bytes = BASE64URL_NOPAD.decode(code.as_bytes()).ok()?;
         let check = u64::from_le_bytes(bytes.get(..8)?.try_into().ok()?);
         let masked = u64::from_le_bytes(bytes.get(8..)?.try_into().ok()?);
-        let offset = masked ^ sip::hash(self.cipher_key, kind, check);
-        let is_authentic = sip::hash(self.mac_key, kind, offset) == check;
+        let offset = masked ^ hash_words(&self.cipher, kind, check);
+        let is_authentic = hash_words(&self.mac, kind, offset) == check;
         i64::try_from(offset).ok().filter(|offset| is_authentic && *offset > 0)
     }
+}
+
+/// SipHash-2-4 of two little-endian words. Part of the cursor format, so it must never change.
+fn hash_words(hasher: &SipHasher24, first: u64, second: u64) -> u64 {
+    hasher.hash([first.to_le_bytes(), second.to_le_bytes()].as_flattened())
 }
 
 /// Collects the ASCII bytes that `push` writes into a string.
@@ -132,6 +137,13 @@ mod tests {
     use super::*;
 
     const STREAM: &str = "79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14";
+
+    #[test]
+    fn hash_matches_the_siphash_reference_vector() {
+        // The key and the message are both the bytes 0 to 15.
+        let (low, high) = (0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908);
+        assert_eq!(hash_words(&SipHasher24::new_with_keys(low, high), low, high), 0x3f2a_cc7f_57c2_9bdb);
+    }
 
     #[test]
     fn encodings_are_stable() {
