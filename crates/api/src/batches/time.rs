@@ -1,14 +1,12 @@
 //! Timestamp format of the batch API.
 
-use streamcast_proto::Civil;
+use chrono::{DateTime, SecondsFormat, Utc};
 
 /// Formats microseconds since the Unix epoch as `2026-10-30T12:00:00.123Z`. Negative values are clamped to the epoch.
 #[must_use]
 pub(crate) fn rfc3339_millis(ts_us: i64) -> String {
-    let ts_us = ts_us.max(0);
-    let Civil { year, month, day, hour, minute, second } = Civil::of(ts_us);
-    let milli = ts_us / 1000 % 1000;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z")
+    let time = DateTime::from_timestamp_micros(ts_us.max(0)).unwrap_or(DateTime::<Utc>::MAX_UTC);
+    time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 #[cfg(test)]
@@ -28,5 +26,6 @@ mod tests {
             assert_eq!(rfc3339_millis(seconds * 1_000_000), text);
         }
         assert_eq!(rfc3339_millis(1_793_361_600_123_999), "2026-10-30T12:00:00.123Z");
+        assert_eq!(rfc3339_millis(-1), "1970-01-01T00:00:00.000Z");
     }
 }
