@@ -1,11 +1,11 @@
 //! Resource usage of this process and its threads, read from `/proc`.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use procfs::process::{Process, Schedstat, Stat};
 use rustix::process::{Resource, getrlimit};
 
 /// Resource usage of this process. A field is `None` if the kernel does not report it.
@@ -29,15 +29,25 @@ pub(crate) struct ProcessStats {
 
 /// Reads the current resource usage of this process.
 pub(crate) fn read() -> ProcessStats {
-    let (ticks_per_s, page_bytes) = units();
-    let mut stats = fs::read_to_string("/proc/self/stat")
-        .ok()
-        .and_then(|stat| parse_stat(&stat, ticks_per_s, page_bytes))
-        .unwrap_or_default();
-    stats.started_s = stats.started_s.zip(boot_time_s()).map(|(after_boot_s, boot_s)| boot_s + after_boot_s);
-    stats.open_fds = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count().saturating_sub(1) as u64);
-    stats.max_fds = getrlimit(Resource::Nofile).current;
-    stats
+    // The listing includes its own descriptor. `Process::fd_count` overcounts by an amount that depends on the kernel.
+    let open_fds = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count().saturating_sub(1) as u64);
+    let stats = Process::myself().and_then(|process| process.stat()).map(|stat| {
+        from_stat(&stat, procfs::ticks_per_second() as f64, procfs::page_size(), procfs::boot_time_secs().ok())
+    });
+    ProcessStats { open_fds, max_fds: getrlimit(Resource::Nofile).current, ..stats.unwrap_or_default() }
+}
+
+/// Converts the clock ticks and pages of `/proc/self/stat` to seconds and bytes.
+fn from_stat(stat: &Stat, ticks_per_s: f64, page_bytes: u64, boot_time_s: Option<u64>) -> ProcessStats {
+    ProcessStats {
+        resident_bytes: Some(stat.rss * page_bytes),
+        virtual_bytes: Some(stat.vsize),
+        cpu_s: Some((stat.utime + stat.stime) as f64 / ticks_per_s),
+        threads: u64::try_from(stat.num_threads).ok(),
+        started_s: boot_time_s.map(|boot_s| boot_s as f64 + stat.starttime as f64 / ticks_per_s),
+        open_fds: None,
+        max_fds: None,
+    }
 }
 
 /// Scheduler statistics summed over all threads with the same name.
@@ -58,7 +68,7 @@ type SchedulerTimes = (f64, f64);
 struct ThreadTimeTotals {
     by_name: BTreeMap<String, SchedulerTimes>,
     /// Last times read for each live thread, by thread id.
-    last: BTreeMap<OsString, SchedulerTimes>,
+    last: BTreeMap<i32, SchedulerTimes>,
 }
 
 static THREAD_TOTALS: Mutex<ThreadTimeTotals> =
@@ -69,54 +79,24 @@ static THREAD_TOTALS: Mutex<ThreadTimeTotals> =
 pub(crate) fn threads() -> Vec<ThreadStats> {
     let mut totals = THREAD_TOTALS.lock().unwrap_or_else(PoisonError::into_inner);
     let last = std::mem::take(&mut totals.last);
-    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
-        let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+    for thread in Process::myself().and_then(|process| process.tasks()).into_iter().flatten().flatten() {
         // The thread can exit between the two reads.
-        let times = read("schedstat").and_then(|times| parse_schedstat(&times));
-        let (Some(name), Some(now)) = (read("comm"), times) else { continue };
+        let (Ok(schedstat), Ok(stat)) = (thread.schedstat(), thread.stat()) else { continue };
+        let now = scheduler_times(&schedstat);
         // If a time has decreased, the thread id was reused by a new thread.
-        let before = last.get(&thread.file_name()).filter(|before| before.0 <= now.0 && before.1 <= now.1);
+        let before = last.get(&thread.tid).filter(|before| before.0 <= now.0 && before.1 <= now.1);
         let before = before.copied().unwrap_or_default();
-        let sum = totals.by_name.entry(name.trim_end().to_owned()).or_default();
+        let sum = totals.by_name.entry(stat.comm).or_default();
         *sum = (sum.0 + (now.0 - before.0), sum.1 + (now.1 - before.1));
-        totals.last.insert(thread.file_name(), now);
+        totals.last.insert(thread.tid, now);
     }
     let stats =
         |(name, &(running_s, waiting_s)): (&String, _)| ThreadStats { name: name.clone(), running_s, waiting_s };
     totals.by_name.iter().map(stats).collect()
 }
 
-/// Time on a processor and time in a queue for one, in seconds (the kernel's Documentation/scheduler/sched-stats).
-fn parse_schedstat(text: &str) -> Option<(f64, f64)> {
-    let mut seconds = text.split_ascii_whitespace().map(|ns| ns.parse::<u64>().map(|ns| ns as f64 / 1e9));
-    Some((seconds.next()?.ok()?, seconds.next()?.ok()?))
-}
-
-/// The fields of proc_pid_stat(5); `started_s` counts from boot.
-fn parse_stat(stat: &str, ticks_per_s: f64, page_bytes: u64) -> Option<ProcessStats> {
-    // The second field is the command in parentheses and may hold anything, so count from the last of them.
-    let fields: Vec<&str> = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
-    let number = |field: usize| fields.get(field - 3).and_then(|text| text.parse::<u64>().ok());
-    Some(ProcessStats {
-        resident_bytes: number(24).map(|pages| pages * page_bytes),
-        virtual_bytes: number(23),
-        cpu_s: Some((number(14)? + number(15)?) as f64 / ticks_per_s),
-        threads: number(20),
-        started_s: number(22).map(|ticks| ticks as f64 / ticks_per_s),
-        open_fds: None,
-        max_fds: None,
-    })
-}
-
-fn units() -> (f64, u64) {
-    // SAFETY: sysconf only reads.
-    let (ticks, page) = unsafe { (libc::sysconf(libc::_SC_CLK_TCK), libc::sysconf(libc::_SC_PAGESIZE)) };
-    (if ticks > 0 { ticks as f64 } else { 100.0 }, u64::try_from(page).unwrap_or(4_096))
-}
-
-fn boot_time_s() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime ")).and_then(|text| text.trim().parse().ok())
+fn scheduler_times(schedstat: &Schedstat) -> SchedulerTimes {
+    (schedstat.sum_exec_runtime as f64 / 1e9, schedstat.run_delay as f64 / 1e9)
 }
 
 /// Average number of cores used between two readings of wall time and CPU seconds.
@@ -128,18 +108,29 @@ pub(crate) fn cpu_cores(before: (Instant, Option<f64>), after: (Instant, Option<
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromRead as _;
+
     use super::*;
+
+    fn parse_stat(text: &str) -> Option<ProcessStats> {
+        Stat::from_read(text.as_bytes()).ok().map(|stat| from_stat(&stat, 100.0, 4_096, Some(0)))
+    }
+
+    fn parse_schedstat(text: &str) -> Option<SchedulerTimes> {
+        Schedstat::from_read(text.as_bytes()).ok().as_ref().map(scheduler_times)
+    }
 
     #[test]
     fn a_command_with_spaces_and_parentheses_does_not_shift_the_fields() {
         let stat =
-            "77 (a ) b) S 1 77 77 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 9 0 12345 1000000 25 18446744073709551615 1";
-        let stats = parse_stat(stat, 100.0, 4_096).expect("parsed");
+            "77 (a ) b) S 1 77 77 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 9 0 12345 1000000 25 18446744073709551615 \
+                    1 0 0 0 0 0 0 0 0 0 0 0";
+        let stats = parse_stat(stat).expect("parsed");
         assert_eq!(stats.cpu_s, Some(2.0));
         assert_eq!(stats.threads, Some(9));
         assert_eq!(stats.started_s, Some(123.45));
         assert_eq!((stats.virtual_bytes, stats.resident_bytes), (Some(1_000_000), Some(25 * 4_096)));
-        assert_eq!(parse_stat("nonsense", 100.0, 4_096), None);
+        assert_eq!(parse_stat("nonsense"), None);
     }
 
     #[test]
@@ -148,18 +139,18 @@ mod tests {
         assert_eq!(parse_schedstat("1500000000\n"), None);
         let busy_for = |ms: u128| {
             let work = move || {
-                let begun = Instant::now();
-                while begun.elapsed().as_millis() < ms {
+                let started = Instant::now();
+                while started.elapsed().as_millis() < ms {
                     std::hint::spin_loop();
                 }
-                threads().into_iter().find(|thread| thread.name == "a-busy-thread").expect("this kernel tells")
+                threads().into_iter().find(|thread| thread.name == "a-busy-thread").expect("kernel provides schedstat")
             };
             std::thread::Builder::new().name("a-busy-thread".to_owned()).spawn(work).unwrap().join().unwrap()
         };
         let first = busy_for(100);
         assert!(first.running_s > 0.0 && first.waiting_s >= 0.0, "{first:?}");
         let second = busy_for(0);
-        assert!(second.running_s >= first.running_s, "what one that has ended had stays: {first:?}, {second:?}");
+        assert!(second.running_s >= first.running_s, "time of an exited thread must be retained: {first:?}, {second:?}");
     }
 
     #[test]
