@@ -39,12 +39,8 @@ impl CursorCodec {
             u64::from_le_bytes(bytes)
         };
         let mac = SipHasher24::new_with_keys(word(0), word(1));
-let cipher = SipHasher24::new_with_keys(word(2), word(3));
-        Self {
-            mac,
-            cipher,
-            stream_bits: hash_words(&mac, 0, 0) & ((1 << STREAM_BITS) - 1),
-        }
+        let cipher = SipHasher24::new_with_keys(word(2), word(3));
+        Self { mac, cipher, stream_bits: hash_words(&mac, 0, 0) & ((1 << STREAM_BITS) - 1) }
     }
 
     /// Appends the cursor that points just before `offset`.

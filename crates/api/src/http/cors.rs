@@ -1,48 +1,119 @@
-//! Calls from pages of the policy's `origins`, which browsers make only where they are told that they may (the Fetch standard,
-//! "CORS protocol").
+//! CORS for web pages from the `origins` listed in the policy (Fetch standard, "CORS protocol").
 //!
-//! Such a page shows its credentials itself. It is never allowed those that the browser remembers for us.
+//! `Access-Control-Allow-Credentials` is never sent. A page must set its own `Authorization` header and cannot use
+//! credentials that the browser has cached for the broker.
+
+use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use streamcast_auth::Authenticator;
+use tower::{Layer as _, ServiceExt as _, service_fn};
+use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
 use super::connection::upgrade::is_websocket_upgrade;
 
-/// How long a browser may go by the answer to a preflight request, in seconds.
-const PERMITTED_S: u32 = 600;
+/// How long a browser may cache the response to a preflight request.
+const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The origin of a page that may call.
-pub(crate) struct Page(HeaderValue);
-
-impl Page {
-    /// The page that has sent a request, if it is of one of `origins`. WebSockets need no permission.
-    pub(crate) fn of<B>(request: &Request<B>, gate: &Authenticator) -> Option<Self> {
-        let origin = request.headers().get(header::ORIGIN)?;
-        (gate.is_origin_listed(origin.as_bytes()) && !is_websocket_upgrade(request)).then(|| Self(origin.clone()))
-    }
-
-    /// Lets the page have an answer, also a refusal, with all of its fields.
-    pub(crate) fn let_read(self, response: &mut Response<Body>) {
-        let fields = response.headers_mut();
-        fields.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, self.0);
-        fields.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
-        fields.append(header::VARY, HeaderValue::from_static("origin"));
-    }
+/// Returns true if the request comes from a listed origin and so needs CORS headers. WebSockets do not use CORS.
+pub(crate) fn is_allowed_origin<B>(request: &Request<B>, authenticator: &Authenticator) -> bool {
+    let origin = request.headers().get(header::ORIGIN);
+    origin.is_some_and(|origin| authenticator.is_origin_listed(origin.as_bytes())) && !is_websocket_upgrade(request)
 }
 
-/// The answer to a browser that asks whether a call may be made; `None` for any other request. It comes without credentials, and the
-/// answer is the same for every path: the call itself is judged as all others are.
-pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
-    let asked = request.headers();
-    let method = asked.get(header::ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    let fields = response.headers_mut();
-    fields.insert(header::ACCESS_CONTROL_ALLOW_METHODS, method.clone());
-    if let Some(names) = asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
-        fields.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+/// Serves a request from an allowed origin with `handler`, and adds CORS headers to the response, errors included.
+///
+/// A preflight request never reaches `handler`. It carries no credentials and is granted for every path, because the
+/// actual request is authorized like any other.
+pub(crate) async fn serve<B, F>(mut request: Request<B>, handler: impl Fn(Request<B>) -> F) -> Response<Body>
+where
+    F: Future<Output = Response<Body>>,
+{
+    let method = request.method().clone();
+    let is_preflight =
+        method == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+    if !is_preflight {
+        // `CorsLayer` takes every OPTIONS request for a preflight, so hide the method until the request has passed it.
+        *request.method_mut() = Method::GET;
     }
-    fields.insert(header::ACCESS_CONTROL_MAX_AGE, PERMITTED_S.into());
-    Some(response)
+    let inner = service_fn(|mut request: Request<B>| {
+        *request.method_mut() = method.clone();
+        let response = handler(request);
+        async { Ok::<_, Infallible>(response.await) }
+    });
+    let layer = CorsLayer::new()
+        .allow_origin(AllowOrigin::mirror_request())
+        .allow_methods(AllowMethods::mirror_request())
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(Any)
+        .max_age(PREFLIGHT_MAX_AGE)
+        .vary([header::ORIGIN]);
+    let Ok(mut response) = layer.layer(inner).oneshot(request).await;
+    if is_preflight {
+        // `CorsLayer` would respond with 200 and omit this header.
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::response::IntoResponse as _;
+
+    use super::*;
+
+    /// Sends a cross-origin request to a handler that returns 401 and echoes the method. Returns the status and the
+    /// sorted header lines.
+    async fn send(method: &str, headers: &[(&str, &str)]) -> (u16, Vec<String>) {
+        let mut request = Request::builder().method(method).header("origin", "https://app.test");
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let handler = |request: Request<()>| async move {
+            (StatusCode::UNAUTHORIZED, [("x-method", request.method().to_string())]).into_response()
+        };
+        let response = serve(request.body(()).unwrap(), handler).await;
+        let lines = response.headers().iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
+        let mut lines: Vec<String> = lines.collect();
+        lines.sort();
+        (response.status().as_u16(), lines)
+    }
+
+    #[tokio::test]
+    async fn preflight_gets_204_and_mirrors_the_request() {
+        let headers = [("access-control-request-method", "PUT"), ("access-control-request-headers", "authorization")];
+        let (status, lines) = send("OPTIONS", &headers).await;
+        assert_eq!(status, 204);
+        assert_eq!(
+            lines,
+            [
+                "access-control-allow-headers: authorization",
+                "access-control-allow-methods: PUT",
+                "access-control-allow-origin: https://app.test",
+                "access-control-expose-headers: *",
+                "access-control-max-age: 600",
+                "vary: origin",
+            ]
+        );
+    }
+
+    #[tokio::test]
+    async fn other_requests_reach_the_handler_with_their_method() {
+        for method in ["GET", "DELETE", "OPTIONS"] {
+            let (status, lines) = send(method, &[]).await;
+            assert_eq!(status, 401, "{method}");
+            assert_eq!(
+                lines,
+                [
+                    "access-control-allow-origin: https://app.test",
+                    "access-control-expose-headers: *",
+                    "vary: origin",
+                    &format!("x-method: {method}"),
+                ]
+            );
+        }
+    }
 }

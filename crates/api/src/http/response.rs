@@ -11,11 +11,17 @@ use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
 pub enum HttpServerError {
     /// The HTTP thread or its tokio runtime could not be created.
     #[error("cannot start the HTTP thread: {0}")]
-#[diagnostic(code(http_thread_start), help("Raise the limits on processes and open files (`ulimit -u`, `ulimit -n`)."))]
+    #[diagnostic(
+        code(http_thread_start),
+        help("Raise the limits on processes and open files (`ulimit -u`, `ulimit -n`).")
+    )]
     Start(#[from] std::io::Error),
     /// The HTTP thread panicked.
     #[error("the HTTP thread panicked")]
-#[diagnostic(code(http_thread_panicked), help("This is a bug. Report it with the panic message from the broker's log."))]
+    #[diagnostic(
+        code(http_thread_panicked),
+        help("This is a bug. Report it with the panic message from the broker's log.")
+    )]
     Panicked,
 }
 

@@ -108,21 +108,19 @@ impl HttpApp {
     pub(crate) async fn respond(&self, mut request: Request<DrainableBody>) -> Response<Body> {
         normalize::normalize_path(request.uri_mut());
         let route = self.route_label(&request);
-        let page = cors::Page::of(&request, &self.settings.authenticator);
         let deferred = upgrade::DeferredUpgradeReject::of(&request);
-        let mut response = match page.as_ref().and_then(|_| cors::preflight(&request)) {
-            Some(permission) => permission,
-            None => tokio::select! {
+        let response = if cors::is_allowed_origin(&request, &self.settings.authenticator) {
+            // Boxed, so that this rare path does not enlarge the future of every request.
+            Box::pin(cors::serve(request, |request| self.authenticate_and_serve(request))).await
+        } else {
+            tokio::select! {
                 biased;
                 response = self.authenticate_and_serve(request) => response,
                 // Shutdown does not wait for a slow credential check, so reject a pending WebSocket upgrade now instead
                 // of dropping it.
                 () = self.health.draining(), if deferred.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
-            },
+            }
         };
-        if let Some(page) = page {
-            page.let_read(&mut response);
-        }
         self.responses_total.with_label_values(&[route, response.status().as_str()]).inc();
         match deferred {
             Some(deferred) if response.status() == StatusCode::SERVICE_UNAVAILABLE => deferred.respond(),

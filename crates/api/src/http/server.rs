@@ -47,14 +47,17 @@ struct HttpServerState {
 pub enum AdoptError {
     /// The connection limit is reached, in total or for the peer's address.
     #[error("connection limit of {max_http_connections} reached, in total or for this address")]
-#[diagnostic(code(http_connection_limit), help("Reuse connections, or retry later. One address may hold seven eighths of the limit."))]
+    #[diagnostic(
+        code(http_connection_limit),
+        help("Reuse connections, or retry later. One address may hold seven eighths of the limit.")
+    )]
     Full {
         /// The total limit that applied to the connection.
         max_http_connections: usize,
     },
     /// The HTTP server has stopped.
     #[error("the HTTP server has stopped")]
-#[diagnostic(code(http_server_stopped))]
+    #[diagnostic(code(http_server_stopped))]
     Stopped,
 }
 

@@ -42,7 +42,10 @@ pub enum RegistryError {
     },
     /// The registry was written by a newer version of the broker.
     #[error("registry {} has format {found}, newer than the supported format {supported}", .path.display())]
-    #[diagnostic(code(registry_format_too_new), help("Run the broker version that wrote the registry, or a later one."))]
+    #[diagnostic(
+        code(registry_format_too_new),
+        help("Run the broker version that wrote the registry, or a later one.")
+    )]
     FormatTooNew {
         /// Path of the registry database.
         path: PathBuf,

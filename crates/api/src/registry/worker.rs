@@ -282,8 +282,11 @@ impl OperationRunner<'_> {
     fn stream_spec(&self, record: &RegistryRecord) -> Result<DeclaredStreamSpec, TransitionError> {
         let profile = self.shared.profile(record).map_err(|_| {
             let error = RegistryError::ProfileMissing {
-profile: record.definition.storage_profile.clone(), revision: record.profile_revision.clone(), etag: revision_etag(record.revision) };
-TransitionError(format!("{}; help: {}", error.coded(), error.help_text().unwrap_or_default()))
+                profile: record.definition.storage_profile.clone(),
+                revision: record.profile_revision.clone(),
+                etag: revision_etag(record.revision),
+            };
+            TransitionError(format!("{}; help: {}", error.coded(), error.help_text().unwrap_or_default()))
         })?;
         Ok(DeclaredStreamSpec {
             name: record.name.clone(),

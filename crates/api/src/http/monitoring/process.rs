@@ -122,8 +122,7 @@ mod tests {
 
     #[test]
     fn a_command_with_spaces_and_parentheses_does_not_shift_the_fields() {
-        let stat =
-            "77 (a ) b) S 1 77 77 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 9 0 12345 1000000 25 18446744073709551615 \
+        let stat = "77 (a ) b) S 1 77 77 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 9 0 12345 1000000 25 18446744073709551615 \
                     1 0 0 0 0 0 0 0 0 0 0 0";
         let stats = parse_stat(stat).expect("parsed");
         assert_eq!(stats.cpu_s, Some(2.0));
@@ -150,7 +149,10 @@ mod tests {
         let first = busy_for(100);
         assert!(first.running_s > 0.0 && first.waiting_s >= 0.0, "{first:?}");
         let second = busy_for(0);
-        assert!(second.running_s >= first.running_s, "time of an exited thread must be retained: {first:?}, {second:?}");
+        assert!(
+            second.running_s >= first.running_s,
+            "time of an exited thread must be retained: {first:?}, {second:?}"
+        );
     }
 
     #[test]
