@@ -25,22 +25,22 @@ impl BlockingPool {
         work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
     ) -> Result<T, BatchApiError> {
         let permit = Arc::clone(&self.0).acquire_owned().await;
-        let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker stops")) };
+        let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker is shutting down")) };
         let work = move || {
             // The permit is held until the work ends, even if the request is cancelled.
             let _permit = permit;
             work()
         };
         let task = try_spawn_blocking(work)
-            .ok_or_else(|| BatchApiError::unavailable("the system gives the broker no thread"))?;
+            .ok_or_else(|| BatchApiError::unavailable("the broker cannot start a thread"))?;
         task.await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 }
 
 /// Logs a panicked task and returns the 500 error for its request.
 pub(crate) fn panic_error(error: &JoinError) -> BatchApiError {
-    tracing::error!(%error, "a request ended by a panic");
-    BatchApiError::new(500, "internal", "an error of the broker's own; see its log")
+    tracing::error!(%error, "request handler panicked");
+    BatchApiError::new(500, "internal", "internal error; see the broker's log")
 }
 
 /// Runs `work` on a blocking thread. Returns `None` and drops `work` if the OS refuses to create a thread.
@@ -62,7 +62,7 @@ fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
     };
     let Ok(handle) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
         tracing::error!(
-            "a request is refused for want of a thread; raise the limit on processes (TasksMax, ulimit -u)"
+            "request rejected: cannot start a thread; raise the process limit (TasksMax, ulimit -u)"
         );
         return None;
     };

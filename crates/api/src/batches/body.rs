@@ -64,12 +64,12 @@ pub(crate) fn parse_insert_partial(
             "returnEntryIds" => {
                 insert.return_entry_ids = match parse_span(body, scanner.value().map_err(syntax_error)?)? {
                     JsonValue::Bool(value) => value,
-                    _ => return Err(BatchApiError::invalid("returnEntryIds has to be true or false")),
+                    _ => return Err(BatchApiError::invalid("returnEntryIds must be true or false")),
                 }
             }
             "entries" => {
                 if scanner.peek() != Some(b'[') {
-                    return Err(BatchApiError::invalid("entries has to be an array"));
+                    return Err(BatchApiError::invalid("entries must be an array"));
                 }
                 let mut entry_parser = EntryParser::new(body, schema, parser);
                 entry_parser.parse_array(scanner)?;
@@ -77,7 +77,7 @@ pub(crate) fn parse_insert_partial(
             }
             _ => {
                 return Err(BatchApiError::invalid(format!(
-                    "unknown member {key:?}; rows go into {{\"entries\":[…]}}"
+                    "unknown member {key:?}; entries belong in {{\"entries\":[…]}}"
                 )));
             }
         }
@@ -98,17 +98,17 @@ pub(super) fn for_each_member<'a>(
     if scanner.peek() != Some(b'{') {
         // Parse the body only to distinguish invalid JSON from a value that is not an object.
         parse_span(body, JsonSpan { start: 0, end: body.len(), depth: 0 })?;
-        return Err(BatchApiError::invalid("the body has to be an object"));
+        return Err(BatchApiError::invalid("the body must be a JSON object"));
     }
     scanner.eat(b'{');
     let mut seen = HashSet::new();
     if !scanner.eat(b'}') {
         loop {
             let key = parse_span(body, scanner.string().map_err(syntax_error)?)?;
-            scanner.require(b':', "a colon has to be here").map_err(syntax_error)?;
+            scanner.require(b':', "expected ':'").map_err(syntax_error)?;
             if let JsonValue::String(key) = key {
                 if seen.contains(&key) {
-                    return Err(BatchApiError::invalid(format!("the member {key:?} is given twice")));
+                    return Err(BatchApiError::invalid(format!("duplicate member {key:?}")));
                 }
                 visit(&key, scanner)?;
                 seen.insert(key);
@@ -116,7 +116,7 @@ pub(super) fn for_each_member<'a>(
             if scanner.eat(b'}') {
                 break;
             }
-            scanner.require(b',', "a comma or } has to be here").map_err(syntax_error)?;
+            scanner.require(b',', "expected ',' or '}'").map_err(syntax_error)?;
         }
     }
     scanner.end().map_err(syntax_error)
@@ -131,7 +131,7 @@ pub(super) fn parse_idempotency_key(
         JsonValue::Null => Ok(None),
         JsonValue::String(key) if (1..=MAX_KEY_CHARS).contains(&key.chars().count()) => Ok(Some(key)),
         _ => {
-            Err(BatchApiError::invalid(format!("idempotencyKey has to be a string of 1 to {MAX_KEY_CHARS} characters")))
+            Err(BatchApiError::invalid(format!("idempotencyKey must be a string of 1 to {MAX_KEY_CHARS} characters")))
         }
     }
 }
@@ -177,19 +177,19 @@ impl<'a> EntryParser<'a> {
     fn parse_array(&mut self, scanner: &mut JsonScanner<'_>) -> Result<(), BatchApiError> {
         scanner.eat(b'[');
         if scanner.eat(b']') {
-            return Err(BatchApiError::invalid("entries is empty; a batch has at least one"));
+            return Err(BatchApiError::invalid("entries must not be empty"));
         }
         loop {
             let span = scanner.value().map_err(syntax_error)?;
             let index = self.first + self.pending.len();
             if index == MAX_ENTRIES {
                 return Err(BatchApiError::too_large(format!(
-                    "a batch has at most {MAX_ENTRIES} entries; send several"
+                    "the batch exceeds the limit of {MAX_ENTRIES} entries"
                 )));
             }
             if span.end - span.start > MAX_ENTRY_BYTES {
                 return Err(BatchApiError::too_large(format!(
-                    "entry {index} has over {MAX_ENTRY_BYTES} bytes, which is the most that one may have"
+                    "entry {index} exceeds the limit of {MAX_ENTRY_BYTES} bytes"
                 )));
             }
             self.pending.push(span);
@@ -199,7 +199,7 @@ impl<'a> EntryParser<'a> {
             if scanner.eat(b']') {
                 break;
             }
-            scanner.require(b',', "a comma or ] has to be here").map_err(syntax_error)?;
+            scanner.require(b',', "expected ',' or ']'").map_err(syntax_error)?;
         }
         self.parse_chunk()
     }
@@ -219,7 +219,7 @@ impl<'a> EntryParser<'a> {
         }
         if self.rows.body.len() > MAX_STORED_BYTES {
             return Err(BatchApiError::too_large(format!(
-                "the entries take over {MAX_STORED_BYTES} bytes with all their columns written out; send fewer"
+                "the batch exceeds the limit of {MAX_STORED_BYTES} bytes once omitted columns are filled in"
             )));
         }
         self.first += self.pending.len();
@@ -238,7 +238,7 @@ impl<'a> EntryParser<'a> {
             }
             let text = &self.body[span.start..span.end];
             let reason = if span.depth > MAX_ENTRY_LEVELS {
-                format!("is nested over {MAX_ENTRY_LEVELS} levels deep")
+                format!("nesting exceeds {MAX_ENTRY_LEVELS} levels")
             } else {
                 match parse_span(self.body, *span)? {
                     JsonValue::Object(_) => match self.parser.parse(self.schema, PublishMode::Plain, text) {
@@ -250,7 +250,7 @@ impl<'a> EntryParser<'a> {
                             truncate_detail(&detail).into_owned()
                         }
                     },
-                    other => format!("is {} and no object", other.kind()),
+                    other => format!("expected an object, found {}", other.kind()),
                 }
             };
             self.failures.push((self.first + index, reason));
@@ -261,7 +261,7 @@ impl<'a> EntryParser<'a> {
     fn finish(self) -> Result<(RowBatch, InvalidEntries), BatchApiError> {
         if self.rows.count() + self.failures.len() != self.first {
             // Unreachable by construction: every scanned entry yields exactly one row or one failure.
-            return Err(BatchApiError::invalid_json("the entries are not separated as they seem to be"));
+            return Err(BatchApiError::invalid_json("malformed entries array"));
         }
         Ok((self.rows, self.failures))
     }
@@ -284,7 +284,7 @@ pub(crate) fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, V
     match (parsed, json::deserialize(body)) {
         (JsonValue::Object(_), Ok(Value::Object(members))) => Ok(members),
         (JsonValue::Object(_), Err(error)) => Err(BatchApiError::invalid(error.to_string())),
-        _ => Err(BatchApiError::invalid("the body has to be an object")),
+        _ => Err(BatchApiError::invalid("the body must be a JSON object")),
     }
 }
 

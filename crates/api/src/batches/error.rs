@@ -42,19 +42,19 @@ impl BatchApiError {
     /// 400 `invalid_cursor`: the cursor is malformed or belongs to another stream.
     #[must_use]
     pub(crate) fn invalid_cursor() -> Self {
-        Self::new(400, "invalid_cursor", "this is not a cursor of this stream")
+        Self::new(400, "invalid_cursor", "not a cursor of this stream")
     }
 
     /// 404 `stream_not_found`: no stream has this name or id.
     #[must_use]
     pub fn stream_not_found(name: &str) -> Self {
-        Self::new(404, "stream_not_found", format!("there is no stream {name:?}"))
+        Self::new(404, "stream_not_found", format!("stream {name:?} not found"))
     }
 
     /// 429 `too_many_requests`: the receipt table is full and no receipt is old enough to evict.
     #[must_use]
     pub(crate) fn too_many_keys() -> Self {
-        Self::busy("too many idempotency keys are remembered; try without one, or later")
+        Self::busy("too many idempotency keys are stored; retry later or without a key")
     }
 
     /// 409 `idempotency_key_reused`: the key was already used with a different body.
@@ -63,20 +63,20 @@ impl BatchApiError {
         Self::new(
             409,
             "idempotency_key_reused",
-            "the idempotency key was used for another body; take a new one for a new request",
+            "the idempotency key was already used with a different body",
         )
     }
 
     /// 409 `stream_retired`: the stream is read-only.
     #[must_use]
     pub(crate) fn retired() -> Self {
-        Self::new(409, "stream_retired", "the stream is retired: it can be read and takes no more entries")
+        Self::new(409, "stream_retired", "the stream is retired and read-only")
     }
 
     /// 410 `stream_deleted`: the stream with this id has been deleted.
     #[must_use]
     pub(crate) fn deleted(id: &str) -> Self {
-        Self::new(410, "stream_deleted", format!("the stream {id} has been deleted"))
+        Self::new(410, "stream_deleted", format!("stream {id} has been deleted"))
     }
 
     /// 413 `request_too_large`: the request exceeds a size limit.
@@ -88,7 +88,7 @@ impl BatchApiError {
     #[must_use]
     pub(crate) fn unsupported_encoding(codings: &str) -> Self {
         let message =
-            format!("a body with Content-Encoding {codings:?} is not read; send it as it is, without that field");
+            format!("Content-Encoding {codings:?} is not supported; send the body uncompressed");
         Self::new(415, "identity_encoding_required", message)
     }
 
@@ -99,10 +99,10 @@ impl BatchApiError {
         let list: Vec<Value> =
             failures.iter().map(|(index, reason)| json!({"index": index, "reason": reason})).collect();
         let count = match list.len() {
-            1 if !is_truncated => "1 of the entries does".to_owned(),
-            count => format!("{}{count} of the entries do", if is_truncated { "at least " } else { "" }),
+            1 if !is_truncated => "1 entry is".to_owned(),
+            count => format!("{}{count} entries are", if is_truncated { "at least " } else { "" }),
         };
-        let message = format!("{count} not fit the stream; nothing was inserted");
+        let message = format!("{count} invalid; nothing was inserted");
         Self::new(422, "validation_failed", message).with_details(json!({"failures": list, "truncated": is_truncated}))
     }
 
@@ -119,7 +119,7 @@ impl BatchApiError {
     /// 503 `unavailable`: the stream exists but is not being served.
     #[must_use]
     pub fn not_served() -> Self {
-        Self::unavailable("the stream is out of service; try again later")
+        Self::unavailable("the stream is not being served; retry later")
     }
 
     /// Serializes the error as the JSON response body.

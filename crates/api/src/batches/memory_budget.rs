@@ -98,7 +98,7 @@ impl GrowingReservation<'_> {
             match tokio::time::timeout(MAX_RESPONSE_MEMORY_WAIT, missing).await {
                 Ok(Ok(more)) => self.add(more),
                 Ok(Err(_)) | Err(_) => {
-                    return Err(BatchApiError::busy("too many large answers wait to be read; try again"));
+                    return Err(BatchApiError::busy("too many large responses are being sent; retry later"));
                 }
             }
         } else if let Some(permit) = &mut self.permit {
@@ -121,7 +121,7 @@ impl GrowingReservation<'_> {
 }
 
 fn exhausted() -> BatchApiError {
-    BatchApiError::busy("too many large requests are under way; try again")
+    BatchApiError::busy("too many large requests are in progress; retry later")
 }
 
 /// Shrinks a reservation to `bytes` and releases the rest.
@@ -142,16 +142,16 @@ mod tests {
         let budget = MemoryBudget::new(BUDGET_BYTES);
         let mut small = budget.begin();
         assert_eq!(small.grow_to(UNMETERED_RESPONSE_BYTES), UNMETERED_RESPONSE_BYTES);
-        assert!(small.finish(UNMETERED_RESPONSE_BYTES).await.expect("free of charge").is_none());
+        assert!(small.finish(UNMETERED_RESPONSE_BYTES).await.expect("small responses are not charged").is_none());
         let mut large = budget.begin();
         assert_eq!(large.grow_to(1 << 20), 1 << 20);
         assert_eq!(large.grow_to(3 << 20), 3 << 20);
         assert_eq!(budget.free.available_permits(), ALL - (3 << 10));
-        let permit = large.finish(2 << 20).await.expect("less than it has");
+        let permit = large.finish(2 << 20).await.expect("shrinking succeeds");
         assert_eq!(budget.free.available_permits(), ALL - (2 << 10));
         let copy = permit.clone();
         drop(permit);
-        assert_eq!(budget.free.available_permits(), ALL - (2 << 10), "somebody still has it");
+        assert_eq!(budget.free.available_permits(), ALL - (2 << 10), "a clone still holds the reservation");
         drop(copy);
         assert_eq!(budget.free.available_permits(), ALL);
     }
@@ -163,11 +163,11 @@ mod tests {
         assert_eq!(first.grow_to(BUDGET_BYTES - (100 << 10)), BUDGET_BYTES - (100 << 10));
         let mut second = budget.begin();
         assert_eq!(second.grow_to(100 << 10), 100 << 10);
-        assert_eq!(second.grow_to(200 << 10), 100 << 10, "what it has");
+        assert_eq!(second.grow_to(200 << 10), 100 << 10, "the existing reservation");
         let mut third = budget.begin();
         assert_eq!(third.grow_to(1 << 20), UNMETERED_RESPONSE_BYTES);
         assert!(third.finish(UNMETERED_RESPONSE_BYTES).await.is_ok());
-        assert_eq!(budget.begin().finish(1 << 20).await.expect_err("no room").status, 429);
+        assert_eq!(budget.begin().finish(1 << 20).await.expect_err("budget exhausted").status, 429);
         let permit = first.finish(1 << 20).await;
         assert!(budget.begin().finish(1 << 20).await.is_ok());
         drop((permit, second));

@@ -58,13 +58,13 @@ impl<'a> JsonScanner<'a> {
 
     /// Fails unless only whitespace is left.
     pub(super) fn end(&mut self) -> Result<(), JsonSyntaxError> {
-        if self.peek().is_none() { Ok(()) } else { self.fail("there is text after the value") }
+        if self.peek().is_none() { Ok(()) } else { self.fail("trailing characters after the value") }
     }
 
     /// Skips an object key and returns its span, including the quotes.
     pub(super) fn string(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
         if self.peek() != Some(b'"') {
-            return self.fail("a key in double quotes has to be here");
+            return self.fail("expected a key in double quotes");
         }
         let start = self.at;
         self.skip_string()?;
@@ -78,7 +78,7 @@ impl<'a> JsonScanner<'a> {
             match memchr::memchr2(b'"', b'\\', &self.text[self.at..]) {
                 None => {
                     self.at = self.text.len();
-                    return self.fail("the text ends inside of a string");
+                    return self.fail("unterminated string");
                 }
                 Some(found) if self.text[self.at + found] == b'"' => {
                     self.at += found + 1;
@@ -91,7 +91,7 @@ impl<'a> JsonScanner<'a> {
 
     /// Skips one JSON value and returns its span.
     pub(super) fn value(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
-        let Some(first) = self.peek() else { return self.fail("the text ends where a value has to start") };
+        let Some(first) = self.peek() else { return self.fail("unexpected end of input, expected a value") };
         let start = self.at;
         let mut deepest = 0;
         match first {
@@ -100,7 +100,7 @@ impl<'a> JsonScanner<'a> {
                 let mut levels = 0_usize;
                 loop {
                     let Some(byte) = self.text.get(self.at) else {
-                        return self.fail("the text ends inside of an array or object");
+                        return self.fail("unterminated array or object");
                     };
                     match byte {
                         b'"' => {
@@ -126,7 +126,7 @@ impl<'a> JsonScanner<'a> {
                     .position(|byte| matches!(byte, b',' | b']' | b'}' | b' ' | b'\t' | b'\r' | b'\n'));
                 self.at += length.unwrap_or(self.text.len() - self.at);
                 if self.at == start {
-                    return self.fail("a value has to start here");
+                    return self.fail("expected a value");
                 }
             }
         }

@@ -142,7 +142,7 @@ impl CelValidator {
     fn compile_with(source: &str, is_new: bool) -> Result<Self, BatchApiError> {
         let invalid = |reason: String| BatchApiError::new(400, "invalid_validator", reason);
         if source.len() > MAX_EXPRESSION_BYTES {
-            return Err(invalid(format!("the validator has over {MAX_EXPRESSION_BYTES} bytes")));
+            return Err(invalid(format!("the validator is longer than {MAX_EXPRESSION_BYTES} bytes")));
         }
         let program = ENVIRONMENT
             .compile(source)
@@ -154,10 +154,10 @@ impl CelValidator {
         }
         let complexity = analyzer.complexity;
         if complexity.nodes > MAX_NODES {
-            return Err(invalid(format!("the validator has over {MAX_NODES} steps")));
+            return Err(invalid(format!("the validator has more than {MAX_NODES} syntax nodes")));
         }
         if complexity.loop_depth > MAX_LOOP_DEPTH {
-            return Err(invalid(format!("the validator iterates over {MAX_LOOP_DEPTH} levels deep")));
+            return Err(invalid(format!("the validator nests loops more than {MAX_LOOP_DEPTH} levels deep")));
         }
         let patterns =
             pattern::compile(analyzer.patterns, is_new).map_err(|reason| invalid(format!("the validator {reason}")))?;
@@ -231,7 +231,7 @@ impl CelValidator {
             // Check the deadline first: an entry also fails when time runs out during its evaluation.
             if Instant::now() > deadline {
                 return Err(BatchApiError::unavailable(
-                    "the validator takes too long for so many entries; send fewer at once",
+                    "validation timed out; send smaller batches",
                 ));
             }
             if let Err(reason) = checked {
@@ -252,12 +252,12 @@ impl CelValidator {
         if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
             let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
             if cost.memory_bytes > MAX_MEMORY_BYTES {
-                return Err(format!("the validator would make over {} MiB of it", MAX_MEMORY_BYTES >> 20));
+                return Err(format!("the validator would need more than {} MiB for this entry", MAX_MEMORY_BYTES >> 20));
             }
             if cost.steps > MAX_STEPS_PER_ENTRY {
                 let steps = cost.steps;
                 return Err(format!(
-                    "the validator would take {steps} steps for it; at most {MAX_STEPS_PER_ENTRY} are allowed"
+                    "the validator would take {steps} steps for this entry; the limit is {MAX_STEPS_PER_ENTRY}"
                 ));
             }
         }
@@ -265,9 +265,9 @@ impl CelValidator {
         scope.add_variable_from_value(VARIABLE, value(entry));
         match self.program.execute(&scope) {
             Ok(Value::Bool(true)) => Ok(()),
-            Ok(Value::Bool(false)) => Err("the validator is false".to_owned()),
-            Ok(_) => Err("the validator gives no boolean".to_owned()),
-            Err(error) => Err(format!("the validator fails: {}", truncated(&error))),
+            Ok(Value::Bool(false)) => Err("the validator returned false".to_owned()),
+            Ok(_) => Err("the validator did not return a boolean".to_owned()),
+            Err(error) => Err(format!("the validator failed: {}", truncated(&error))),
         }
     }
 }
@@ -321,7 +321,7 @@ impl ExpressionAnalyzer {
             Expr::Unspecified | Expr::Literal(_) => {}
             Expr::Ident(name) => {
                 if !self.scope.iter().any(|bound| bound == name) && !TYPES.contains(&name.as_str()) {
-                    self.reject(format!("names {name:?}; only {VARIABLE:?} is known"));
+                    self.reject(format!("uses the unknown variable {name:?}; only {VARIABLE:?} is defined"));
                 }
             }
             Expr::Select(_) if path(expression).is_some_and(|path| QUALIFIED_TYPES.contains(&path.as_str())) => {}
@@ -341,14 +341,14 @@ impl ExpressionAnalyzer {
                     // The duration check is inserted by a macro and does not count against the author's node limit.
                     self.complexity.nodes -= 1;
                     if let Some(text) = text.filter(|text| !duration::is_valid_duration(text)) {
-                        self.reject(format!("has the duration {text:?}; {}", duration::SYNTAX_HINT));
+                        self.reject(format!("has an invalid duration {text:?}; {}", duration::SYNTAX_HINT));
                     }
                 }
                 // A leading dot would let a call bypass these checks and the macros, so it is rejected too.
                 if name.starts_with(|first: char| first == '.' || first.is_ascii_alphabetic())
                     && !FUNCTIONS.contains(&name)
                 {
-                    self.reject(format!("calls {name:?}, which is not a function"));
+                    self.reject(format!("calls the unknown function {name:?}"));
                 }
                 if let Some(target) = &call.target {
                     // `optional` is a namespace, not a variable.
@@ -368,7 +368,7 @@ impl ExpressionAnalyzer {
                 map.entries.iter().for_each(|entry| self.entry(&entry.expr, depth));
             }
             Expr::Struct(literal) => {
-                self.reject(format!("makes a {:?}; there are no messages here", literal.type_name));
+                self.reject(format!("constructs the message {:?}; messages are not supported", literal.type_name));
             }
             Expr::Comprehension(comprehension) => {
                 self.visit(&comprehension.iter_range, depth);

@@ -95,7 +95,7 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
     let socket = match PrefixedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
-            tracing::debug!(%error, "an http connection was lost at its hand-over");
+            tracing::debug!(%error, "cannot adopt HTTP connection");
             return;
         }
     };
@@ -121,7 +121,7 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
     let handshake_result = tokio::select! {
         biased;
         handshake_result = handshake => handshake_result,
-        () = activity.expired(&limits) => return tracing::debug!(?peer, "a TLS handshake took too long"),
+        () = activity.expired(&limits) => return tracing::debug!(?peer, "TLS handshake timed out"),
     };
     match handshake_result {
         Ok(tls_stream) => {
@@ -136,7 +136,7 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
             )
             .await;
         }
-        Err(error) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),
+        Err(error) => tracing::debug!(%error, ?peer, "TLS handshake failed"),
     }
 }
 
@@ -227,7 +227,7 @@ async fn serve_requests<S>(
             biased;
             ended = connection.as_mut() => {
                 if let Err(error) = ended {
-                    tracing::debug!(%error, "an http connection failed");
+                    tracing::debug!(%error, "HTTP connection failed");
                 }
                 return;
             }

@@ -62,7 +62,7 @@ mod tests {
             ("*", "*"),
             ("http://x:1/%61", "http://x:1/a"),
         ] {
-            let mut uri: Uri = sent.parse().expect("a target");
+            let mut uri: Uri = sent.parse().expect("a request target");
             normalize_path(&mut uri);
             assert_eq!(uri, normalized, "{sent}");
         }

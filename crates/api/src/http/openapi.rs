@@ -41,7 +41,8 @@ fn build_document() -> Document {
     document.info = InfoBuilder::new()
         .title("streamcast-uring")
         .version(env!("CARGO_PKG_VERSION"))
-        .description(Some("Durable streams of rows: control, and batches of rows for peers that speak no WebSocket."))
+        .description(Some("HTTP APIs for durable streams: the control API, and the batch API for inserting and reading \
+             rows without a WebSocket."))
         .build();
     let components = document.components.get_or_insert_default();
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));

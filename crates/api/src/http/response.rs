@@ -64,7 +64,7 @@ pub(crate) fn forbidden() -> Response<Body> {
 
 /// Logs `error` and builds a 500 response that does not disclose it.
 pub(crate) fn internal_error(error: &dyn std::error::Error) -> Response<Body> {
-    tracing::error!(%error, "an answer could not be made");
+    tracing::error!(%error, "cannot build response");
     json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"detail":"Internal Server Error"}"#)
 }
 

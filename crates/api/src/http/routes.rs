@@ -139,12 +139,12 @@ impl HttpApp {
 
     async fn authenticate_and_serve(&self, request: Request<DrainableBody>) -> Response<Body> {
         if !has_valid_host(&request) {
-            return text(StatusCode::BAD_REQUEST, "a request names its host, once, in the field host\n");
+            return text(StatusCode::BAD_REQUEST, "exactly one Host header is required\n");
         }
         if !has_supported_transfer_encoding(&request) {
             return text(
                 StatusCode::NOT_IMPLEMENTED,
-                "of transfer codings only chunked is known; send the body without another\n",
+                "unsupported Transfer-Encoding; only chunked is supported\n",
             );
         }
         // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
@@ -229,8 +229,8 @@ impl HttpApp {
         limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.drain_timeout);
         activity.expired(&limits).await;
         BatchApiError::unavailable(
-            "this has taken longer than a request may, its upload included; a change that has begun goes on, \
-             and over a thin line smaller batches get through",
+            "the request timed out (upload time included); a change that has started will still complete; \
+             on a slow link, send smaller batches",
         )
         .into_response()
     }

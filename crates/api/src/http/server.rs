@@ -134,7 +134,7 @@ impl HttpServerHandle {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
-            let _vital = http.0.app.telemetry.panic_monitor.guard("the listener of the control API");
+            let _vital = http.0.app.telemetry.panic_monitor.guard("the control API listener");
             let mut log_limiter = LogRateLimiter::default();
             loop {
                 let accepted = tokio::select! {
@@ -146,12 +146,12 @@ impl HttpServerHandle {
                         // The connection may upgrade to a WebSocket, and shards expect `TCP_NODELAY`.
                         let _ = socket.set_nodelay(true);
                         if let Err(error) = http.enqueue(socket, Vec::new(), true) {
-                            tracing::debug!(error = %error.coded(), "a control connection is refused");
+                            tracing::debug!(error = %error.coded(), "control connection rejected");
                         }
                     }
                     Err(error) => {
                         if log_limiter.is_due(Instant::now()) {
-                            tracing::warn!(%error, "a control connection cannot be accepted");
+                            tracing::warn!(%error, "cannot accept control connection");
                         }
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
@@ -226,7 +226,7 @@ async fn run(
     let stop_signal = stopping.clone();
     if let Some(batches) = &app.settings.batches {
         let (waiters, vital) =
-            (batches.waiters().clone(), app.telemetry.panic_monitor.guard("the task that answers inserts"));
+            (batches.waiters().clone(), app.telemetry.panic_monitor.guard("the commit dispatch task"));
         tokio::spawn(async move {
             let _vital = vital;
             waiters.run().await;
@@ -242,7 +242,7 @@ async fn run(
             },
             Some(ended) = connections.join_next() => {
                 if let Err(error) = ended {
-                    tracing::error!(%error, "an http connection ended by a panic");
+                    tracing::error!(%error, "HTTP connection task panicked");
                 }
             }
             _ = stopping.wait_for(Option::is_some) => break,

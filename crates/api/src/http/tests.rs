@@ -108,7 +108,7 @@ fn every_route_works_for_any_prefix_length() {
         assert_eq!(status(&metrics), 200);
         assert!(metrics.1.contains("streamcast_stream_end_offset{stream=\"r\"} 1"), "{}", metrics.1);
         for alerted in [r#"{route="batches",status="429"} 0"#, r#"{route="websocket",status="503"} 0"#] {
-            assert!(metrics.1.contains(alerted), "the first would be no increase: {alerted}");
+            assert!(metrics.1.contains(alerted), "series must start at 0: {alerted}");
         }
         assert!(metrics.1.contains("streamcast_http_answers_total{route=\"stats\",status=\"200\"} 1"));
         assert_eq!(get(&test_server, "/healthz").1, r#"{"status":"ok"}"#);
@@ -136,7 +136,7 @@ fn unsupported_methods_get_405_with_allow() {
         write!(socket, "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
             .expect("sent");
         let mut all = String::new();
-        socket.read_to_string(&mut all).expect("an answer");
+        socket.read_to_string(&mut all).expect("a response");
         let found = (all.to_ascii_lowercase(), String::new());
         assert_eq!((status(&found), header(&found, "allow")), (405, Some(allow)), "{method} {path}");
         assert_eq!(method == "HEAD", all.ends_with("\r\n\r\n"), "{method} {path}: {all}");
@@ -245,7 +245,7 @@ fn connections_over_the_limit_get_503() {
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
     while status(&get(&test_server, "/healthz")) != 200 {
-        assert!(Instant::now() < deadline, "the permits did not come back");
+        assert!(Instant::now() < deadline, "connection permits were not released");
     }
 }
 
@@ -265,7 +265,7 @@ fn handshakes_over_the_limit_are_closed_silently() {
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
     while test_server.handle.handshakes() > 0 {
-        assert!(Instant::now() < deadline, "the places did not come back");
+        assert!(Instant::now() < deadline, "handshake permits were not released");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -316,7 +316,7 @@ fn early_response_drains_the_body_or_closes() {
         let mut socket = connect(&waits);
         socket.write_all(format!("POST /stats HTTP/1.1\r\nHost: x\r\n{head}\r\n\r\n").as_bytes()).expect("sent");
         for _ in 0..20 {
-            socket.write_all(format!("186a0\r\n{}\r\n", "x".repeat(99_991)).as_bytes()).expect("still taken");
+            socket.write_all(format!("186a0\r\n{}\r\n", "x".repeat(99_991)).as_bytes()).expect("input is still read");
         }
         let refused = read_response(&mut socket);
         assert_eq!(header(&refused, "connection"), Some("close"), "{head}");
@@ -343,7 +343,7 @@ fn half_closed_client_gets_its_response() {
         socket.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
         socket.shutdown(Shutdown::Write).expect("shut");
         let mut all = String::new();
-        socket.read_to_string(&mut all).expect("an answer and the end");
+        socket.read_to_string(&mut all).expect("a response, then EOF");
         assert!(all.starts_with("HTTP/1.1 200") && all.ends_with(r#"{"status":"ok"}"#), "{all:?}");
     }
 }
@@ -384,7 +384,7 @@ fn a_stop_ends_idle_connections_at_once_and_stuck_ones_at_the_deadline() {
         std::thread::yield_now();
     }
     let began = Instant::now();
-    test_server.handle.stop(Duration::from_millis(300)).expect("in order");
+    test_server.handle.stop(Duration::from_millis(300)).expect("clean stop");
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
     for socket in [&mut idle, &mut stuck] {
         let mut rest = Vec::new();

@@ -496,7 +496,7 @@ fn digest(request: &MutationRequest<'_>) -> [u8; 32] {
 
 fn storage_error(error: &RegistryError) -> ControlApiError {
     use rusqlite::ErrorCode::{DiskFull, ReadOnly, SystemIoFailure};
-    tracing::error!(error = %error.coded(), "a control call failed");
+    tracing::error!(error = %error.coded(), "control request failed");
     match error {
         // A disk error is transient, so a retry with the same key may succeed.
         RegistryError::Sql { source, .. }

@@ -47,7 +47,7 @@ pub(super) fn recover(shared: &Arc<RegistryShared>, runtime: &Arc<dyn StreamRunt
             continue;
         }
         if let Err(error) = runner.reconcile(&mut record) {
-            tracing::error!(stream = record.name, %error, "a stream could not be brought back");
+            tracing::error!(stream = record.name, %error, "stream recovery failed");
             runner.observe(&record.name, ObservedStreamState::RecoveryFailed, None);
         }
         runner.update_hold(&record);
@@ -189,10 +189,10 @@ impl OperationRunner<'_> {
                 record.pending = None;
             }
             Err(error) => {
-                tracing::error!(stream = record.name, operation = operation.id, %error, "an operation failed");
+                tracing::error!(stream = record.name, operation = operation.id, %error, "control operation failed");
                 operation.status = OperationStatus::Failed;
                 if let Err(error) = self.runtime.stop(&record.name) {
-                    tracing::warn!(stream = record.name, %error, "a stream did not stop in order");
+                    tracing::warn!(stream = record.name, %error, "stream did not stop cleanly");
                 }
                 self.observe(&record.name, ObservedStreamState::TransitionFailed, None);
             }
@@ -217,7 +217,8 @@ impl OperationRunner<'_> {
             // Do not fail the operation: a stream must be stoppable even without its bucket, since only a stopped
             // stream can be redeclared.
             if let Err(error) = self.stream_spec(record).and_then(|stream| self.runtime.finish_stop(&stream)) {
-                tracing::warn!(stream = record.name, %error, "the last rows of a stopped stream are published when it is served again");
+                tracing::warn!(stream = record.name, %error, "cannot publish the last rows of a stopped stream; they are published when it is \
+                     served again");
             }
         }
         self.reconcile(record)
@@ -240,7 +241,7 @@ impl OperationRunner<'_> {
                 // A bound stream must exist even while stopped, because a lost stream is never recreated.
                 match self.stream_spec(record) {
                     stream if record.stream_id.is_some() => self.runtime.verify(&stream?)?,
-                    Err(error) => tracing::warn!(stream = record.name, %error, "a stream cannot be shown or served"),
+                    Err(error) => tracing::warn!(stream = record.name, %error, "declared stream is unavailable"),
                     Ok(_) => {}
                 }
                 self.observe(&record.name, ObservedStreamState::Stopped, None);
@@ -259,7 +260,7 @@ impl OperationRunner<'_> {
         if record.stream_id.as_ref() != Some(&started.stream_id) {
             record.stream_id = Some(started.stream_id);
             if !self.persist(record, None) {
-                return Err(TransitionError("the broker ends".to_owned()));
+                return Err(TransitionError("the broker is shutting down".to_owned()));
             }
         }
         self.shared.queue().maintenance_started = true;
@@ -322,7 +323,7 @@ impl OperationRunner<'_> {
                 // Do not delay startup for a failing disk. The worker retries the write, or the next start repeats the
                 // operation.
                 Err(error) if self.booting => {
-                    tracing::error!(error = %error.coded(), "a step of an operation cannot be kept yet");
+                    tracing::error!(error = %error.coded(), "cannot store operation progress, will retry after startup");
                     drop(store);
                     self.shared.queue().unpersisted.extend(operation.cloned());
                     self.shared.state().update(record.clone(), operation.cloned());
@@ -331,7 +332,7 @@ impl OperationRunner<'_> {
                 Err(error) => {
                     drop(store);
                     if !std::mem::replace(&mut is_logged, true) {
-                        tracing::error!(error = %error.coded(), "a step of an operation cannot be kept; trying again until it is");
+                        tracing::error!(error = %error.coded(), "cannot store operation progress, retrying");
                     }
                     let queue = self.shared.queue();
                     if queue.closing {

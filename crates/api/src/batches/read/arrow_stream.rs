@@ -58,6 +58,6 @@ impl ArrowResponseEncoder {
 }
 
 fn encoding_failed(error: &ParquetCodecError) -> BatchApiError {
-    tracing::error!(%error, "rows cannot be written as record batches");
+    tracing::error!(%error, "cannot encode rows as Arrow record batches");
     BatchApiError::unavailable(error.to_string())
 }

@@ -268,12 +268,12 @@ mod tests {
         assert!(!reads.get_or_insert(key(5), now + 2 * HEAD_TTL).initialized(), "too old");
         let tick = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 0), ..key(5) };
         assert!(reads.get_or_insert(tick, now).set(Ok(SharedPage::new(ReadPage::default()))).is_ok());
-        assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "somebody is late");
+        assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "a late reader still hits the cache");
         let erased = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 2), ..tick };
         assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
             assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
-            assert!(reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(), "what is asked for stays");
+            assert!(reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(), "recently used entries are not evicted");
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
         let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(ticker.next(at(122)), at(140));
         ticker.record_served(at(140), at(940));
         assert_eq!(ticker.next(at(940)), at(940) + MAX_TICK);
-        assert_eq!(ticker.next(at(60_000)), at(60_000) + MAX_TICK, "nobody came meanwhile");
+        assert_eq!(ticker.next(at(60_000)), at(60_000) + MAX_TICK, "no reader arrived meanwhile");
         assert_eq!(ticker.next(at(90_000)), at(90_020));
     }
 }

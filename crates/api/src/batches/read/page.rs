@@ -228,14 +228,14 @@ impl BatchService {
             // A read without a cursor starts at the earliest retained row, which may be the next one written.
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
-                let message = "the entries after this cursor are not kept any more; go on from the earliest";
+                let message = "the entries after this cursor are no longer retained; resume from the earliest cursor";
                 let details =
                     serde_json::json!({"earliest": stream.tokens.cursor(earliest), "earliestOffset": earliest});
                 Err(BatchApiError::new(410, "cursor_expired", message).with_details(details))
             }
             Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),
             Ok(ReplayDecision::Failed(detail)) => Err(self.read_failed(stream, &detail)),
-            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
+            Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
         }
     }
 
@@ -278,7 +278,7 @@ impl BatchService {
                 continue;
             }
             let ReplayPage::Rows { mut frames, rows, next: after, done } = page else {
-                return Err(self.read_failed(stream, "a page without rows"));
+                return Err(self.read_failed(stream, "unexpected page type"));
             };
             let mut taken = rows as usize;
             let begin = next;
@@ -332,7 +332,7 @@ impl BatchService {
         match response.await {
             // Discard the page if the stream was deleted meanwhile: its erasures are no longer filtered out.
             Ok(page) => self.check_served(stream).map(|()| page),
-            Err(_) => Err(BatchApiError::unavailable("the broker stops")),
+            Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
         }
     }
 
@@ -400,7 +400,7 @@ impl BatchService {
     /// Fails if the broker is shutting down or the stream is no longer served.
     fn check_can_wait(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
         if self.waiters.is_stopping() {
-            Err(BatchApiError::unavailable("the broker stops"))
+            Err(BatchApiError::unavailable("the broker is shutting down"))
         } else {
             self.check_served(stream)
         }
@@ -409,8 +409,8 @@ impl BatchService {
     /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
     fn read_failed(&self, stream: &BatchStream, detail: &str) -> BatchApiError {
         let log_and_fail = || {
-            tracing::error!(detail, stream = stream.served.name, "the log cannot be read");
-            BatchApiError::unavailable("the log cannot be read; see the broker's log")
+            tracing::error!(detail, stream = stream.served.name, "cannot read the stream's rows");
+            BatchApiError::unavailable("cannot read the stream's rows; see the broker's log")
         };
         self.check_can_wait(stream).err().unwrap_or_else(log_and_fail)
     }
@@ -421,7 +421,7 @@ impl BatchService {
     /// 429 if too many requests are already waiting.
     pub(crate) fn watch(&self, stream: &BatchStream) -> Result<StreamWatch, BatchApiError> {
         if self.waiters.watchers() >= MAX_WAITING_READS {
-            return Err(BatchApiError::busy("too many requests wait for entries; try again without waiting"));
+            return Err(BatchApiError::busy("too many requests are waiting for entries; retry later or without wait"));
         }
         Ok(self.waiters.watch(stream.journal_id))
     }

@@ -10,7 +10,7 @@ pub(crate) const CHECK_DURATION: &str = "@duration";
 
 /// Description of the duration syntax, for error messages.
 pub(crate) const SYNTAX_HINT: &str =
-    "write numbers with the units h, m, s, ms, us or ns, as in 1h30m, in 128 bytes at most";
+    "expected numbers with the units h, m, s, ms, us or ns (such as 1h30m), at most 128 bytes long";
 
 /// Maximum length of a duration string in bytes. Longer strings are rejected unparsed.
 pub(crate) const MAX_BYTES: usize = 128;
@@ -21,11 +21,11 @@ const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
 /// Wraps the argument of every `duration()` call in a check that the whole string is a valid duration.
 pub(crate) fn register(env: &mut Env) {
     // panics: only on a duplicate registration. The standard library defines none of the three, and tests use them all.
-    env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("its first");
+    env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("not registered yet");
     cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
-        .expect("its first");
+        .expect("not registered yet");
     cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
-        .expect("its first");
+        .expect("not registered yet");
 }
 
 fn whole<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {

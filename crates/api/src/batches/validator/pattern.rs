@@ -88,11 +88,11 @@ pub(crate) fn with_patterns<R>(patterns: &Arc<CompiledRegexes>, deadline: Instan
 /// Reason why a regex was rejected.
 #[derive(Debug, thiserror::Error)]
 enum RegexCompileError {
-    #[error("it is too large")]
+    #[error("compiled size exceeds the limit")]
     TooLarge,
-    #[error("it ignores the case of too many characters")]
+    #[error("too many case-insensitive characters")]
     TooWide,
-    #[error("it repeats too much")]
+    #[error("too many repetitions")]
     TooRepetitive,
     #[error("{0}")]
     Invalid(String),
@@ -118,20 +118,20 @@ pub(crate) fn compile(texts: Vec<String>, is_new: bool) -> Result<CompiledRegexe
             }
             Err(RegexCompileError::TooLarge) => {
                 return Err(format!(
-                    "has regular expressions that take over {} MiB; repeat less in them, above all classes with the \
-                     letters of all languages",
+                    "has regular expressions that need more than {} MiB; use smaller repetition counts, \
+                     especially on Unicode classes",
                     MAX_TOTAL_BYTES >> 20
                 ));
             }
             Err(RegexCompileError::TooWide) => {
-                let reason = "has regular expressions that ignore the case of too many characters; put wide classes such as \
-                           \\pL before the first (?i), or write (?s:.) for any character";
+                let reason = "has regular expressions that case-fold too many characters; put wide classes such as \
+                     \\pL before the first (?i), or write (?s:.) for any character";
                 return Err(reason.to_owned());
             }
             Err(RegexCompileError::TooRepetitive) => {
-                return Err("has regular expressions that take too long to compile; repeat less in them".to_owned());
+                return Err("has regular expressions that take too long to compile; use smaller repetition counts".to_owned());
             }
-            Err(error) if is_new => return Err(format!("matches with {text:?}, which does not compile: {error}")),
+            Err(error) if is_new => return Err(format!("has an invalid regular expression {text:?}: {error}")),
             Err(_) => {}
         }
     }
@@ -202,7 +202,7 @@ impl CompiledRegex {
         // Reset the cache so that the next input gets the full number of cache clears.
         self.dfa.reset_cache(cache);
         if self.fallback.get_nfa().states().len().saturating_mul(text.len()) > MAX_FALLBACK_STEPS {
-            return Err(format!("it would take too long for a text of {} bytes", text.len()));
+            return Err(format!("matching a string of {} bytes would take too long", text.len()));
         }
         Ok(self.fallback.is_match(&mut self.fallback.create_cache(), text))
     }
@@ -211,7 +211,7 @@ impl CompiledRegex {
 impl RegexMatchContext {
     fn is_match(&mut self, text: &str, pattern: &str) -> Result<bool, String> {
         if Instant::now() > self.deadline {
-            return Err("time is up".to_owned());
+            return Err("validation timed out".to_owned());
         }
         if let Some(known) = self.patterns.get(pattern) {
             let cache = self.caches.entry(known).or_insert_with(|| known.dfa.create_cache());
@@ -219,12 +219,12 @@ impl RegexMatchContext {
         }
         if pattern.len() > MAX_DYNAMIC_SOURCE_BYTES {
             return Err(format!(
-                "an expression that is not in the validator is too large with over {MAX_DYNAMIC_SOURCE_BYTES} bytes"
+                "a regular expression taken from an entry is too large (over {MAX_DYNAMIC_SOURCE_BYTES} bytes)"
             ));
         }
         let mut budget = RegexCompileBudget::DYNAMIC;
         let dynamic = CompiledRegex::compile(pattern, MAX_DYNAMIC_BYTES, MAX_DYNAMIC_BYTES, &mut budget)
-            .map_err(|error| format!("{pattern:?} is no expression that can be matched: {error}"))?;
+            .map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))?;
         dynamic.is_match(text, &mut dynamic.dfa.create_cache())
     }
 }
@@ -233,14 +233,14 @@ impl RegexMatchContext {
 pub(crate) fn register(env: &mut Env) {
     // panics: only on a duplicate registration. The interpreter is built without its own `matches`, and tests use both
     // forms.
-    cel::add_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>, id = "matches").expect("its first");
-    cel::add_member_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>).expect("its first");
+    cel::add_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>, id = "matches").expect("not registered yet");
+    cel::add_member_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>).expect("not registered yet");
 }
 
 fn matches(text: &CelString<'_>, pattern: &CelString<'_>) -> Result<CelBool, ExecutionError> {
     let found = CONTEXT.with_borrow_mut(|context| match context {
         Some(context) => context.is_match(text.inner(), pattern.inner()),
-        None => Err("there is no validator at work".to_owned()),
+        None => Err("called outside a validator".to_owned()),
     });
     found
         .map(CelBool::from)

@@ -314,7 +314,7 @@ fn regex_compile_cost_is_bounded_up_front() {
         assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
         assert!(error.message.contains("before the first (?i)"), "{error}");
     }
-    assert!(CelValidator::compile_stored(&validator(&wide(33))).is_ok(), "one that was recorded");
+    assert!(CelValidator::compile_stored(&validator(&wide(33))).is_ok(), "a stored validator has no compile budget");
     // A class with many ranges that compiles to few NFA states.
     let class: String =
         (0..1331).filter_map(|n| char::from_u32((1 + n / 121) << 12 | (n / 11 % 11) << 6 | (n % 11) << 1)).collect();
@@ -335,7 +335,7 @@ fn regex_memory_and_match_time_are_bounded() {
     let many: Vec<String> = (0..60).map(|more| format!(r"entry.s.matches('\\pL{{{}}}')", 150 + more)).collect();
     let error = CelValidator::compile_new(&many.join(" || ")).expect_err("gigabytes");
     assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
-    assert!(error.message.contains("repeat less"), "{error}");
+    assert!(error.message.contains("smaller repetition counts"), "{error}");
     assert!(CelValidator::compile_stored(&many.join(" || ")).is_err());
     assert_eq!(failing(&many[0], &[r#"{"s":"a"}"#]), [0]);
     // Every input character creates a new DFA state, which forces the slow PikeVM fallback.

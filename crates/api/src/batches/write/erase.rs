@@ -55,7 +55,7 @@ impl ErasureRequest {
             };
             match target.replace(parsed) {
                 None => Ok(()),
-                Some(_) => Err(BatchApiError::invalid("give either entryIds or where, once")),
+                Some(_) => Err(BatchApiError::invalid("give exactly one of entryIds and where")),
             }
         })?;
         let target = target.ok_or_else(|| BatchApiError::invalid("entryIds or where is missing"))?;
@@ -68,13 +68,13 @@ impl ErasureRequest {
 fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc<CompiledFilter>, BatchApiError> {
     let message = match parse_unique(&body[span.start..span.end]) {
         Ok(JsonValue::Object(terms)) if terms.is_empty() => {
-            "where is empty, and would erase every entry; name at least one column"
+            "where must name at least one column; an empty filter would erase every entry"
         }
         Ok(filter) => return stream.predicate(&filter.to_text()),
         Err(_) => {
             // Report invalid JSON as such; any other failure is a duplicate key.
             parse_span(body, span)?;
-            "where has a key twice, and only the last would count; name a column once, with a list of values"
+            "where has a duplicate key; name each column once, with a list of values"
         }
     };
     Err(BatchApiError::new(400, "invalid_where", message))
@@ -82,9 +82,9 @@ fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc
 
 /// Decodes entry ids into sorted, deduplicated offsets.
 fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
-    let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds has to be an array")) };
+    let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds must be an array")) };
     if ids.is_empty() {
-        return Err(BatchApiError::invalid("entryIds is empty; name at least one entry"));
+        return Err(BatchApiError::invalid("entryIds must not be empty"));
     }
     if ids.len() > MAX_ERASED_ENTRIES {
         return Err(too_many_entries());
@@ -96,7 +96,7 @@ fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, Ba
             _ => None,
         }
         .ok_or_else(|| {
-            BatchApiError::new(400, "invalid_entry_id", "this is not the id of an entry of this stream")
+            BatchApiError::new(400, "invalid_entry_id", "not an entry id of this stream")
                 .with_details(json!({"index": index}))
         })
     };
@@ -107,7 +107,7 @@ fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, Ba
 }
 
 fn too_many_entries() -> BatchApiError {
-    BatchApiError::too_large(format!("one erasure takes at most {MAX_ERASED_ENTRIES} entries; erase them in several"))
+    BatchApiError::too_large(format!("the erasure exceeds the limit of {MAX_ERASED_ENTRIES} entries"))
 }
 
 impl BatchService {
@@ -166,7 +166,7 @@ impl BatchService {
             // The request may have timed out during the search, so the audit log is the only record of the failure.
             if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {
                 let (stream, code) = (&stream.served.name, error.code);
-                tracing::warn!(target: "audit", stream, code, "an erasure that had begun has failed");
+                tracing::warn!(target: "audit", stream, code, "erasure failed after it started");
             }
             outcome
         })

@@ -50,7 +50,7 @@ struct ValidatedInsert {
 }
 
 fn validator_changed() -> BatchApiError {
-    BatchApiError::unavailable("the stream's validator changes too often; try again")
+    BatchApiError::unavailable("the stream's validator changed during the insert; retry")
 }
 
 impl BatchService {
@@ -92,7 +92,7 @@ impl BatchService {
                 // The writer sees a new validator version slightly before the HTTP side does.
                 AppendOutcome::StaleValidator => tokio::time::sleep(Duration::from_millis(2)).await,
                 AppendOutcome::Ok { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
-                    return Err(BatchApiError::unavailable("the writer gave no answer to an insert"));
+                    return Err(BatchApiError::unavailable("the writer returned no result for the insert"));
                 }
             }
         }
@@ -111,7 +111,7 @@ impl BatchService {
         if !stream.served.settings.inserts_wait {
             return Ok(None);
         }
-        let busy = || BatchApiError::busy("too many inserts wait for the published table; try again");
+        let busy = || BatchApiError::busy("too many inserts are waiting for an Iceberg commit; retry later");
         let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_owned().map_err(|_| busy());
         // A stream may hold only as many slots as remain free, so that one unreachable bucket cannot block inserts into
         // other streams.
@@ -137,8 +137,8 @@ impl BatchService {
             Some(published) => published.await,
             // The stream was stopped meanwhile, and its rows are not published until it is served again.
             None => Err(BatchApiError::unavailable(
-                "the entries are stored on this machine, and the stream went out of service before they were in the published \
-                 table; insert them again with the same idempotency key when it is back",
+                "the entries are committed to the journal, but the stream was stopped before they reached \
+                 the Iceberg table; retry with the same idempotency key once it is served again",
             )),
         }
     }
@@ -184,7 +184,7 @@ impl BatchService {
             let (source, stream) = (source.clone(), stream.served.name.clone());
             self.compile_pool.run(move || {
                 Ok(CelValidator::compile_stored(&source).map(Arc::new).map_err(|error| {
-                    tracing::error!(%error, stream, "a recorded validator does not compile any more");
+                    tracing::error!(%error, stream, "stored validator no longer compiles");
                     error.message
                 }))
             })
@@ -192,7 +192,7 @@ impl BatchService {
         match current.compiled.get_or_try_init(compile).await? {
             Ok(validator) => Ok(Some(Arc::clone(validator))),
             Err(reason) => Err(BatchApiError::unavailable(format!(
-                "the stream's validator does not compile in this version of the broker; replace it, or take it away: {reason}",
+                "the stream's validator does not compile in this broker version; replace or remove it: {reason}",
             ))),
         }
     }
@@ -214,7 +214,7 @@ impl BatchService {
         if !is_quick {
             let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).acquire_owned();
             let permits = async { (acquire(&stream.validation_slots).await, acquire(&self.validation_slots).await) };
-            let busy = |_| BatchApiError::busy("too many batches wait for a validator; try again");
+            let busy = |_| BatchApiError::busy("too many batches are waiting for validation; retry later");
             validator_permits = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, permits).await.map_err(busy)?);
             // The wait may have been long, so re-check the preconditions before spending a slot that others wait for.
             reauthorize()?;
@@ -280,9 +280,9 @@ impl BatchService {
             self.waiters.unregister(token);
             stream.served.counters.queued_rows.fetch_sub(count, Relaxed);
             self.telemetry.writer.queued_bytes.fetch_sub(bytes as i64, Relaxed);
-            return Err(BatchApiError::unavailable("the broker stops"));
+            return Err(BatchApiError::unavailable("the broker is shutting down"));
         }
-        outcome.await.map_err(|_| BatchApiError::unavailable("the broker stops"))
+        outcome.await.map_err(|_| BatchApiError::unavailable("the broker is shutting down"))
     }
 
     /// Reserves capacity in the writer's queue, polling with exponential backoff for up to [`MAX_QUEUE_WAIT`].
@@ -295,7 +295,7 @@ impl BatchService {
                 return Ok(());
             }
             if started.elapsed() + backoff > MAX_QUEUE_WAIT {
-                return Err(BatchApiError::busy("the stream's queue is full; try again"));
+                return Err(BatchApiError::busy("the stream's write queue is full; retry later"));
             }
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(Duration::from_millis(50));

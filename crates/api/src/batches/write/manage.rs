@@ -36,8 +36,9 @@ impl BatchService {
             return Err(BatchApiError::new(
                 400,
                 "invalid_name",
-                "a name begins with a letter or digit and goes on with letters, digits, _, . and -, 128 in all; str_ and 32 \
-                 digits of base 16 would be an id",
+                "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' \
+                 and '-', have at most 128 characters, and not look like a stream id (str_ and 32 hex \
+                 digits)",
             ));
         }
         if let Some(source) = validator.clone() {
@@ -171,13 +172,13 @@ impl BatchService {
     /// Retries until a stream that exists in the journal is served. A failed creation or deletion, or a start on a full
     /// disk, can leave a stream unserved.
     async fn reopen_with_retry(self: Arc<Self>, name: String) {
-        let _vital = self.telemetry.panic_monitor.guard("the task that serves a stream again");
+        let _vital = self.telemetry.panic_monitor.guard("the stream reopen task");
         loop {
             let (directory, owned) = (self.directory(), name.clone());
             let outcome = self.create_pool.run(move || directory.reopen(&owned)).await;
             self.record_reopen_result(&name, outcome.is_ok());
             let Err(error) = outcome else { return };
-            tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
+            tracing::warn!(%error, stream = name, "cannot open stream, will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
@@ -218,9 +219,9 @@ impl BatchService {
 
     /// Removes all storage of a deleted stream, retrying until that succeeds.
     async fn purge_deleted(self: Arc<Self>, deleted: DeletedStream) {
-        let _vital = self.telemetry.panic_monitor.guard("the task that clears a deleted stream");
+        let _vital = self.telemetry.panic_monitor.guard("the deleted-stream purge task");
         while let Err(error) = self.try_purge_deleted(&deleted).await {
-            tracing::warn!(%error, stream = deleted.name, "a deleted stream cannot be cleared yet");
+            tracing::warn!(%error, stream = deleted.name, "cannot purge deleted stream, will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);

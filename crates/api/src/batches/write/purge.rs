@@ -135,7 +135,7 @@ impl BatchService {
         let Some(wakeup) = self.purges.begin(stream) else { return };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let _vital = service.telemetry.panic_monitor.guard("the task that purges erased rows");
+            let _vital = service.telemetry.panic_monitor.guard("the erasure purge task");
             let mut progress = JournalPurgeProgress {
                 oldest: None,
                 rewritten: i64::MIN,
@@ -148,7 +148,7 @@ impl BatchService {
                     Ok(false) if service.purges.end(stream, &wakeup) => return,
                     Ok(_) => {}
                     Err(error) => {
-                        tracing::warn!(%error, stream, "erased rows cannot be purged yet");
+                        tracing::warn!(%error, stream, "cannot purge erased rows, will retry");
                         backoff = RETRY_INTERVAL;
                     }
                 }
@@ -231,8 +231,8 @@ impl BatchService {
                     // Not a warning: the reader may just be a slow replay of this process.
                     if should_log_blocker("reader", "journal.db") {
                         tracing::info!(
-                            "erasures and deletions wait for a transaction that is open on journal.db; if they go on waiting, end \
-                             the other process that reads it"
+                            "purging of erasures and deletions is blocked by an open transaction on \
+                             journal.db; if this persists, stop the process that is reading it"
                         );
                     }
                     return Ok(false);

@@ -72,7 +72,7 @@ struct Keys {
 
 /// A token issuer and its grants.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 struct IssuerShape {
     issuer: String,
     grants: BTreeMap<String, Vec<String>>,
@@ -80,7 +80,7 @@ struct IssuerShape {
 
 /// A principal with its grants and the number of its passwords and keys.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 struct PrincipalShape {
     name: String,
     passwords: u64,
@@ -90,7 +90,7 @@ struct PrincipalShape {
 
 /// Metadata of an API key, without the secret.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 struct KeyShape {
     id: String,
     name: String,
@@ -115,7 +115,7 @@ async fn only_get() -> Response<Body> {
 }
 
 #[utoipa::path(get, path = "/v1/access", operation_id = "own_access", tag = "control",
-    summary = "Who the caller is, and what it may do",
+    summary = "Get the caller's identity and grants",
     security((), ("basic" = []), ("bearer" = [])),
     responses((status = 200, description = "The caller", body = OwnAccess), Asked))]
 async fn own(State(gate): State<Authenticator>, caller: HttpCaller) -> Response<Body> {
@@ -131,10 +131,10 @@ async fn own(State(gate): State<Authenticator>, caller: HttpCaller) -> Response<
 }
 
 #[utoipa::path(get, path = "/control/v1/principals", operation_id = "list_principals", tag = "control",
-    summary = "The principals of the policy, without what lets them in",
-    params(("limit" = Option<u16>, Query, description = "1 to 1,000, 100 if not given", minimum = 1, maximum = 1000),
-        ("after" = Option<String>, Query, description = "The name to go on after")),
-    responses((status = 200, description = "A page, by name", body = Principals), Overseen))]
+    summary = "List the policy's principals, without their secrets",
+    params(("limit" = Option<u16>, Query, description = "Page size, 1 to 1,000 (default 100)", minimum = 1, maximum = 1000),
+        ("after" = Option<String>, Query, description = "Return principals after this name")),
+    responses((status = 200, description = "One page of principals, sorted by name", body = Principals), Overseen))]
 async fn principals(
     State(gate): State<Authenticator>,
     caller: HttpCaller,
@@ -151,10 +151,10 @@ async fn principals(
 }
 
 #[utoipa::path(get, path = "/control/v1/keys", operation_id = "list_keys", tag = "control",
-    summary = "The keys, without the keys themselves",
-    params(("limit" = Option<u16>, Query, description = "1 to 1,000, 100 if not given", minimum = 1, maximum = 1000),
-        ("after" = Option<String>, Query, description = "The id to go on after")),
-    responses((status = 200, description = "A page, by id", body = Keys), Overseen))]
+    summary = "List API keys, without their secrets",
+    params(("limit" = Option<u16>, Query, description = "Page size, 1 to 1,000 (default 100)", minimum = 1, maximum = 1000),
+        ("after" = Option<String>, Query, description = "Return keys after this id")),
+    responses((status = 200, description = "One page of keys, sorted by id", body = Keys), Overseen))]
 async fn keys(State(gate): State<Authenticator>, caller: HttpCaller, RawQuery(query): RawQuery) -> Response<Body> {
     let page = match authorize_listing(&caller, query.as_deref()) {
         Ok(page) => page,
@@ -182,7 +182,7 @@ impl NamePagination {
 }
 
 /// Checks that the caller has `control.read` on all streams, then parses the pagination parameters.
-#[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
+#[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
 fn authorize_listing(caller: &HttpCaller, query: Option<&str>) -> Result<NamePagination, Response<Body>> {
     caller.require_all(AuthAction::ControlRead)?;
     let invalid = || error_envelope(StatusCode::BAD_REQUEST, "invalid_pagination");

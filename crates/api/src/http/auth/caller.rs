@@ -106,7 +106,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// The 403 response, or 401 for an anonymous caller.
-    #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
+    #[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
     pub(crate) fn require_all(&self, action: AuthAction) -> Result<(), Response<Body>> {
         match self.principal.grants().patterns(action).contains(&ResourcePattern::Everything) {
             true => Ok(()),
@@ -119,7 +119,7 @@ impl HttpCaller {
     ///
     /// # Errors
     /// The 403 response, or 401 for an anonymous caller.
-    #[expect(clippy::result_large_err, reason = "the error is the answer, made where the request ends")]
+    #[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
     pub(crate) fn require(&self, action: AuthAction, resource: AuthResource<'_>) -> Result<(), Response<Body>> {
         match self.allows(action, resource) {
             true => Ok(()),
@@ -134,7 +134,8 @@ fn rejection_response(rejection: AuthRejection) -> Response<Body> {
     match rejection {
         AuthRejection::Credentials => authentication_required(),
         AuthRejection::Origin => {
-            let reason = "the page's Origin is neither the Host of the request nor among the policy's origins; a proxy has to pass Host on";
+            let reason = "the Origin header matches neither the Host header nor an origin in the policy; a proxy \
+                 must forward Host";
             error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason)
         }
         AuthRejection::TooManyFailures => error_envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),

@@ -44,7 +44,7 @@ impl CredentialRevalidator {
         if self.is_still_allowed(stream) {
             return Ok(());
         }
-        let message = "what the request was let in with does not hold any more; ask again with other credentials";
+        let message = "the request's credentials have expired or no longer grant access";
         Err(BatchApiError::new(401, "authentication_required", message))
     }
 }

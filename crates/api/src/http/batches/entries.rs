@@ -65,7 +65,7 @@ pub(crate) async fn read_large_body(
     if request.headers.contains_key("idempotency-key") {
         // Reject the header rather than ignore it: a client that sends it relies on deduplication.
         return Err(BatchApiError::invalid(
-            "the field Idempotency-Key is not read here: put the key into the body, as idempotencyKey",
+            "the Idempotency-Key header is not supported here; send the key as idempotencyKey in the body",
         ));
     }
     reject_content_encoding(request)?;
@@ -125,7 +125,7 @@ fn reject_content_encoding(request: &BatchRequest) -> Result<(), BatchApiError> 
 fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes: usize) -> BatchApiError {
     match error.downcast_ref::<LengthLimitError>() {
         Some(_) => too_large(max_bytes),
-        None => BatchApiError::invalid(format!("the body ended early: {error}")),
+        None => BatchApiError::invalid(format!("incomplete request body: {error}")),
     }
 }
 
@@ -191,7 +191,7 @@ fn start_offset(stream: &BatchStream, query: &QueryParams) -> Result<Option<i64>
         return Err(BatchApiError::invalid("give either after or offset"));
     }
     let number = text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let offset: i64 = number.ok_or_else(|| BatchApiError::invalid("offset has to be a whole number from 0"))?;
+    let offset: i64 = number.ok_or_else(|| BatchApiError::invalid("offset must be a non-negative integer"))?;
     let head = stream.end();
     if offset > head {
         return Err(BatchApiError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));

@@ -1,6 +1,6 @@
 //! OpenAPI schemas of the batch API. These types are never constructed, because responses are rendered directly as
 //! text.
-#![expect(dead_code, reason = "they are shapes of documents that others write")]
+#![expect(dead_code, reason = "used only for their OpenAPI schemas")]
 
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -18,10 +18,10 @@ impl QueryParams {
             let key = decode(key)?;
             if !known.contains(&key.as_str()) {
                 let known = known.join(", ");
-                return Err(BatchApiError::invalid(format!("unknown parameter {key:?}; known here: {known}")));
+                return Err(BatchApiError::invalid(format!("unknown parameter {key:?}; expected one of: {known}")));
             }
             if pairs.iter().any(|(other, _)| *other == key) {
-                return Err(BatchApiError::invalid(format!("the parameter {key:?} is given twice")));
+                return Err(BatchApiError::invalid(format!("duplicate parameter {key:?}")));
             }
             pairs.push((key, decode(value)?));
         }
@@ -45,7 +45,7 @@ impl QueryParams {
                 .parse()
                 .ok()
                 .filter(|count| (1..=max).contains(count) && text.bytes().all(|byte| byte.is_ascii_digit()))
-                .ok_or_else(|| BatchApiError::invalid(format!("{key} has to be a whole number from 1 to {max}"))),
+                .ok_or_else(|| BatchApiError::invalid(format!("{key} must be an integer from 1 to {max}"))),
         }
     }
 
@@ -58,7 +58,7 @@ impl QueryParams {
             None => Ok(0.0),
             Some(text) => {
                 text.parse().ok().filter(|seconds| (0.0..=max).contains(seconds)).ok_or_else(|| {
-                    BatchApiError::invalid(format!("{key} has to be a number of seconds from 0 to {max}"))
+                    BatchApiError::invalid(format!("{key} must be a number of seconds from 0 to {max}"))
                 })
             }
         }

@@ -35,14 +35,16 @@ pub(crate) struct BatchRequest {
 fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     if parts.uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(BatchApiError::invalid(
-            "this call takes no query, and has done nothing; options go into the body, and there is no dry run",
+            "this request takes no query string and nothing was changed; options belong in the body, and \
+             there is no dry run",
         ));
     }
     // These resources have no entity tags, so such conditions evaluate to false (RFC 9110 section 13.1).
     let values = |name| parts.headers.get_all(name).iter();
     if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
         return Err(BatchApiError::invalid(
-            "this call takes no If-Match or If-None-Match, and has done nothing; to be sure of a stream, name it by its id",
+            "this request takes no If-Match or If-None-Match header and nothing was changed; address the \
+             stream by id instead",
         ));
     }
     Ok(())

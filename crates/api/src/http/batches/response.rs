@@ -31,7 +31,7 @@ impl IntoResponse for BatchApiError {
 
 /// Returns the 413 error for a body larger than `max_bytes`.
 pub(crate) fn too_large(max_bytes: usize) -> BatchApiError {
-    BatchApiError::too_large(format!("a request body has at most {max_bytes} bytes; send several batches"))
+    BatchApiError::too_large(format!("the request body exceeds the limit of {max_bytes} bytes"))
 }
 
 /// Fails with 401 or 403 unless the caller may perform `action` on the stream. Does not reveal whether the stream
@@ -54,9 +54,9 @@ pub(crate) fn authorize_management(
 fn denied(caller: &HttpCaller) -> BatchApiError {
     if caller.principal().is_anonymous() {
         // An anonymous caller might succeed with credentials, so ask for them.
-        return BatchApiError::new(401, "authentication_required", "this is not for everybody; show who you are");
+        return BatchApiError::new(401, "authentication_required", "authentication required");
     }
-    BatchApiError::new(403, "forbidden", "the caller may not do this")
+    BatchApiError::new(403, "forbidden", "the caller lacks the required grant")
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ const MAX_AGE_S: u64 = 3_155_760_000;
 /// A stream's retention period and progress.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct RetentionView {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true)]
@@ -51,7 +51,7 @@ pub(crate) struct RetentionView {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct RetentionChange {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true, minimum = 1, maximum = 3_155_760_000_u64)]
@@ -65,16 +65,16 @@ pub(crate) fn router() -> Router<Arc<BatchService>> {
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/retention", operation_id = "get_retention", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::error_responses::Retention))]
+    params(("stream" = String, Path, description = "Stream name or id")),
+    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::Retention))]
 pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     Ok(retention_response(&request.service.retention(&stream).await?))
 }
 
 #[utoipa::path(put, path = "/v1/streams/{stream}/retention", operation_id = "set_retention", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = RetentionChange,
-    responses((status = 200, description = "How long rows are kept", body = RetentionView), super::error_responses::Retain))]
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = RetentionChange,
+    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::Retain))]
 pub(crate) async fn set(request: BatchRequest, body: Body) -> HandlerResult {
     change(&request, body).await
 }
@@ -90,10 +90,10 @@ async fn change(request: &BatchRequest, body: Body) -> HandlerResult {
         Some(seconds) => {
             let seconds = seconds.as_number().and_then(as_integer).filter(|seconds| (1..=MAX_AGE_S).contains(seconds));
             let invalid =
-                || BatchApiError::invalid(format!("maxAgeS has to be a whole number from 1 to {MAX_AGE_S}, or null"));
+                || BatchApiError::invalid(format!("maxAgeS must be an integer from 1 to {MAX_AGE_S}, or null"));
             Some(Duration::from_secs(seconds.ok_or_else(invalid)?))
         }
-        None => return Err(BatchApiError::invalid("maxAgeS is missing: give seconds, or null to keep rows for ever")),
+        None => return Err(BatchApiError::invalid("maxAgeS is missing; give seconds, or null to keep rows forever")),
     };
     reject_unknown_members(&members)?;
     Ok(retention_response(&request.service.retain(&stream, max_age).await?))

@@ -43,9 +43,9 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService
 }
 
 #[utoipa::path(get, path = "/v1/streams", operation_id = "list_streams", tag = "batches",
-    params(("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000),
-        ("after" = Option<String>, Query, description = "a name")),
-    responses((status = 200, description = "Streams by name", body = StreamListSchema), error_responses::List))]
+    params(("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000),
+        ("after" = Option<String>, Query, description = "Return streams after this name")),
+    responses((status = 200, description = "One page of streams, sorted by name", body = StreamListSchema), error_responses::List))]
 pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
     streams::list(request)
 }
@@ -58,59 +58,59 @@ pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}", operation_id = "get_stream", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")),
+    params(("stream" = String, Path, description = "Stream name or id")),
     responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::One))]
 pub(crate) async fn one(request: BatchRequest) -> HandlerResult {
     streams::get(request)
 }
 
 #[utoipa::path(patch, path = "/v1/streams/{stream}", operation_id = "change_stream", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = UpdateStreamSchema,
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = UpdateStreamSchema,
     responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::Change))]
 pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     streams::change(request, body).await
 }
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")),
-    responses((status = 202, description = "It is being deleted", body = DeletedStreamSchema), error_responses::Delete))]
+    params(("stream" = String, Path, description = "Stream name or id")),
+    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeletedStreamSchema), error_responses::Delete))]
 pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     streams::delete(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id"),
-        ("limit" = Option<u32>, Query, description = "1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The latest erasures", body = ErasureListSchema), error_responses::Erasures))]
+    params(("stream" = String, Path, description = "Stream name or id"),
+        ("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000)),
+    responses((status = 200, description = "The most recent erasures, newest first", body = ErasureListSchema), error_responses::Erasures))]
 pub(crate) async fn erasures(request: BatchRequest) -> HandlerResult {
     erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = ErasureRequestSchema,
-    responses((status = 200, description = "The marker", body = ErasureSchema), error_responses::Erase))]
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = ErasureRequestSchema,
+    responses((status = 200, description = "The committed erasure", body = ErasureSchema), error_responses::Erase))]
 pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
     erasures::erase(request, body).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id")), request_body = InsertRequestSchema,
-    responses((status = 200, description = "The batch", body = InsertResponseSchema), error_responses::Insert))]
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = InsertRequestSchema,
+    responses((status = 200, description = "The committed batch", body = InsertResponseSchema), error_responses::Insert))]
 pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
     entries::insert(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/entries", operation_id = "read_entries", tag = "batches",
-    params(("stream" = String, Path, description = "A name or an id"),
-        ("after" = Option<String>, Query, description = "A cursor, or head"),
-        ("offset" = Option<i64>, Query, description = "The offset to begin at, instead of a cursor", minimum = 0),
-        ("limit" = Option<u32>, Query, description = "1 to 10,000", minimum = 1, maximum = 10_000),
-        ("where" = Option<String>, Query, description = "A filter as JSON"),
-        ("wait" = Option<f64>, Query, description = "Seconds, 0 to 30", minimum = 0, maximum = 30)),
-    responses((status = 200, description = "A page, or the form that was asked for", content(
+    params(("stream" = String, Path, description = "Stream name or id"),
+        ("after" = Option<String>, Query, description = "Cursor to read after, or `head` for the current end of the stream"),
+        ("offset" = Option<i64>, Query, description = "Offset to start at, instead of `after`", minimum = 0),
+        ("limit" = Option<u32>, Query, description = "Maximum number of entries, 1 to 10,000", minimum = 1, maximum = 10_000),
+        ("where" = Option<String>, Query, description = "Row filter as a JSON object"),
+        ("wait" = Option<f64>, Query, description = "Seconds to wait if there are no entries, 0 to 30", minimum = 0, maximum = 30)),
+    responses((status = 200, description = "Entries in the format selected by the Accept header", content(
         (EntryPageSchema = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
-        headers(("Streamcast-Cursor" = String, description = "Where to go on after lines or record batches"))),
+        headers(("Streamcast-Cursor" = String, description = "Cursor to continue from after an NDJSON or Arrow response"))),
         error_responses::Read))]
 pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
     match entries::read(request).await {

@@ -69,7 +69,7 @@ pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
             reject_members_except(&members, &["validator", "schema"])?;
             return Err(BatchApiError::invalid("name is missing"));
         }
-        Some(_) => return Err(BatchApiError::invalid("name has to be a string")),
+        Some(_) => return Err(BatchApiError::invalid("name must be a string")),
     };
     authorize_management(&request.service, &request.caller, &name)?;
     recheck.check(&name)?;
@@ -81,7 +81,7 @@ pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
         None | Some(Value::Null) => None,
         Some(schema @ Value::Object(_)) => Some(schema),
         Some(_) => {
-            return Err(BatchApiError::new(422, "invalid_schema", "schema has to be a JSON Schema object or null"));
+            return Err(BatchApiError::new(422, "invalid_schema", "schema must be a JSON Schema object or null"));
         }
     };
     reject_unknown_members(&members)?;
@@ -104,7 +104,7 @@ pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     recheck.check(&stream.served.name)?;
     let mut members = parse_json_object(&body)?;
     let Some(value) = members.shift_remove("validator") else {
-        return Err(BatchApiError::invalid("validator is missing: give an expression, or null for none"));
+        return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it"));
     };
     reject_unknown_members(&members)?;
     let stored = request.service.set_validator(&stream, validator(value)?).await?;
@@ -120,7 +120,7 @@ pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     // Some clients always send a body, so `{}` and `null` are accepted.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
         return Err(BatchApiError::invalid(
-            "a deletion takes no body, and has done nothing; to erase some entries, POST to /erasures",
+            "DELETE takes no body and nothing was changed; to erase entries, POST to /erasures",
         ));
     }
     request.service.delete(&stream).await?;
@@ -132,7 +132,7 @@ fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
     match value {
         Value::Null => Ok(None),
         Value::String(source) => Ok(Some(source)),
-        _ => Err(BatchApiError::new(400, "invalid_validator", "validator has to be a string or null")),
+        _ => Err(BatchApiError::new(400, "invalid_validator", "validator must be a string or null")),
     }
 }
 

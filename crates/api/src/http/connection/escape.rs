@@ -165,16 +165,16 @@ mod tests {
         peer.write_all(b"GET / HTTP/1.1\n").await.expect("sent");
         connection.read_exact(&mut [0; 15]).await.expect("read");
         connection.activity.set_long_lived(true);
-        connection.flush().await.expect("nothing has come");
+        connection.flush().await.expect("no input is pending");
         peer.write_all(b"more").await.expect("sent");
-        connection.flush().await.expect("it is still there");
+        connection.flush().await.expect("the peer is still connected");
         drop(peer);
         assert_eq!(connection.flush().await.map_err(|error| error.kind()), Err(io::ErrorKind::NotConnected));
         assert_eq!(connection.into_parts().1, b"more");
         // An ordinary response is still written after the peer has closed its side.
         let (inner, peer) = tokio::io::duplex(64);
         drop(peer);
-        wrap(inner).flush().await.expect("nobody looks");
+        wrap(inner).flush().await.expect("disconnects are not checked");
     }
 
     #[tokio::test]

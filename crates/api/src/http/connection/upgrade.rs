@@ -149,7 +149,7 @@ impl HandshakeError {
         match self {
             Self::Method => method_not_allowed("GET"),
             Self::Version => with_header(
-                text(StatusCode::UPGRADE_REQUIRED, "only websocket version 13 is spoken here\n"),
+                text(StatusCode::UPGRADE_REQUIRED, "only WebSocket version 13 is supported\n"),
                 SEC_WEBSOCKET_VERSION,
                 HeaderValue::from_static("13"),
             ),
@@ -164,23 +164,23 @@ fn validate_handshake(method: &Method, version: Version, headers: &HeaderMap) ->
         return Err(HandshakeError::Method);
     }
     if version != Version::HTTP_11 {
-        return Err(HandshakeError::Malformed("a websocket needs HTTP/1.1"));
+        return Err(HandshakeError::Malformed("a WebSocket upgrade requires HTTP/1.1"));
     }
     // Each of these headers may appear only once (RFC 6455 section 11.3).
     if [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION].into_iter().any(|name| headers.get_all(name).iter().nth(1).is_some())
     {
-        return Err(HandshakeError::Malformed("a field of the handshake is there twice"));
+        return Err(HandshakeError::Malformed("duplicate Sec-WebSocket-Key or Sec-WebSocket-Version header"));
     }
     match headers.get(SEC_WEBSOCKET_VERSION).map(HeaderValue::as_bytes) {
         Some(b"13") => {}
         Some(_) => return Err(HandshakeError::Version),
-        None => return Err(HandshakeError::Malformed("the field sec-websocket-version is missing")),
+        None => return Err(HandshakeError::Malformed("missing Sec-WebSocket-Version header")),
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
     if !is_valid_key(key) {
-        return Err(HandshakeError::Malformed("the field sec-websocket-key is not 16 bytes in base64"));
+        return Err(HandshakeError::Malformed("Sec-WebSocket-Key must be 16 bytes in base64"));
     }
-    HeaderValue::from_str(&derive_accept_key(key)).map_err(|_| HandshakeError::Malformed("the key has no answer"))
+    HeaderValue::from_str(&derive_accept_key(key)).map_err(|_| HandshakeError::Malformed("invalid Sec-WebSocket-Key"))
 }
 
 /// Returns true if `key` is the base64 encoding of 16 bytes: 22 characters and `==`.
@@ -221,12 +221,12 @@ async fn return_to_shard(
                 let (socket, session) = tls_stream.into_inner();
                 detach_tls(socket, session, [parts.read_buf.to_vec(), buffered].concat())
             }
-            Err(_) => Err(std::io::Error::other("it is not one that was handed over")),
+            Err(_) => Err(std::io::Error::other("unexpected connection type")),
         },
     };
     match detached {
         Ok((socket, leftover, handshaken)) => on_upgrade(socket, head, leftover, handshaken),
-        Err(error) => tracing::warn!(%error, "an upgraded connection was lost on its way back to a shard"),
+        Err(error) => tracing::warn!(%error, "cannot return upgraded connection to a shard"),
     }
 }
 
@@ -316,7 +316,7 @@ mod tests {
     fn immediate_reject_needs_a_complete_upgrade_request() {
         let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
         let sent = format!("GET /r?where={{\"a\":1}} HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
-        let response = immediate_upgrade_reject(sent.as_bytes()).expect("an answer");
+        let response = immediate_upgrade_reject(sent.as_bytes()).expect("a response");
         let head = response.strip_suffix(&CloseReason::TryAgainLater.frame()[..]).expect("a close");
         assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
         for other in ["", &sent[..sent.len() - 2], sent.replace("WebSocket", "h2c").as_str()] {

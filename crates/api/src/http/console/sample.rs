@@ -232,7 +232,7 @@ mod tests {
         telemetry.add_stream(stream.clone());
         let (mut previous, began) = (PreviousSample::default(), Instant::now());
         let first = take(&telemetry, &mut previous, began, 1.0);
-        assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "nothing is known of the time before");
+        assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "the first sample has no rate");
         assert_eq!(first["elapsed_s"], Value::Null);
 
         stream.rows_total.store(1_500, Relaxed);
@@ -249,11 +249,11 @@ mod tests {
 
         let third = take(&telemetry, &mut previous, began + Duration::from_secs(3), 1.5);
         assert_eq!(third["streams"][0]["rows_per_s"], 0.0);
-        assert_eq!(third["streams"][0]["lag_frames"], 0, "a peak is told once");
+        assert_eq!(third["streams"][0]["lag_frames"], 0, "a peak is reported once");
         assert_eq!(third["writer"]["commit_p99_us"], Value::Null);
 
         stream.note_lag(9);
-        assert_eq!([(); 3].map(|()| stream.take_lag()), [9, 9, 0], "one second may pass without a shard's look");
+        assert_eq!([(); 3].map(|()| stream.take_lag()), [9, 9, 0], "a noted lag is reported for two samples");
     }
 
     #[test]

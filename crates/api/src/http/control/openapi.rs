@@ -26,14 +26,14 @@ use crate::registry::ControlApiError;
         super::routes::operation
     ),
     components(schemas(ErrorEnvelope, ReceiptSchema)),
-    tags((name = "control", description = "Streams that are declared, served, stopped, migrated and retired at run time"))
+    tags((name = "control", description = "Declare, serve, stop, migrate and retire streams at run time"))
 )]
 pub(crate) struct ControlApiDoc;
 
 /// Declaration of a stream: its schema, storage and limits.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Declaration)]
 pub(crate) struct DeclarationSchema {
     /// The stream's columns as a JSON Schema. Keywords that would have no effect are rejected.
@@ -67,7 +67,7 @@ pub(crate) struct DeclarationSchema {
 /// Backlog and size limits of one stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Limits)]
 pub(crate) struct StreamLimitsSchema {
     /// Maximum number of frames that a subscriber may lag behind.
@@ -87,7 +87,7 @@ pub(crate) struct StreamLimitsSchema {
 /// Request to set the desired state of a stream.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = DesiredState)]
 pub(crate) struct DesiredStateSchema {
     #[schema(schema_with = desired)]
@@ -97,7 +97,7 @@ pub(crate) struct DesiredStateSchema {
 /// Request to start a new log with a different schema or sort order.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Migration)]
 pub(crate) struct MigrationSchema {
     /// Current UUID of the stream, which guards against migrating another stream of the same name.
@@ -111,7 +111,7 @@ pub(crate) struct MigrationSchema {
 
 /// Response to an accepted mutation.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Receipt)]
 pub(crate) struct ReceiptSchema {
     /// 202, or 200 if the stream is already in the requested state.
@@ -123,7 +123,7 @@ pub(crate) struct ReceiptSchema {
 
 /// An accepted mutation and its progress.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = OperationView)]
 pub(crate) struct OperationSchema {
     id: String,
@@ -144,7 +144,7 @@ pub(crate) struct OperationSchema {
 
 /// A declared stream with its desired and observed state.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = StreamView)]
 pub(crate) struct DeclaredStreamSchema {
     name: String,
@@ -170,7 +170,7 @@ pub(crate) struct DeclaredStreamSchema {
 
 /// Last observed state of a stream.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = ObservedView)]
 pub(crate) struct ObservedStateSchema {
     /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
@@ -193,7 +193,7 @@ pub(crate) struct ObservedStateSchema {
 
 /// One page of declared streams.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = StreamPage)]
 pub(crate) struct StreamPageSchema {
     /// Revision of the collection, incremented by every accepted change to any stream.
@@ -206,7 +206,7 @@ pub(crate) struct StreamPageSchema {
 
 /// Identity, limits and storage profiles of a broker.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Capabilities)]
 pub(crate) struct CapabilitiesSchema {
     version: u32,
@@ -225,7 +225,7 @@ pub(crate) struct CapabilitiesSchema {
 
 /// Error response of the control API.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct ErrorEnvelope {
     #[schema(inline)]
     error: ErrorBody,
@@ -233,7 +233,7 @@ pub(crate) struct ErrorEnvelope {
 
 /// Code, message and retry hint of a control API error.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "only its shape is of use")]
+#[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct ErrorBody {
     code: String,
     /// The error code with spaces in place of underscores.
@@ -262,7 +262,7 @@ fn row_schema() -> ApiSchema {
     let open = || {
         ObjectBuilder::new().schema_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)))
     };
-    let properties = open().description(Some("The columns in their order, each with the JSON Schema of its values"));
+    let properties = open().description(Some("The columns in order, each with the JSON Schema of its values"));
     let required = utoipa::openapi::ArrayBuilder::new().items(Object::with_type(Type::String));
     open()
         .property("type", string_enum(&["object"]))
@@ -286,7 +286,7 @@ impl IntoParams for IdempotencyKeyHeader {
             .name("Idempotency-Key")
             .parameter_in(ParameterIn::Header)
             .required(Required::True)
-            .description(Some("The same call under the same key is answered again and done once"))
+            .description(Some("A retry with the same key gets the original response and has no further effect"))
             .schema(Some(text));
         vec![key.build()]
     }
@@ -298,8 +298,8 @@ pub(crate) struct PreconditionHeaders;
 impl IntoParams for PreconditionHeaders {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let described = [
-            ("If-Match", "The ETag of the stream as it is to be changed"),
-            ("If-None-Match", "`*`, for a stream that is to be declared for the first time"),
+            ("If-Match", "Current ETag of the stream; required to change an existing stream"),
+            ("If-None-Match", "`*`; required to declare a new stream"),
         ];
         let field = |(name, description)| {
             let field = ParameterBuilder::new().name(name).parameter_in(ParameterIn::Header);
@@ -324,7 +324,7 @@ impl IntoResponses for AcceptedMigrationResponse {
 
 impl IntoResponses for AcceptedResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let described = [("200", "It is so already; nothing was changed"), ("202", "Kept, and being done")];
+        let described = [("200", "The stream is already in the requested state"), ("202", "The operation is stored and runs in the background")];
         let describe = |(status, description): (&str, &str)| {
             let header = || HeaderBuilder::new().schema(Object::with_type(Type::String)).build();
             let response = ResponseBuilder::new()

@@ -51,7 +51,7 @@ impl ControlRouterState {
             work(&registry)
         };
         try_spawn_blocking(work).ok_or(ControlApiError::BrokerUnavailable)?.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "a control call ended by a panic");
+            tracing::error!(%error, "control request panicked");
             Err(ControlApiError::InternalError)
         })
     }
@@ -92,9 +92,9 @@ async fn only_post() -> Response<Body> {
     get,
     path = "/control/v1",
     tag = "control",
-    summary = "What this broker is and can do",
+    summary = "Get the broker's identity and capabilities",
     responses(
-        (status = 200, description = "Names, bounds, storage profiles", body = super::openapi::CapabilitiesSchema),
+        (status = 200, description = "Identity, limits and storage profiles", body = super::openapi::CapabilitiesSchema),
         super::openapi::Asked,
     )
 )]
@@ -111,13 +111,13 @@ pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller:
     get,
     path = "/control/v1/streams",
     tag = "control",
-    summary = "The declared streams, by name, page by page",
+    summary = "List declared streams, sorted by name",
     params(
-        ("limit" = Option<u16>, Query, description = "Most streams of a page, 100 if not given", minimum = 1, maximum = 1000),
-        ("cursor" = Option<String>, Query, description = "`next_cursor` of the page before"),
+        ("limit" = Option<u16>, Query, description = "Page size, 1 to 1,000 (default 100)", minimum = 1, maximum = 1000),
+        ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
     responses(
-        (status = 200, description = "A page", body = super::openapi::StreamPageSchema),
+        (status = 200, description = "One page of declared streams", body = super::openapi::StreamPageSchema),
         super::openapi::Listed,
     )
 )]
@@ -137,11 +137,11 @@ pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCal
     get,
     path = "/control/v1/streams/{name}",
     tag = "control",
-    summary = "A declared stream: what it shall be and what it is",
+    summary = "Get a declared stream with its desired and observed state",
     params(("name" = String, Path, description = "The stream")),
     responses(
         (status = 200, description = "The stream", body = super::openapi::DeclaredStreamSchema,
-            headers(("ETag" = String, description = "The revision in quotes"))),
+            headers(("ETag" = String, description = "The stream's revision in double quotes"))),
         super::openapi::Viewed,
     )
 )]
@@ -160,8 +160,8 @@ pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCal
     get,
     path = "/control/v1/operations/{id}",
     tag = "control",
-    summary = "An accepted change and how far it is",
-    params(("id" = String, Path, description = "The operation, as the answer to the change names it")),
+    summary = "Get an operation and its progress",
+    params(("id" = String, Path, description = "Operation id from the response to a mutation")),
     responses(
         (status = 200, description = "The operation", body = super::openapi::OperationSchema),
         super::openapi::Followed,
@@ -187,9 +187,9 @@ pub(super) async fn operation(
     put,
     path = "/control/v1/streams/{name}",
     tag = "control",
-    summary = "Declare a stream, or change a stopped one's declaration",
+    summary = "Declare a stream, or change the declaration of a stopped stream",
     params(
-        ("name" = String, Path, description = "Letters, digits, `_`, `.`, `-`; 128 at most, not beginning with a sign"),
+        ("name" = String, Path, description = "Stream name: a letter or digit, then letters, digits, `_`, `.` or `-`; at most 128 characters"),
         super::openapi::IdempotencyKeyHeader,
         super::openapi::PreconditionHeaders,
     ),
@@ -229,7 +229,7 @@ pub(super) async fn desire(
     post,
     path = "/control/v1/streams/{name}/migrations",
     tag = "control",
-    summary = "Begin a new log for a stopped stream, with another schema or order",
+    summary = "Migrate a stopped stream to a new schema or sort order",
     params(
         ("name" = String, Path, description = "The stream"),
         super::openapi::IdempotencyKeyHeader,

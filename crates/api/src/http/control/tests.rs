@@ -179,7 +179,7 @@ async fn request_checks_run_in_the_documented_order() {
     assert_eq!(api.send(&writer, migrations, "{}").await.code(), (403, "forbidden".to_owned()));
     let media = Request::put("/control/v1/streams/a").header("idempotency-key", "k").header("if-none-match", "*");
     let media = media.header("content-type", "APPLICATION/JSON; charset=utf-8");
-    assert_eq!(api.send(&writer, media, body()).await.status, 202, "the same call again");
+    assert_eq!(api.send(&writer, media, body()).await.status, 202, "a retry");
 }
 
 #[tokio::test]

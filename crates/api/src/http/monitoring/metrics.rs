@@ -441,7 +441,7 @@ mod tests {
             r#"streamcast_stream_rows_total{stream="é😀"} 1"#,
         ];
         assert_eq!(rows, expected);
-        assert!(!text.contains("streamcast_stream_end_offset{"), "a stream without a log has no end");
+        assert!(!text.contains("streamcast_stream_end_offset{"), "a non-durable stream has no end offset");
         assert!(text.ends_with('\n') && text.lines().all(|line| !line.is_empty()));
     }
 }

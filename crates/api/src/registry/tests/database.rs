@@ -149,7 +149,7 @@ fn failed_commit_does_not_reappear_after_a_restart() {
         let _writes =
             streamcast_faults::inject_fault_after(allowed_writes, FaultyCall::Write, &wal, libc::EIO, usize::MAX);
         let _syncs = streamcast_faults::inject_fault(FaultyCall::Sync, &wal, libc::EIO, usize::MAX);
-        fixture.create("a", "").expect_err("the disk refuses");
+        fixture.create("a", "").expect_err("injected disk error");
         is_found_after_a_kill()
     });
     assert!(was_recovered);

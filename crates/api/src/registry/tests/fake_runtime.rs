@@ -76,7 +76,7 @@ impl FakeRuntime {
         };
         if crash == Some(false) {
             drop(state);
-            std::panic::resume_unwind(Box::new("the process ends here"));
+            std::panic::resume_unwind(Box::new("simulated crash"));
         }
         state.calls.push(format!("{method} {name}"));
         if !state.held.iter().any(|held| held == name) {
@@ -92,16 +92,16 @@ impl FakeRuntime {
         };
         drop(state);
         if crash == Some(true) {
-            std::panic::resume_unwind(Box::new("the process ends here"));
+            std::panic::resume_unwind(Box::new("simulated crash"));
         }
         outcome
     }
 }
 
 fn same_stream(state: &FakeRuntimeState, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
-    let stored = state.stored.get(&stream.name).ok_or_else(|| TransitionError("it is not there".to_owned()))?;
+    let stored = state.stored.get(&stream.name).ok_or_else(|| TransitionError("stream does not exist".to_owned()))?;
     match &stream.stream_id {
-        Some(bound) if *bound != stored.stream_id => Err(TransitionError("it is another one".to_owned())),
+        Some(bound) if *bound != stored.stream_id => Err(TransitionError("stream id mismatch".to_owned())),
         _ => Ok(()),
     }
 }
@@ -130,12 +130,12 @@ impl StreamRuntime for FakeRuntime {
             same_stream(state, stream)?;
             let stored = state.stored[&stream.name].clone();
             if stored.schema != stream.definition.schema.to_text() || stored.retired != stream.retired {
-                return Err(TransitionError("it does not fit".to_owned()));
+                return Err(TransitionError("declaration mismatch".to_owned()));
             }
             if let Some(HistoryGuard { stream_id, .. }) = &stream.guard
                 && *stream_id != stored.stream_id
             {
-                return Err(TransitionError("its history is another one".to_owned()));
+                return Err(TransitionError("history guard mismatch".to_owned()));
             }
             state.generation += 1;
             let generation = state.generation;

@@ -83,7 +83,7 @@ fn failed_recovery_is_reported_and_isolated() {
     assert_eq!(fixture.settled("a"), ("serving".to_owned(), "error".to_owned()));
     assert!(fixture.view("a").ends_with(r#""error":"recovery_failed"}}"#), "{}", fixture.view("a"));
     assert_eq!(fixture.settled("b"), ("serving".to_owned(), "serving".to_owned()));
-    assert!(!fixture.fake.state().stored.contains_key("a"), "what was bound is never made anew");
+    assert!(!fixture.fake.state().stored.contains_key("a"), "a bound stream is never recreated");
     assert!(fixture.fake.state().held.is_empty());
 }
 
@@ -111,7 +111,7 @@ fn startup_defers_operations_that_need_a_bucket() {
     fixture.registry = StreamRegistry::open(fixture.root.path(), bucket_settings).expect("a registry");
     worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamRuntime>));
     assert_eq!(fixture.fake.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
-    assert_eq!(fixture.fake.state().held, ["failed", "waiting"], "their clients are to come back");
+    assert_eq!(fixture.fake.state().held, ["failed", "waiting"], "deferred streams stay held");
     assert!(fixture.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", fixture.view("failed"));
     for name in ["failed", "waiting"] {
         assert_eq!(fixture.settled(name), ("serving".to_owned(), "serving".to_owned()));
@@ -168,5 +168,5 @@ fn children_ready_reflects_the_time_of_observation() {
     fixture.work();
     assert!(fixture.view("a").contains(r#""children_ready":true"#));
     fixture.restart();
-    assert!(fixture.view("a").contains(r#""children_ready":false"#), "looked at before anything was served");
+    assert!(fixture.view("a").contains(r#""children_ready":false"#), "observed before maintenance started");
 }

@@ -162,7 +162,7 @@ fn redeclaration_needs_a_stopped_stream_and_the_same_schema() {
     assert!(fixture.view("a").contains(r#""profile_revision":"7""#));
     fixture.desire("a", "serving", 3).expect("accepted");
     assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
-    assert_eq!(status(&send("\"4\"")), 200, "the same again is fine while it is served");
+    assert_eq!(status(&send("\"4\"")), 200, "an unchanged declaration is accepted while serving");
     assert_eq!(fixture.change("a", "", 4), Err(ControlApiError::MustBeStopped));
     fixture.desire("a", "stopped", 4).expect("accepted");
     fixture.work();
@@ -245,7 +245,7 @@ fn guarded_stream_cannot_be_created_migrated_or_retired() {
     assert_eq!(fixture.desire("guarded", "retired", 1), Err(ControlApiError::HistoryPrefixProtected));
     assert_eq!(fixture.migrate("guarded", "{}", 1), Err(ControlApiError::HistoryPrefixProtected));
     fixture.desire("guarded", "serving", 1).expect("accepted");
-    assert_eq!(fixture.settled("guarded"), ("serving".to_owned(), "error".to_owned()), "it is not there");
+    assert_eq!(fixture.settled("guarded"), ("serving".to_owned(), "error".to_owned()), "stream does not exist");
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn failed_operations_count_as_pending_only_for_a_while() {
     assert_eq!(
         fixture.desire("a", "stopped", 2),
         Err(ControlApiError::TransitionPending),
-        "it is still to be done again"
+        "the failed operation must still be retried"
     );
     // A retried operation counts as pending again.
     fixture.desire("a", "serving", 2).expect("accepted");
