@@ -31,8 +31,8 @@ impl BlockingPool {
             let _permit = permit;
             work()
         };
-        let task = try_spawn_blocking(work)
-            .ok_or_else(|| BatchApiError::unavailable("the broker cannot start a thread"))?;
+        let task =
+            try_spawn_blocking(work).ok_or_else(|| BatchApiError::unavailable("the broker cannot start a thread"))?;
         task.await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 }
@@ -61,9 +61,7 @@ fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
         work()
     };
     let Ok(handle) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
-        tracing::error!(
-            "request rejected: cannot start a thread; raise the process limit (TasksMax, ulimit -u)"
-        );
+        tracing::error!("request rejected: cannot start a thread; raise the process limit (TasksMax, ulimit -u)");
         return None;
     };
     // The send fails only if the runtime is shutting down, which the join handle reports.

@@ -130,9 +130,7 @@ pub(super) fn parse_idempotency_key(
     match parse_span(body, scanner.value().map_err(syntax_error)?)? {
         JsonValue::Null => Ok(None),
         JsonValue::String(key) if (1..=MAX_KEY_CHARS).contains(&key.chars().count()) => Ok(Some(key)),
-        _ => {
-            Err(BatchApiError::invalid(format!("idempotencyKey must be a string of 1 to {MAX_KEY_CHARS} characters")))
-        }
+        _ => Err(BatchApiError::invalid(format!("idempotencyKey must be a string of 1 to {MAX_KEY_CHARS} characters"))),
     }
 }
 
@@ -183,9 +181,7 @@ impl<'a> EntryParser<'a> {
             let span = scanner.value().map_err(syntax_error)?;
             let index = self.first + self.pending.len();
             if index == MAX_ENTRIES {
-                return Err(BatchApiError::too_large(format!(
-                    "the batch exceeds the limit of {MAX_ENTRIES} entries"
-                )));
+                return Err(BatchApiError::too_large(format!("the batch exceeds the limit of {MAX_ENTRIES} entries")));
             }
             if span.end - span.start > MAX_ENTRY_BYTES {
                 return Err(BatchApiError::too_large(format!(

@@ -60,11 +60,7 @@ impl BatchApiError {
     /// 409 `idempotency_key_reused`: the key was already used with a different body.
     #[must_use]
     pub(crate) fn key_reused() -> Self {
-        Self::new(
-            409,
-            "idempotency_key_reused",
-            "the idempotency key was already used with a different body",
-        )
+        Self::new(409, "idempotency_key_reused", "the idempotency key was already used with a different body")
     }
 
     /// 409 `stream_retired`: the stream is read-only.
@@ -87,8 +83,7 @@ impl BatchApiError {
     /// 415 `identity_encoding_required`: the body has a `Content-Encoding` other than `identity`.
     #[must_use]
     pub(crate) fn unsupported_encoding(codings: &str) -> Self {
-        let message =
-            format!("Content-Encoding {codings:?} is not supported; send the body uncompressed");
+        let message = format!("Content-Encoding {codings:?} is not supported; send the body uncompressed");
         Self::new(415, "identity_encoding_required", message)
     }
 

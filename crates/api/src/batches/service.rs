@@ -317,8 +317,7 @@ impl BatchService {
 
     pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<BatchStream>, BatchApiError> {
         let (Some(journal_id), Some(stream_id)) = (served.journal_id, &served.stream_id) else {
-            let message =
-                format!("stream {:?} is not durable; the batch API needs a durable stream", served.name);
+            let message = format!("stream {:?} is not durable; the batch API needs a durable stream", served.name);
             return Err(BatchApiError::new(409, "stream_not_durable", message));
         };
         let known = self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&journal_id).cloned();
@@ -420,7 +419,9 @@ impl BatchService {
             // The request may have been cancelled.
             let _ = sender.send(done);
         });
-        self.jobs.send(WriterJob::Admin(command)).map_err(|_| BatchApiError::unavailable("the broker is shutting down"))?;
+        self.jobs
+            .send(WriterJob::Admin(command))
+            .map_err(|_| BatchApiError::unavailable("the broker is shutting down"))?;
         match receiver.await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(error)) => {

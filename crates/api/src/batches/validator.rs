@@ -230,9 +230,7 @@ impl CelValidator {
             let checked = self.check_row(&context, row);
             // Check the deadline first: an entry also fails when time runs out during its evaluation.
             if Instant::now() > deadline {
-                return Err(BatchApiError::unavailable(
-                    "validation timed out; send smaller batches",
-                ));
+                return Err(BatchApiError::unavailable("validation timed out; send smaller batches"));
             }
             if let Err(reason) = checked {
                 failures.push((index, reason));
@@ -252,7 +250,10 @@ impl CelValidator {
         if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
             let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
             if cost.memory_bytes > MAX_MEMORY_BYTES {
-                return Err(format!("the validator would need more than {} MiB for this entry", MAX_MEMORY_BYTES >> 20));
+                return Err(format!(
+                    "the validator would need more than {} MiB for this entry",
+                    MAX_MEMORY_BYTES >> 20
+                ));
             }
             if cost.steps > MAX_STEPS_PER_ENTRY {
                 let steps = cost.steps;

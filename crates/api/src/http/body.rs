@@ -27,7 +27,8 @@ mod tests {
     #[tokio::test]
     async fn chunks_are_released_before_the_next_arrives() {
         let buffer = Bytes::from(vec![b'x'; 8192]);
-        let chunks = (0..3).map(move |at| buffer.is_unique().then(|| buffer.slice(at..=at)).ok_or("a chunk is still referenced"));
+        let chunks = (0..3)
+            .map(move |at| buffer.is_unique().then(|| buffer.slice(at..=at)).ok_or("a chunk is still referenced"));
         let whole = read_body(Body::from_stream(futures_util::stream::iter(chunks)), 3).await;
         assert_eq!(whole.expect("read"), "xxx");
     }

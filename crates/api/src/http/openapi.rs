@@ -41,8 +41,10 @@ fn build_document() -> Document {
     document.info = InfoBuilder::new()
         .title("streamcast-uring")
         .version(env!("CARGO_PKG_VERSION"))
-        .description(Some("HTTP APIs for durable streams: the control API, and the batch API for inserting and reading \
-             rows without a WebSocket."))
+        .description(Some(
+            "HTTP APIs for durable streams: the control API, and the batch API for inserting and reading \
+             rows without a WebSocket.",
+        ))
         .build();
     let components = document.components.get_or_insert_default();
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));

@@ -64,7 +64,10 @@ impl HttpApp {
     /// Only if the prometheus crate rejects a metric name, which is a bug.
     pub(crate) fn new(settings: HttpSettings, telemetry: Arc<BrokerTelemetry>) -> Result<Arc<Self>, HttpServerError> {
         let start_error = |error: prometheus::Error| HttpServerError::Start(std::io::Error::other(error));
-        let responses_total = Opts::new("streamcast_http_answers_total", "Answers to requests, by route and status.");
+        let responses_total = Opts::new(
+            "streamcast_http_answers_total",
+            "HTTP responses by route and status. Requests that cannot be parsed are not counted.",
+        );
         let responses_total = IntCounterVec::new(responses_total, &["route", "status"]).map_err(start_error)?;
         // Create the series that alerts use at 0, because Prometheus sees no increase in a series that first appears at
         // 1.
@@ -72,7 +75,7 @@ impl HttpApp {
             responses_total.with_label_values(&["batches", status]).reset();
         }
         responses_total.with_label_values(&["websocket", "503"]).reset();
-        let help = "Connections refused at the limit on HTTP connections.";
+        let help = "Connections rejected at the limit on HTTP connections or TLS handshakes.";
         let refused_total = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(start_error)?;
         let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
         let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
@@ -142,10 +145,7 @@ impl HttpApp {
             return text(StatusCode::BAD_REQUEST, "exactly one Host header is required\n");
         }
         if !has_supported_transfer_encoding(&request) {
-            return text(
-                StatusCode::NOT_IMPLEMENTED,
-                "unsupported Transfer-Encoding; only chunked is supported\n",
-            );
+            return text(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported\n");
         }
         // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
         let record = audit::AuditRecord::of(&request, &self.settings.authenticator);
@@ -278,26 +278,33 @@ impl HttpApp {
         let mut families = self.responses_total.collect();
         families.extend(self.refused_total.collect());
         for (name, help, value) in [
-            ("streamcast_http_connections", "HTTP connections open.", self.connections()),
+            (
+                "streamcast_http_connections",
+                "Open HTTP connections, including those in a TLS handshake.",
+                self.connections(),
+            ),
             (
                 "streamcast_failed_streams",
-                "Declared or recorded streams that are not as they shall be.",
+                "Declared streams whose last operation or recovery failed, plus stored streams that \
+                     cannot be opened.",
                 self.settings.registry.failed_count()
                     + self.settings.batches.as_ref().map_or(0, |it| it.unserved_count()),
             ),
             (
                 "streamcast_unpurged_seconds",
-                "Age of the oldest erasure or deletion that is not purged.",
+                "Age in seconds of the oldest erasure or stream deletion that is not yet purged; 0 if \
+                     there is none.",
                 self.settings.batches.as_ref().map_or(0, |it| it.unpurged_age_s()),
             ),
             (
                 "streamcast_reload_unfinished",
-                "1 if the last reload of policy and certificates has failed, or has not ended.",
+                "1 if the last reload of the policy and certificates failed or is still running, \
+                     otherwise 0.",
                 usize::from(self.telemetry.is_reload_unfinished.load(Relaxed)),
             ),
             (
                 "streamcast_failing_issuers",
-                "Issuers whose keys could not be read.",
+                "Token issuers whose keys could not be loaded at the last attempt.",
                 self.settings.authenticator.failing_issuers(),
             ),
         ] {
@@ -306,7 +313,7 @@ impl HttpApp {
                 families.extend(gauge.collect());
             }
         }
-        let inboxes = Opts::new("streamcast_inbox_bytes", "Bytes of rows that wait for a shard.");
+        let inboxes = Opts::new("streamcast_inbox_bytes", "Bytes of rows queued in the shard's inbox.");
         if let Ok(inboxes) = IntGaugeVec::new(inboxes, &["shard"]) {
             for (shard, bytes) in (self.settings.inbox_bytes)().into_iter().enumerate() {
                 inboxes.with_label_values(&[shard.to_string()]).set(i64::try_from(bytes).unwrap_or(i64::MAX));

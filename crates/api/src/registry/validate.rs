@@ -245,7 +245,11 @@ fn check_schema_depth(mutation: StreamMutation<'_>, context: MutationContext<'_>
     let levels = json_member(mutation.body, "schema").filter(|_| is_new).map_or(0, JsonValue::depth);
     if levels > MAX_SCHEMA_DEPTH {
         // Log the reason, because the error response cannot carry one.
-        tracing::warn!(stream = mutation.name, levels, "schema rejected: nested more than {MAX_SCHEMA_DEPTH} levels deep");
+        tracing::warn!(
+            stream = mutation.name,
+            levels,
+            "schema rejected: nested more than {MAX_SCHEMA_DEPTH} levels deep"
+        );
         return Err(ControlApiError::InvalidDeclaration);
     }
     Ok(())

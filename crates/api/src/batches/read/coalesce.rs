@@ -273,7 +273,10 @@ mod tests {
         assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
             assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
-            assert!(reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(), "recently used entries are not evicted");
+            assert!(
+                reads.get_or_insert(tick, now + 2 * HEAD_TTL).initialized(),
+                "recently used entries are not evicted"
+            );
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
         let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };

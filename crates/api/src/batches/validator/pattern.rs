@@ -129,7 +129,9 @@ pub(crate) fn compile(texts: Vec<String>, is_new: bool) -> Result<CompiledRegexe
                 return Err(reason.to_owned());
             }
             Err(RegexCompileError::TooRepetitive) => {
-                return Err("has regular expressions that take too long to compile; use smaller repetition counts".to_owned());
+                return Err(
+                    "has regular expressions that take too long to compile; use smaller repetition counts".to_owned()
+                );
             }
             Err(error) if is_new => return Err(format!("has an invalid regular expression {text:?}: {error}")),
             Err(_) => {}
@@ -233,7 +235,8 @@ impl RegexMatchContext {
 pub(crate) fn register(env: &mut Env) {
     // panics: only on a duplicate registration. The interpreter is built without its own `matches`, and tests use both
     // forms.
-    cel::add_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>, id = "matches").expect("not registered yet");
+    cel::add_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>, id = "matches")
+        .expect("not registered yet");
     cel::add_member_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>).expect("not registered yet");
 }
 

@@ -13,7 +13,8 @@ const IN_UTC: &str = "@utc";
 pub(crate) fn register(env: &mut Env) {
     // panics: only on a duplicate registration. The standard library defines neither, and tests use both.
     env.add_macro(nested_call_macro("timestamp", IN_UTC, "timestamp")).expect("not registered yet");
-    cel::add_overload!(env, fn in_utc: (CelTimestamp) -> CelTimestamp, name = IN_UTC, id = "utc").expect("not registered yet");
+    cel::add_overload!(env, fn in_utc: (CelTimestamp) -> CelTimestamp, name = IN_UTC, id = "utc")
+        .expect("not registered yet");
 }
 
 fn in_utc(timestamp: &CelTimestamp) -> CelTimestamp {

@@ -56,11 +56,11 @@ impl QueryParams {
     pub(crate) fn seconds(&self, key: &str, max: f64) -> Result<f64, BatchApiError> {
         match self.get(key) {
             None => Ok(0.0),
-            Some(text) => {
-                text.parse().ok().filter(|seconds| (0.0..=max).contains(seconds)).ok_or_else(|| {
-                    BatchApiError::invalid(format!("{key} must be a number of seconds from 0 to {max}"))
-                })
-            }
+            Some(text) => text
+                .parse()
+                .ok()
+                .filter(|seconds| (0.0..=max).contains(seconds))
+                .ok_or_else(|| BatchApiError::invalid(format!("{key} must be a number of seconds from 0 to {max}"))),
         }
     }
 }

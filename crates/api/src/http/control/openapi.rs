@@ -324,7 +324,10 @@ impl IntoResponses for AcceptedMigrationResponse {
 
 impl IntoResponses for AcceptedResponses {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let described = [("200", "The stream is already in the requested state"), ("202", "The operation is stored and runs in the background")];
+        let described = [
+            ("200", "The stream is already in the requested state"),
+            ("202", "The operation is stored and runs in the background"),
+        ];
         let describe = |(status, description): (&str, &str)| {
             let header = || HeaderBuilder::new().schema(Object::with_type(Type::String)).build();
             let response = ResponseBuilder::new()

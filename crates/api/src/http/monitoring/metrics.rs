@@ -60,10 +60,14 @@ impl MetricFamilies {
 
     fn broker(&mut self, ready: bool) {
         let labels = [("version", env!("CARGO_PKG_VERSION"))];
-        let help = "Always 1; the labels tell what was built.";
+        let help = "Always 1. The version label is the broker's version.";
         self.add(MetricType::GAUGE, "streamcast_build_info", help, vec![gauge(&labels, 1.0)]);
-        self.gauge("streamcast_ready", "1 while connections are served, else 0.", f64::from(u8::from(ready)));
-        let help = "Lines of the log that standard error did not take.";
+        self.gauge(
+            "streamcast_ready",
+            "1 if the broker is ready to serve, 0 while it is starting or draining.",
+            f64::from(u8::from(ready)),
+        );
+        let help = "Log lines, audit lines included, dropped because standard error was closed, full or blocked.";
         self.counter("streamcast_lost_log_lines_total", help, LOST_LOG_LINES_TOTAL.load(Relaxed) as f64);
     }
 
@@ -76,14 +80,23 @@ impl MetricFamilies {
             let metrics = each_shard(telemetry, |labels, shard| gauge(labels, level(read(shard))));
             self.add(MetricType::GAUGE, name, help, metrics);
         }
-        self.gauge("streamcast_max_connections", "Connections that may be open.", total(&telemetry.max_connections));
+        self.gauge(
+            "streamcast_max_connections",
+            "Effective connection limit: max_connections, reduced if the open file limit requires it.",
+            total(&telemetry.max_connections),
+        );
         let cores = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.core_plus_one) - 1.0));
-        self.add(MetricType::GAUGE, "streamcast_shard_core", "Processor a shard is pinned to; -1 before.", cores);
+        self.add(
+            MetricType::GAUGE,
+            "streamcast_shard_core",
+            "CPU that the shard is pinned to, or -1 before the shard has started.",
+            cores,
+        );
         let longest = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.loop_iteration_max_us) / 1e6));
         self.add(
             MetricType::GAUGE,
             "streamcast_loop_iteration_max_seconds",
-            "Longest turn of a shard's loop.",
+            "Longest iteration of the shard's event loop since startup, in seconds, excluding idle time.",
             longest,
         );
         let mut closed = Vec::new();
@@ -93,44 +106,85 @@ impl MetricFamilies {
                 closed.push(counter(&labels, total(&shard.closed_total[cause as usize])));
             }
         }
-        let help = "Connections ended, by cause; too_slow counts dropped subscribers.";
+        let help = "WebSocket connections closed, by cause. too_slow counts subscribers dropped for lagging.";
         self.add(MetricType::COUNTER, "streamcast_connections_closed_total", help, closed);
     }
 
     fn writer(&mut self, writer: &WriterCounters) {
         for (name, help, value) in [
-            ("streamcast_commits_total", "Transactions committed and synced.", &writer.commits_total),
-            ("streamcast_failed_commits_total", "Transactions that failed.", &writer.failed_commits_total),
-            ("streamcast_committed_rows_total", "Rows committed.", &writer.rows_total),
-            ("streamcast_committed_frames_total", "Publish frames committed.", &writer.frames_total),
-            ("streamcast_checkpoints_total", "Checkpoints of the write-ahead log.", &writer.checkpoints_total),
-            ("streamcast_evicted_batches_total", "Batches deleted after sealing.", &writer.evicted_batches_total),
-            ("streamcast_evicted_bytes_total", "Bytes of rows in them.", &writer.evicted_bytes_total),
-            ("streamcast_replay_pages_total", "Pages read for replays.", &writer.replay_pages_total),
+            ("streamcast_commits_total", "Journal transactions committed and synced.", &writer.commits_total),
+            (
+                "streamcast_failed_commits_total",
+                "Journal transactions that failed to commit.",
+                &writer.failed_commits_total,
+            ),
+            ("streamcast_committed_rows_total", "Rows committed to the journal.", &writer.rows_total),
+            (
+                "streamcast_committed_frames_total",
+                "Publish frames and HTTP inserts committed to the journal.",
+                &writer.frames_total,
+            ),
+            ("streamcast_checkpoints_total", "Checkpoints of the journal's WAL.", &writer.checkpoints_total),
+            (
+                "streamcast_evicted_batches_total",
+                "Batches deleted from the journal after their rows were sealed into Parquet files.",
+                &writer.evicted_batches_total,
+            ),
+            (
+                "streamcast_evicted_bytes_total",
+                "Bytes of rows deleted from the journal after they were sealed into Parquet files.",
+                &writer.evicted_bytes_total,
+            ),
+            ("streamcast_replay_pages_total", "Pages of rows read for replays.", &writer.replay_pages_total),
             ("streamcast_replay_rows_total", "Rows read for replays.", &writer.replay_rows_total),
-            ("streamcast_replay_shared_rows_total", "Those out of kept pages.", &writer.replay_shared_rows_total),
+            (
+                "streamcast_replay_shared_rows_total",
+                "Replayed rows served from the replay page cache.",
+                &writer.replay_shared_rows_total,
+            ),
         ] {
             self.counter(name, help, total(value));
         }
-        self.gauge("streamcast_journal_bytes", "Size of the journal's file.", total(&writer.journal_bytes));
-        self.gauge("streamcast_wal_bytes", "Size of the write-ahead log.", total(&writer.wal_bytes));
-        self.gauge("streamcast_receipts", "Idempotency keys of batches that are kept.", total(&writer.receipts));
+        self.gauge(
+            "streamcast_journal_bytes",
+            "Size of the journal's database file in bytes, sampled every clean_every_s.",
+            total(&writer.journal_bytes),
+        );
+        self.gauge("streamcast_wal_bytes", "Size of the journal's WAL in bytes.", total(&writer.wal_bytes));
+        self.gauge(
+            "streamcast_receipts",
+            "Idempotency receipts of inserts and erasures stored in the journal.",
+            total(&writer.receipts),
+        );
         let waiting = writer.replay_waiting_requests.load(Relaxed) as f64;
-        self.gauge("streamcast_replay_waiting_requests", "Requests that wait for a reader.", waiting);
-        self.gauge("streamcast_replay_cache_bytes", "Pages kept for other replays.", total(&writer.replay_cache_bytes));
+        self.gauge("streamcast_replay_waiting_requests", "Replay requests queued for a reader thread.", waiting);
+        self.gauge(
+            "streamcast_replay_cache_bytes",
+            "Bytes of pages in the replay page cache.",
+            total(&writer.replay_cache_bytes),
+        );
         self.gauge(
             "streamcast_replay_file_bytes",
-            "Rows of files kept for next pages.",
+            "Bytes of Parquet rows buffered for the next pages of replays, sampled every clean_every_s.",
             total(&writer.replay_file_bytes),
         );
-        self.gauge("streamcast_queued_bytes", "Bytes of rows waiting to be committed.", level(&writer.queued_bytes));
-        let overdue = level(&writer.seal_backlog_bytes);
-        self.gauge("streamcast_seal_backlog_bytes", "Bytes beyond those that may be unsealed.", overdue);
-        let help = "Time of a transaction, from its begin to the end of its sync.";
+        self.gauge(
+            "streamcast_queued_bytes",
+            "Bytes of rows queued for the writer, across all streams.",
+            level(&writer.queued_bytes),
+        );
+        let backlog = level(&writer.seal_backlog_bytes);
+        self.gauge(
+            "streamcast_seal_backlog_bytes",
+            "Unsealed bytes above the allowed backlog while a seal is running. Publishers are throttled \
+             when it is above 0.",
+            backlog,
+        );
+        let help = "Duration of a journal transaction in seconds, from BEGIN to the end of its sync.";
         let commit = histogram(&writer.commit_us, |bits| (1u64 << bits) as f64 / 1e6, 1e6);
         self.add(MetricType::HISTOGRAM, "streamcast_commit_seconds", help, vec![commit]);
         let group = histogram(&writer.group_rows, |bits| ((1u64 << bits) - 1) as f64, 1.0);
-        self.add(MetricType::HISTOGRAM, "streamcast_group_rows", "Rows in a transaction.", vec![group]);
+        self.add(MetricType::HISTOGRAM, "streamcast_group_rows", "Rows per journal transaction.", vec![group]);
     }
 
     fn streams(&mut self, telemetry: &BrokerTelemetry) {
@@ -152,13 +206,18 @@ impl MetricFamilies {
             self.add(MetricType::GAUGE, name, help, metrics);
         }
         let ends = each(&|labels, stream| stream.durable.then(|| gauge(labels, level(&stream.end_offset))));
-        self.add(MetricType::GAUGE, "streamcast_stream_end_offset", "Offset the next row of a stream gets.", ends);
+        self.add(
+            MetricType::GAUGE,
+            "streamcast_stream_end_offset",
+            "Offset that the next row of the durable stream will get.",
+            ends,
+        );
         self.tables(&each);
         let sent = each(&|labels, stream| {
             let last = level(&stream.last_send_us);
             (last > 0.0).then(|| gauge(labels, last / 1e6))
         });
-        let help = "When a stream was last published to, in seconds since 1970.";
+        let help = "Time of the last publish to the stream in this process, in seconds since the Unix epoch.";
         self.add(MetricType::GAUGE, "streamcast_stream_last_send_timestamp_seconds", help, sent);
     }
 
@@ -172,15 +231,23 @@ impl MetricFamilies {
     }
 
     fn process(&mut self) {
-        let reading = process::read();
-        if let Some(cpu_s) = reading.cpu_s {
-            self.counter("process_cpu_seconds_total", "User and system time of the process.", cpu_s);
+        let stats = process::read();
+        if let Some(cpu_s) = stats.cpu_s {
+            self.counter("process_cpu_seconds_total", "User and system CPU time of the process in seconds.", cpu_s);
         }
         let threads = process::threads();
         type ThreadMetricReader = fn(&process::ThreadStats) -> f64;
         let times: [(_, _, ThreadMetricReader); 2] = [
-            ("streamcast_thread_running_seconds_total", "Time threads had a processor.", |thread| thread.running_s),
-            ("streamcast_thread_waiting_seconds_total", "Time they could have run.", |thread| thread.waiting_s),
+            (
+                "streamcast_thread_running_seconds_total",
+                "Seconds that the threads with this name have spent on a CPU.",
+                |thread| thread.running_s,
+            ),
+            (
+                "streamcast_thread_waiting_seconds_total",
+                "Seconds that the threads with this name have spent runnable but waiting for a CPU.",
+                |thread| thread.waiting_s,
+            ),
         ];
         for (name, help, read) in times {
             let each = threads.iter().map(|thread| counter(&[("thread", &thread.name)], read(thread)));
@@ -188,12 +255,16 @@ impl MetricFamilies {
         }
         let as_f64 = |value: Option<u64>| value.map(|value| value as f64);
         for (name, help, value) in [
-            ("process_resident_memory_bytes", "Resident memory.", as_f64(reading.resident_bytes)),
-            ("process_virtual_memory_bytes", "Address space.", as_f64(reading.virtual_bytes)),
-            ("process_threads", "Threads.", as_f64(reading.threads)),
-            ("process_open_fds", "Open descriptors.", as_f64(reading.open_fds)),
-            ("process_max_fds", "Soft limit on open descriptors.", as_f64(reading.max_fds)),
-            ("process_start_time_seconds", "Start of the process, in seconds since 1970.", reading.started_s),
+            ("process_resident_memory_bytes", "Resident memory of the process in bytes.", as_f64(stats.resident_bytes)),
+            ("process_virtual_memory_bytes", "Virtual memory of the process in bytes.", as_f64(stats.virtual_bytes)),
+            ("process_threads", "Threads in the process.", as_f64(stats.threads)),
+            ("process_open_fds", "Open file descriptors.", as_f64(stats.open_fds)),
+            ("process_max_fds", "Soft limit on open file descriptors.", as_f64(stats.max_fds)),
+            (
+                "process_start_time_seconds",
+                "Start time of the process in seconds since the Unix epoch.",
+                stats.started_s,
+            ),
         ] {
             if let Some(value) = value {
                 self.gauge(name, help, value);
@@ -205,30 +276,49 @@ impl MetricFamilies {
 type TableMetricReader = fn(&StreamCounters, SystemTime) -> Option<f64>;
 
 const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
-    ("streamcast_stream_sealed_end_offset", "Everything before it is in files.", |stream, _| {
-        stream.lake.sealed_end().map(|end| end as f64)
-    }),
-    ("streamcast_stream_published_end_offset", "Everything before it is in the table.", |stream, _| {
-        stream.lake.published_end().map(|end| end as f64)
-    }),
-    ("streamcast_stream_evicted_end_offset", "Everything before it has left the journal.", |stream, _| {
-        stream.lake.evicted_end().map(|end| end as f64)
-    }),
-    ("streamcast_stream_unpublished_rows", "Offsets that are not in the table yet.", |stream, _| {
-        stream.lake.published_end().map(|end| (stream.rows_end(stream.end_offset.load(Relaxed)) - end).max(0) as f64)
-    }),
-    ("streamcast_stream_unpublished_seconds", "Age of the first row that is not in the table.", |stream, now| {
-        stream.lake.published_end().map(|_| stream.lake.lag_s(now))
-    }),
-    ("streamcast_stream_sealed_files", "Files of the current log.", |stream, _| {
+    (
+        "streamcast_stream_sealed_end_offset",
+        "All rows below this offset are sealed into Parquet files.",
+        |stream, _| stream.lake.sealed_end().map(|end| end as f64),
+    ),
+    (
+        "streamcast_stream_published_end_offset",
+        "All rows below this offset are in the stream's Iceberg table.",
+        |stream, _| stream.lake.published_end().map(|end| end as f64),
+    ),
+    (
+        "streamcast_stream_evicted_end_offset",
+        "All rows below this offset have been evicted from the journal.",
+        |stream, _| stream.lake.evicted_end().map(|end| end as f64),
+    ),
+    (
+        "streamcast_stream_unpublished_rows",
+        "Offsets between the end of the Iceberg table and the stream's last row.",
+        |stream, _| {
+            stream
+                .lake
+                .published_end()
+                .map(|end| (stream.rows_end(stream.end_offset.load(Relaxed)) - end).max(0) as f64)
+        },
+    ),
+    (
+        "streamcast_stream_unpublished_seconds",
+        "Age in seconds of the oldest row that is not yet in the Iceberg table; 0 if there is none.",
+        |stream, now| stream.lake.published_end().map(|_| stream.lake.lag_s(now)),
+    ),
+    ("streamcast_stream_sealed_files", "Parquet files in the stream's current log.", |stream, _| {
         stream.lake.sealed_end().map(|_| total(&stream.lake.files))
     }),
-    ("streamcast_stream_sealed_bytes", "Bytes of these files.", |stream, _| {
-        stream.lake.sealed_end().map(|_| total(&stream.lake.file_bytes))
-    }),
-    ("streamcast_stream_table_failing", "1 while moving rows fails; the log says why.", |stream, _| {
-        stream.lake.sealed_end().map(|_| f64::from(u8::from(stream.lake.last_error().is_some())))
-    }),
+    (
+        "streamcast_stream_sealed_bytes",
+        "Total size in bytes of the Parquet files in the stream's current log.",
+        |stream, _| stream.lake.sealed_end().map(|_| total(&stream.lake.file_bytes)),
+    ),
+    (
+        "streamcast_stream_table_failing",
+        "1 if the last attempt of any maintenance task of the stream failed, otherwise 0.",
+        |stream, _| stream.lake.sealed_end().map(|_| f64::from(u8::from(stream.lake.last_error().is_some()))),
+    ),
 ];
 
 /// Applies a metric constructor to every stream and collects the metrics it returns.
@@ -237,64 +327,134 @@ type PerStreamCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> O
 type AtomicMetricSpec<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
 const SHARD_COUNTERS: [AtomicMetricSpec<ShardCounters, AtomicU64>; 16] = [
-    ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
-    ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
-    ("streamcast_delivered_frames_total", "Live row frames handed to sockets.", |shard| &shard.delivered_frames_total),
-    ("streamcast_sent_bytes_total", "Bytes handed to sockets.", |shard| &shard.sent_bytes_total),
-    ("streamcast_zero_copy_bytes_total", "Bytes handed to sockets without a copy for each.", |shard| {
-        &shard.zero_copy_bytes_total
+    (
+        "streamcast_connections_accepted_total",
+        "TCP connections accepted by the shard, including those passed on to the HTTP server.",
+        |shard| &shard.accepted_total,
+    ),
+    ("streamcast_accept_errors_total", "Failed accept calls, usually caused by the open file limit.", |shard| {
+        &shard.accept_errors_total
     }),
-    ("streamcast_sends_total", "Send operations.", |shard| &shard.sends_total),
-    ("streamcast_deflate_read_bytes_total", "Bytes of live frames before compression.", |shard| {
-        &shard.deflate_read_bytes_total
+    (
+        "streamcast_delivered_frames_total",
+        "Live row frames written to subscribers' sockets. Replayed rows are not counted.",
+        |shard| &shard.delivered_frames_total,
+    ),
+    ("streamcast_sent_bytes_total", "Bytes that the shard has written to sockets.", |shard| &shard.sent_bytes_total),
+    (
+        "streamcast_zero_copy_bytes_total",
+        "Bytes sent from a shared in-memory file, without a copy per subscriber.",
+        |shard| &shard.zero_copy_bytes_total,
+    ),
+    ("streamcast_sends_total", "Socket send operations of the shard.", |shard| &shard.sends_total),
+    (
+        "streamcast_deflate_read_bytes_total",
+        "Bytes of live frames before compression, counted once for all subscribers that share them.",
+        |shard| &shard.deflate_read_bytes_total,
+    ),
+    (
+        "streamcast_deflate_output_bytes_total",
+        "Bytes of live frames after compression, counted once for all subscribers that share them.",
+        |shard| &shard.deflate_output_bytes_total,
+    ),
+    (
+        "streamcast_undeflated_frames_total",
+        "Frames sent uncompressed because the shard had no time to compress them.",
+        |shard| &shard.undeflated_frames_total,
+    ),
+    ("streamcast_received_bytes_total", "Bytes that the shard has read from sockets.", |shard| {
+        &shard.received_bytes_total
     }),
-    ("streamcast_deflate_output_bytes_total", "Bytes of live frames after compression.", |shard| {
-        &shard.deflate_output_bytes_total
+    ("streamcast_loop_iterations_total", "Iterations of the shard's event loop.", |shard| &shard.loop_iterations_total),
+    ("streamcast_stalls_total", "Iterations of the shard's event loop that took longer than 10 ms.", |shard| {
+        &shard.stalls_total
     }),
-    ("streamcast_undeflated_frames_total", "Frames that there was no time to compress.", |shard| {
-        &shard.undeflated_frames_total
+    ("streamcast_demoted_subscribers_total", "Subscribers moved from the live feed back to replay.", |shard| {
+        &shard.demoted_total
     }),
-    ("streamcast_received_bytes_total", "Bytes read from sockets.", |shard| &shard.received_bytes_total),
-    ("streamcast_loop_iterations_total", "Turns of a shard's loop.", |shard| &shard.loop_iterations_total),
-    ("streamcast_stalls_total", "Turns that took longer than 10 ms.", |shard| &shard.stalls_total),
-    ("streamcast_demoted_subscribers_total", "Subscribers sent back to the log.", |shard| &shard.demoted_total),
-    ("streamcast_shed_subscribers_total", "Subscribers that a shard had no room for.", |shard| &shard.shed_total),
-    ("streamcast_skipped_blocks_total", "Commits that a late shard left to the log.", |shard| {
-        &shard.skipped_blocks_total
-    }),
-    ("streamcast_read_waits_total", "Large messages that waited for their turn.", |shard| &shard.read_waits_total),
+    (
+        "streamcast_shed_subscribers_total",
+        "Subscribers dropped or moved to replay because the shard reached max_shard_backlog_bytes.",
+        |shard| &shard.shed_total,
+    ),
+    (
+        "streamcast_skipped_blocks_total",
+        "Blocks (one stream's rows of one commit) that the shard skipped because its inbox was full.",
+        |shard| &shard.skipped_blocks_total,
+    ),
+    (
+        "streamcast_read_waits_total",
+        "Times that reading a large message paused because the shard reached max_shard_buffer_bytes.",
+        |shard| &shard.read_waits_total,
+    ),
 ];
 
 const SHARD_GAUGES: [AtomicMetricSpec<ShardCounters, AtomicI64>; 10] = [
-    ("streamcast_connections", "Connections open.", |shard| &shard.connections),
-    ("streamcast_tls_shard_connections", "Connections whose TLS the shard does.", |shard| &shard.tls_shard_connections),
-    ("streamcast_tls_kernel_connections", "Connections whose TLS the kernel does.", |shard| {
+    (
+        "streamcast_connections",
+        "Connections open on the shard, excluding those passed on to the HTTP server.",
+        |shard| &shard.connections,
+    ),
+    (
+        "streamcast_tls_shard_connections",
+        "Open TLS WebSocket connections that the shard encrypts in user space.",
+        |shard| &shard.tls_shard_connections,
+    ),
+    ("streamcast_tls_kernel_connections", "Open TLS WebSocket connections that the kernel encrypts (kTLS).", |shard| {
         &shard.tls_kernel_connections
     }),
-    ("streamcast_feeds", "Feeds that exist.", |shard| &shard.feeds),
-    ("streamcast_feed_bytes", "Bytes held for subscribers that have not taken them.", |shard| &shard.feed_bytes),
-    ("streamcast_incoming_bytes", "Bytes read from peers and not passed on yet.", |shard| &shard.incoming_bytes),
-    ("streamcast_outgoing_bytes", "Bytes of replays and replies that wait for peers.", |shard| &shard.outgoing_bytes),
-    ("streamcast_filter_bytes", "About what the filters of subscribers take.", |shard| &shard.filter_bytes),
-    ("streamcast_backpressured_bytes", "Bytes of publish frames waiting for room in the queue.", |shard| {
-        &shard.backpressured_bytes
+    ("streamcast_feeds", "Feeds on the shard. A feed is a buffer of live frames shared by subscribers.", |shard| {
+        &shard.feeds
     }),
-    ("streamcast_feed_max_lag_frames", "Frames the slowest subscriber is behind.", |shard| &shard.max_lag_frames),
+    (
+        "streamcast_feed_bytes",
+        "Bytes that the shard's feeds hold for subscribers that have not received them yet.",
+        |shard| &shard.feed_bytes,
+    ),
+    ("streamcast_incoming_bytes", "Bytes that the shard has read from sockets and not yet processed.", |shard| {
+        &shard.incoming_bytes
+    }),
+    ("streamcast_outgoing_bytes", "Bytes of replay pages and replies queued for the shard's connections.", |shard| {
+        &shard.outgoing_bytes
+    }),
+    ("streamcast_filter_bytes", "Estimated memory of subscribers' filters on the shard, in bytes.", |shard| {
+        &shard.filter_bytes
+    }),
+    (
+        "streamcast_backpressured_bytes",
+        "Bytes of publish frames held back because the writer's queue is full.",
+        |shard| &shard.backpressured_bytes,
+    ),
+    (
+        "streamcast_feed_max_lag_frames",
+        "Frames by which the shard's slowest subscriber lags, sampled once per second.",
+        |shard| &shard.max_lag_frames,
+    ),
 ];
 
 const STREAM_COUNTERS: [AtomicMetricSpec<StreamCounters, AtomicU64>; 6] = [
-    ("streamcast_stream_rows_total", "Rows a stream took.", |stream| &stream.rows_total),
-    ("streamcast_stream_frame_bytes_total", "Bytes of row frames built.", |stream| &stream.frame_bytes_total),
-    ("streamcast_stream_refused_frames_total", "Publish frames refused.", |stream| &stream.refused_frames_total),
-    ("streamcast_stream_sealed_rows_total", "Rows sealed.", |stream| &stream.lake.sealed_rows_total),
-    ("streamcast_stream_merged_files_total", "Files merged.", |stream| &stream.lake.merged_files_total),
-    ("streamcast_stream_table_errors_total", "Passes that failed.", |stream| &stream.lake.errors_total),
+    ("streamcast_stream_rows_total", "Rows that the stream has accepted since it was opened.", |stream| {
+        &stream.rows_total
+    }),
+    ("streamcast_stream_frame_bytes_total", "Bytes of row frames encoded for the stream.", |stream| {
+        &stream.frame_bytes_total
+    }),
+    ("streamcast_stream_refused_frames_total", "Publish frames answered with bad_frame or rejected.", |stream| {
+        &stream.refused_frames_total
+    }),
+    ("streamcast_stream_sealed_rows_total", "Rows sealed into Parquet files.", |stream| &stream.lake.sealed_rows_total),
+    ("streamcast_stream_merged_files_total", "Parquet files that compaction has merged into larger ones.", |stream| {
+        &stream.lake.merged_files_total
+    }),
+    ("streamcast_stream_table_errors_total", "Failed maintenance passes of the stream.", |stream| {
+        &stream.lake.errors_total
+    }),
 ];
 
 const STREAM_GAUGES: [AtomicMetricSpec<StreamCounters, AtomicI64>; 3] = [
-    ("streamcast_stream_subscribers", "Subscribers attached.", |stream| &stream.subscribers),
-    ("streamcast_stream_publishers", "Publisher connections.", |stream| &stream.publishers),
-    ("streamcast_stream_queued_rows", "Rows waiting to be committed.", |stream| &stream.queued_rows),
+    ("streamcast_stream_subscribers", "Subscribers connected to the stream.", |stream| &stream.subscribers),
+    ("streamcast_stream_publishers", "Publishers connected to the stream.", |stream| &stream.publishers),
+    ("streamcast_stream_queued_rows", "Rows of the stream queued for the writer.", |stream| &stream.queued_rows),
 ];
 
 fn each_shard(telemetry: &BrokerTelemetry, make: impl Fn(MetricLabels, &ShardCounters) -> Metric) -> Vec<Metric> {
