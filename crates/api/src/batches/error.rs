@@ -136,7 +136,7 @@ mod tests {
     fn envelope_omits_absent_details() {
         assert_eq!(
             BatchApiError::invalid_cursor().body(),
-            r#"{"error":{"code":"invalid_cursor","message":"this is not a cursor of this stream"}}"#
+            r#"{"error":{"code":"invalid_cursor","message":"not a cursor of this stream"}}"#
         );
         let failed = BatchApiError::validation_failed(&[(3, "no".to_owned())], false);
         assert_eq!(failed.status, 422);

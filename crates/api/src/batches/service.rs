@@ -11,7 +11,7 @@ use streamcast_journal::{
     AdminCommand, IdempotentOperation, JobSender, JournalError, ReaderPoolHandle, RecordedStreamState, WriterContext,
     WriterJob,
 };
-use streamcast_proto::json;
+use streamcast_proto::{ErrorExt as _, json};
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ParquetCodecError, TableLayout};
@@ -425,8 +425,8 @@ impl BatchService {
         match receiver.await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(error)) => {
-                tracing::error!(%error, "journal command failed");
-                Err(BatchApiError::unavailable(error.to_string()))
+                tracing::error!(error = %error.coded(), help = error.help_text(), "journal command failed");
+                Err(BatchApiError::unavailable(error.coded().to_string()))
             }
             Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
         }

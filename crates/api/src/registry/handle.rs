@@ -8,6 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
+use streamcast_proto::ErrorExt as _;
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;

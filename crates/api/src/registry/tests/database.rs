@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_faults::FaultyCall;
 
 use super::super::store::{RETAINED_OPERATIONS, ReceiptKey, RegistryStore};
@@ -17,19 +18,19 @@ fn other_brokers_and_foreign_files_are_rejected() {
     drop(open(root.path(), &FakeRuntime::default()));
     let mut renamed = settings();
     renamed.broker_id = "secondary".to_owned();
-    let error = StreamRegistry::open(root.path(), renamed).err().expect("refused").to_string();
+    let error = StreamRegistry::open(root.path(), renamed).err().expect("refused").coded().to_string();
     assert!(error.contains("\"primary\"") && error.contains("\"secondary\""), "{error}");
     let path = root.path().join(super::super::REGISTRY_FILE);
-    for (what, contents) in [("it is no database; put it back", "x".repeat(5_000)), ("another program", String::new())]
+    for (code, contents) in [("[registry_not_a_database]", "x".repeat(5_000)), ("[registry_foreign_database]", String::new())]
     {
         std::fs::remove_file(&path).expect("removed");
         std::fs::write(&path, contents).expect("written");
-        if what == "another program" {
+        if code == "[registry_foreign_database]" {
             let other = rusqlite::Connection::open(&path).expect("opened");
             other.execute_batch("CREATE TABLE t (x); PRAGMA application_id = 7").expect("made");
         }
-        let error = StreamRegistry::open(root.path(), settings()).err().expect("refused").to_string();
-        assert!(error.contains(what), "{error}");
+        let error = StreamRegistry::open(root.path(), settings()).err().expect("refused").coded().to_string();
+        assert!(error.contains(code), "{error}");
     }
 }
 
@@ -88,18 +89,18 @@ fn rebind_updates_only_bound_streams() {
 
 #[test]
 fn corrupt_row_is_named_in_the_error() {
-    for (damage, named) in [
+    for (corruption, named) in [
         ("UPDATE streams SET definition = '{'", "\"a\""),
         ("UPDATE streams SET desired = 'x'", "\"a\""),
-        ("UPDATE operations SET target = ''", "the operation"),
-        ("DELETE FROM operations", "not there"),
+        ("UPDATE operations SET target = ''", "record of operation"),
+        ("DELETE FROM operations", "pending operation is missing"),
     ] {
         let fixture = RegistryFixture::new();
         fixture.create("a", "").expect("created");
         let path = fixture.root.path().join(super::super::REGISTRY_FILE);
-        rusqlite::Connection::open(path).and_then(|other| other.execute_batch(damage)).expect("damaged");
-        let error = StreamRegistry::open(fixture.root.path(), settings()).err().expect("refused").to_string();
-        assert!(error.contains(named) && error.contains("damaged"), "{error}");
+        rusqlite::Connection::open(path).and_then(|other| other.execute_batch(corruption)).expect("corrupted");
+        let error = StreamRegistry::open(fixture.root.path(), settings()).err().expect("refused").coded().to_string();
+        assert!(error.contains(named) && error.contains("[registry_corrupt]"), "{error}");
     }
 }
 
