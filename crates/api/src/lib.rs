@@ -1,21 +1,73 @@
+//! The broker's HTTP server and the services behind it: the batch API, the control API, metrics and the web console.
+//!
+//! | Part | Entry point | Implemented by the broker |
+//! |---|---|---|
+//! | HTTP server | [`start_http_server`], [`HttpServerHandle`] | the callbacks in [`HttpSettings`] |
+//! | Batch API (`/v1/streams`) | [`BatchService`], [`CommitWaiters`] | [`StreamDirectory`] |
+//! | Control API (`/control/v1`) | [`StreamRegistry`] | [`StreamRuntime`] |
+//!
+//! The server runs on one thread with a single-threaded tokio runtime. It does not own the broker's main listener:
+//! shards accept all connections and pass those that speak plain HTTP to [`HttpServerHandle::adopt`]. The routes are
+//! specified in `docs/reference/http-api.md`.
+//!
+//! # Invariants
+//!
+//! - Calls made from a shard or the writer ([`HttpServerHandle::adopt`], [`CommitWaiters::deliver`]) never wait for
+//!   the HTTP thread. Disk I/O and expensive parsing run on blocking threads, with a limit per kind of work.
+//! - A request is authenticated before any stream is looked up.
+//! - Inserts, erasures and control mutations are acknowledged only after they are synced to disk.
+//! - Cursors and entry ids depend only on a stream's UUID and an offset. Their encoding must never change.
+//!
+//! # Dependencies
+//!
+//! This crate may use `streamcast-session`, `-journal`, `-table`, `-auth`, `-shards`, `-proto` and `-sys`. It must not
+//! depend on `streamcast-lake` or the broker, and reaches both only through the two traits above.
+//!
+//! # Example
+//!
+//! Serve a health check on a connection that was accepted elsewhere:
+//!
+//! ```
+//! use std::io::{Read, Write};
+//! use std::net::{TcpListener, TcpStream};
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use streamcast_api::{HttpSettings, start_http_server};
+//! use streamcast_sys::BrokerTelemetry;
+//!
+//! // A broker would pass upgraded WebSocket connections back to a shard here.
+//! let settings = HttpSettings::new(Arc::new(|_socket, _request, _unread, _tls| {}));
+//! let server = start_http_server(settings, Arc::new(BrokerTelemetry::new(1)), || {})?;
+//!
+//! let listener = TcpListener::bind("127.0.0.1:0")?;
+//! let mut client = TcpStream::connect(listener.local_addr()?)?;
+//! server.adopt(listener.accept()?.0, Vec::new())?;
+//!
+//! client.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
+//! let mut response = String::new();
+//! client.read_to_string(&mut response)?;
+//! assert!(response.ends_with(r#"{"status":"ok"}"#));
+//!
+//! server.stop(Duration::from_secs(1))?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
 mod batches;
 mod http;
 mod registry;
 
-pub use batches::waiters::CommitEvent;
-pub use batches::write::retention::RetentionStatus;
 pub use batches::{
-    BatchApiError, BatchService, CommitWaiters, HTTP_SHARD_ID, InitialValidator, StreamCreation, StreamDirectory,
+    BatchApiError, BatchService, CommitEvent, CommitWaiters, HTTP_SHARD_ID, InitialValidator, RetentionStatus,
+    StreamCreation, StreamDirectory,
 };
-pub use http::console::{CONSOLE_STREAM, is_internal_stream};
-pub use http::server::AdoptError;
-pub use http::settings::HttpLimits;
 pub use http::{
-    HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, is_reserved_path, start_http_server,
+    AdoptError, CONSOLE_STREAM, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest,
+    UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
 };
-pub use registry::definition::{DefinitionRules, InitializationMode, StreamDefinitionLimits};
 pub use registry::{
-    ControlApiError, DeclaredStreamSpec, DesiredStreamState, HistoryGuard, REGISTRY_FILE, RegistryError,
-    RegistryRecord, RegistrySettings, StartedStream, StorageProfile, StreamAdmission, StreamDefinition, StreamRegistry,
-    StreamRuntime, TransitionError, read_declaration, read_declarations, rebind_stream, undeclare_stream,
+    ControlApiError, DeclaredStreamSpec, DefinitionRules, DesiredStreamState, HistoryGuard, InitializationMode,
+    REGISTRY_FILE, RegistryError, RegistryRecord, RegistrySettings, StartedStream, StorageProfile, StreamAdmission,
+    StreamDefinition, StreamDefinitionLimits, StreamRegistry, StreamRuntime, TransitionError, read_declaration,
+    read_declarations, rebind_stream, undeclare_stream,
 };

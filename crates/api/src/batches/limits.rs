@@ -45,10 +45,10 @@ pub(crate) const MAX_FILTERED_SCAN: Duration = Duration::from_secs(2);
 /// timeout would lose them all.
 pub(crate) const MAX_UNFILTERED_SCAN: Duration = Duration::from_secs(10);
 
-/// How long a request waits for capacity in the writer's queue or in a memory budget.
+/// Maximum wait for capacity in the writer's queue or in a memory budget.
 pub(crate) const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5);
 
-/// How long after its start an insert waits for its rows to reach the Iceberg table. Shorter than the request timeout.
+/// Time limit, from the start of an insert, for its rows to reach the Iceberg table. Shorter than the request timeout.
 pub(crate) const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(35);
 
 /// Maximum number of inserts waiting for an Iceberg commit. Together with [`MAX_WAITING_READS`] this leaves HTTP
@@ -62,7 +62,7 @@ pub(crate) const MAX_WAITING_READS: usize = 768;
 /// Responses up to this many bytes are not charged to the memory budget.
 pub(crate) const UNMETERED_RESPONSE_BYTES: usize = 64 << 10;
 
-/// How long a single row larger than [`UNMETERED_RESPONSE_BYTES`] waits for memory budget. Short, because the row is
+/// Maximum wait for memory budget for one row above [`UNMETERED_RESPONSE_BYTES`]. Short, because the row is
 /// already in memory.
 pub(crate) const MAX_RESPONSE_MEMORY_WAIT: Duration = Duration::from_millis(250);
 

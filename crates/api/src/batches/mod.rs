@@ -25,5 +25,6 @@ pub use directory::{InitialValidator, StreamCreation, StreamDirectory};
 pub use error::BatchApiError;
 pub use service::BatchService;
 pub(crate) use service::BatchStream;
-pub use waiters::{CommitWaiters, HTTP_SHARD_ID};
-pub(crate) use write::erase::erasure_view as view_erasure;
+pub use waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
+pub(crate) use write::erase::erasure_view;
+pub use write::retention::RetentionStatus;

@@ -93,7 +93,7 @@ impl<'a> JsonScanner<'a> {
     pub(super) fn value(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
         let Some(first) = self.peek() else { return self.fail("unexpected end of input, expected a value") };
         let start = self.at;
-        let mut deepest = 0;
+        let mut depth = 0;
         match first {
             b'"' => self.skip_string()?,
             b'{' | b'[' => {
@@ -109,7 +109,7 @@ impl<'a> JsonScanner<'a> {
                         }
                         b'{' | b'[' => {
                             levels += 1;
-                            deepest = deepest.max(levels);
+                            depth = depth.max(levels);
                         }
                         b'}' | b']' => levels -= 1,
                         _ => {}
@@ -130,7 +130,7 @@ impl<'a> JsonScanner<'a> {
                 }
             }
         }
-        Ok(JsonSpan { start, end: self.at, depth: deepest })
+        Ok(JsonSpan { start, end: self.at, depth })
     }
 }
 

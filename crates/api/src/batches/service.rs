@@ -42,7 +42,7 @@ pub(crate) struct BatchStream {
     /// Public `str_` id of the stream.
     pub id: String,
     /// Encodes and decodes the stream's cursors, entry ids and batch ids.
-    pub tokens: CursorCodec,
+    pub codec: CursorCodec,
     retained: Arc<RetainedStreamState>,
     pub(super) commit_rate: CommitRateTracker,
     /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
@@ -333,7 +333,7 @@ impl BatchService {
             served: Arc::clone(served),
             journal_id,
             id: name::id_from_uuid(stream_id),
-            tokens: CursorCodec::new(stream_id),
+            codec: CursorCodec::new(stream_id),
             retained,
             commit_rate: CommitRateTracker::default(),
             layout: OnceLock::new(),

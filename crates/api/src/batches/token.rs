@@ -144,48 +144,48 @@ mod tests {
     #[test]
     fn encodings_are_stable() {
         // Clients store cursors indefinitely, so these strings must never change.
-        let tokens = CursorCodec::new(STREAM);
-        assert_eq!(tokens.cursor(1), "cur_g_JSyGtXhlp8bQc9LKUlQg");
-        assert_eq!(tokens.entry_id(1), "ent_dt3xXoNCBdmCM-dGvXDokw");
-        assert_eq!(tokens.batch_id(1_795_979_200_460_601, 1), "01a228b3-c7cc-7000-8000-000000000c6e");
+        let codec = CursorCodec::new(STREAM);
+        assert_eq!(codec.cursor(1), "cur_g_JSyGtXhlp8bQc9LKUlQg");
+        assert_eq!(codec.entry_id(1), "ent_dt3xXoNCBdmCM-dGvXDokw");
+        assert_eq!(codec.batch_id(1_795_979_200_460_601, 1), "01a228b3-c7cc-7000-8000-000000000c6e");
         for (offset, cursor, entry_id) in [
             (2, "cur_ldYg7pw1gV14p4cxAFj8Sg", "ent_XK606LYXNis6ePSJJ3WxJQ"),
             (256, "cur_FLMlF23NOxK1Onx-vzi6wQ", "ent_T03KERhPDDPKHFfHx5eAjw"),
             (1 << 32, "cur_fblqrjFtdY6T3ttRuqDVYw", "ent_8XjTkuNbyI6OXcAfUO0svg"),
             (i64::MAX, "cur_NdykiX-XZbk4e0__9enWbg", "ent_up9VFgxJzNy2u6r_n_rz2g"),
         ] {
-            assert_eq!((tokens.cursor(offset).as_str(), tokens.entry_id(offset).as_str()), (cursor, entry_id));
-            assert_eq!((tokens.decode_cursor(cursor), tokens.decode_entry_id(entry_id)), (Some(offset), Some(offset)));
+            assert_eq!((codec.cursor(offset).as_str(), codec.entry_id(offset).as_str()), (cursor, entry_id));
+            assert_eq!((codec.decode_cursor(cursor), codec.decode_entry_id(entry_id)), (Some(offset), Some(offset)));
         }
     }
 
     #[test]
     fn foreign_and_tampered_cursors_are_rejected() {
-        let tokens = CursorCodec::new(STREAM);
+        let codec = CursorCodec::new(STREAM);
         let other = CursorCodec::new("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b15");
-        let cursor = tokens.cursor(77);
-        assert_eq!(tokens.decode_cursor(&cursor), Some(77));
+        let cursor = codec.cursor(77);
+        assert_eq!(codec.decode_cursor(&cursor), Some(77));
         assert_eq!(other.decode_cursor(&cursor), None);
-        assert_eq!(tokens.decode_entry_id(&cursor), None);
-        assert_eq!(tokens.decode_cursor(&tokens.entry_id(77)), None);
-        assert_eq!(tokens.decode_cursor(&tokens.entry_id(77).replace("ent_", "cur_")), None);
+        assert_eq!(codec.decode_entry_id(&cursor), None);
+        assert_eq!(codec.decode_cursor(&codec.entry_id(77)), None);
+        assert_eq!(codec.decode_cursor(&codec.entry_id(77).replace("ent_", "cur_")), None);
         for bad in ["", "cur_", "cur_AAAAAAAAAAAAAAAAAAAAAA", "cur_é", &cursor[..25], &format!("{cursor}A"), "77"] {
-            assert_eq!(tokens.decode_cursor(bad), None, "{bad}");
+            assert_eq!(codec.decode_cursor(bad), None, "{bad}");
         }
         for index in 4..cursor.len() {
             let mut changed = cursor.clone().into_bytes();
             changed[index] = if changed[index] == b'A' { b'B' } else { b'A' };
-            assert_eq!(tokens.decode_cursor(&String::from_utf8(changed).expect("ascii")), None, "at {index}");
+            assert_eq!(codec.decode_cursor(&String::from_utf8(changed).expect("ascii")), None, "at {index}");
         }
     }
 
     proptest! {
         #[test]
         fn offsets_round_trip(offset in 1..i64::MAX) {
-            let tokens = CursorCodec::new(STREAM);
-            prop_assert_eq!(tokens.cursor(offset).len(), 26);
-            prop_assert_eq!(tokens.decode_cursor(&tokens.cursor(offset)), Some(offset));
-            prop_assert_eq!(tokens.decode_entry_id(&tokens.entry_id(offset)), Some(offset));
+            let codec = CursorCodec::new(STREAM);
+            prop_assert_eq!(codec.cursor(offset).len(), 26);
+            prop_assert_eq!(codec.decode_cursor(&codec.cursor(offset)), Some(offset));
+            prop_assert_eq!(codec.decode_entry_id(&codec.entry_id(offset)), Some(offset));
         }
 
         #[test]
@@ -193,14 +193,14 @@ mod tests {
             start in 0..i64::MAX / 2,
             history in prop::collection::vec((1_i64..100_000, -5_000_000_i64..5_000_000), 1..40),
         ) {
-            let tokens = CursorCodec::new(STREAM);
+            let codec = CursorCodec::new(STREAM);
             let (mut clock_us, mut stamp_us, mut offset) = (1_795_979_200_460_601_i64, i64::MIN, start + 1);
             let mut before = String::new();
             for (rows, step_us) in history {
                 clock_us += step_us;
                 // Like the writer, never let timestamps decrease within a stream.
                 stamp_us = stamp_us.max(clock_us);
-                let id = tokens.batch_id(stamp_us, offset);
+                let id = codec.batch_id(stamp_us, offset);
                 prop_assert!(id > before, "{} after {}", id, before);
                 let parsed = uuid::Uuid::parse_str(&id).expect("a uuid");
                 prop_assert_eq!(parsed.get_version_num(), 7);

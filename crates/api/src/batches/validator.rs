@@ -166,8 +166,8 @@ impl CelValidator {
 
     /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
     pub(crate) fn can_run_inline(&self, body_bytes: usize) -> bool {
-        let ExpressionComplexity { nodes: steps, loop_depth: iterations, uses_regex: matches, .. } = self.complexity;
-        iterations == 0 && !matches && steps.saturating_mul(body_bytes as u64) <= INLINE_STEPS
+        let ExpressionComplexity { nodes, loop_depth, uses_regex, .. } = self.complexity;
+        loop_depth == 0 && !uses_regex && nodes.saturating_mul(body_bytes as u64) <= INLINE_STEPS
     }
 
     /// Evaluates the validator for each canonical row, stopping after [`MAX_FAILURES`] failures.

@@ -14,7 +14,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
 use super::connection::upgrade::is_websocket_upgrade;
 
-/// How long a browser may cache the response to a preflight request.
+/// Time for which a browser may cache the response to a preflight request.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
 /// Returns true if the request comes from a listed origin and so needs CORS headers. WebSockets do not use CORS.

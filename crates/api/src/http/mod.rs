@@ -23,7 +23,8 @@ pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use console::{CONSOLE_STREAM, is_internal_stream};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;
-pub use server::{HttpServerHandle, start_http_server};
-pub use settings::{HttpSettings, HttpUpgradeRequest};
+pub use server::{AdoptError, HttpServerHandle, start_http_server};
+pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};

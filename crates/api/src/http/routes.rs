@@ -99,7 +99,7 @@ impl HttpApp {
 
     /// Number of open connections, including those in a TLS handshake.
     pub(crate) fn connections(&self) -> usize {
-        self.connection_limiter.per_address() + self.handshake_limiter.per_address()
+        self.connection_limiter.in_use() + self.handshake_limiter.in_use()
     }
 
     /// Counts a connection rejected at a connection limit.

@@ -180,7 +180,7 @@ impl HttpServerHandle {
     /// Number of TLS connections that have not yet moved to a shard or sent a plain HTTP request.
     #[must_use]
     pub fn handshakes(&self) -> usize {
-        self.0.app.handshake_limiter.per_address()
+        self.0.app.handshake_limiter.in_use()
     }
 
     /// Starts passing one JSON telemetry sample per second to `publish`, for the console's stream.

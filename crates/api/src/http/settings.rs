@@ -14,7 +14,7 @@ use crate::registry::{RegistrySettings, StreamRegistry};
 ///
 /// The `101` response has already been written. The arguments are the non-blocking socket, the request, any bytes
 /// received after the request, and the TLS session if there is one. Runs on the HTTP thread and must not block.
-pub(crate) type UpgradeCallback =
+pub type UpgradeCallback =
     Arc<dyn Fn(TcpStream, HttpUpgradeRequest, Vec<u8>, Option<EstablishedTlsSession>) + Send + Sync>;
 
 /// The HTTP request that upgraded a connection to a WebSocket.

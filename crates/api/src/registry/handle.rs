@@ -27,7 +27,7 @@ use super::validate::{AcceptedMutation, MutationContext, StreamMutation, validat
 /// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
 const OPERATION_START_DELAY: Duration = Duration::from_millis(20);
 
-/// How long, and at what polling interval, a mutation waits for the stream's previous operation to finish.
+/// Timeout and polling interval of a mutation that waits for the stream's previous operation.
 const PENDING_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 const PENDING_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

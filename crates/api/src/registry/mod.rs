@@ -21,7 +21,7 @@ pub(crate) mod worker;
 
 pub use api_error::ControlApiError;
 pub(crate) use cursor::ListCursor;
-pub use definition::StreamDefinition;
+pub use definition::{DefinitionRules, InitializationMode, StreamDefinition, StreamDefinitionLimits};
 pub use error::RegistryError;
 pub(crate) use handle::MutationRequest;
 pub use handle::StreamRegistry;

@@ -8,7 +8,7 @@ use super::runtime::StreamAdmission;
 use super::store::RegistryContents;
 use super::validate::AcceptedMutation;
 
-/// How long a failed operation counts towards `max_pending`. It stays pending until a retry succeeds, so without this
+/// Time that a failed operation counts towards `max_pending`. It stays pending until a retry succeeds, so without this
 /// limit a few bad declarations would block changes to all other streams.
 pub(super) const FAILURE_PENDING_PERIOD: Duration = Duration::from_mins(1);
 

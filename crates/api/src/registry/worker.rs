@@ -148,9 +148,9 @@ struct OperationRunner<'a> {
 impl OperationRunner<'_> {
     /// Returns a pending operation and the record of its stream.
     fn pending(&self, id: &str) -> Option<(ControlOperation, RegistryRecord)> {
-        let book = self.shared.state();
-        let operation = book.pending.get(id)?;
-        Some((operation.clone(), book.records.get(&operation.name)?.clone()))
+        let state = self.shared.state();
+        let operation = state.pending.get(id)?;
+        Some((operation.clone(), state.records.get(&operation.name)?.clone()))
     }
 
     /// Returns the pending operation `id` if running it could block on a bucket.

@@ -11,7 +11,7 @@ use crate::batches::service::BatchStream;
 /// Incremental encoder from row frames to an Arrow IPC stream.
 #[derive(Debug)]
 pub(crate) struct ArrowResponseEncoder {
-    lines: ArrowStreamEncoder,
+    ipc: ArrowStreamEncoder,
     /// Rows below this offset have already been encoded.
     next_offset: i64,
 }
@@ -23,8 +23,8 @@ impl ArrowResponseEncoder {
     /// 503 if the schema has no Arrow equivalent, which cannot happen for a served durable stream.
     pub(crate) fn new(stream: &BatchStream) -> Result<Self, BatchApiError> {
         let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
-        let lines = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
-        lines.map(|lines| Self { lines, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
+        let ipc = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
+        ipc.map(|ipc| Self { ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
     }
 
     /// Encodes the rows in `frames` that are not encoded yet, up to [`MAX_PAGE_BYTES`] of Arrow data, where nulls also
@@ -36,16 +36,16 @@ impl ArrowResponseEncoder {
         let (mut pushed, mut is_partial) = (Ok(()), false);
         for page in frames {
             render::for_each_row(page, |offset, ts_us, row| {
-                if pushed.is_err() || self.lines.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+                if pushed.is_err() || self.ipc.pending_bytes() >= MAX_PAGE_BYTES as u64 {
                     is_partial = true;
                 } else if offset >= self.next_offset {
                     self.next_offset = offset + 1;
-                    pushed = self.lines.push(offset, ts_us, row);
+                    pushed = self.ipc.push(offset, ts_us, row);
                 }
                 !is_partial
             });
         }
-        Ok((pushed.and_then(|()| self.lines.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
+        Ok((pushed.and_then(|()| self.ipc.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
     }
 
     /// Ends the IPC stream and returns its remaining bytes.
@@ -53,7 +53,7 @@ impl ArrowResponseEncoder {
     /// # Errors
     /// 503 if the last record batch cannot be encoded.
     pub(crate) fn finish(self) -> Result<Vec<u8>, BatchApiError> {
-        self.lines.finish().map_err(|error| encoding_failed(&error))
+        self.ipc.finish().map_err(|error| encoding_failed(&error))
     }
 }
 

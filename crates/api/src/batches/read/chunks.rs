@@ -37,7 +37,7 @@ impl Iterator for InsertResponseChunks {
         let from = self.next?;
         let until = self.inserted.end().min(from + CHUNK_ENTRIES);
         self.next = Some(until).filter(|until| *until < self.inserted.end());
-        Some(render::insert_response_chunk(&self.stream.tokens, &self.inserted, from..until))
+        Some(render::insert_response_chunk(&self.stream.codec, &self.inserted, from..until))
     }
 }
 
@@ -63,7 +63,7 @@ impl Iterator for NdjsonChunks {
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         while let Some(frames) = self.page.frames.get(self.position.0) {
-            let consumed = render::ndjson_until(&mut out, &self.stream.tokens, &frames[self.position.1..], CHUNK_BYTES);
+            let consumed = render::ndjson_until(&mut out, &self.stream.codec, &frames[self.position.1..], CHUNK_BYTES);
             self.position.1 += consumed;
             if out.len() >= CHUNK_BYTES {
                 break;

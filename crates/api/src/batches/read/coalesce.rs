@@ -99,7 +99,7 @@ pub(crate) struct ReadCacheKey {
 }
 
 impl ReadCacheKey {
-    /// How long the result stays in the cache.
+    /// Lifetime of the result in the read cache.
     fn ttl(&self) -> Duration {
         match self.snapshot {
             ReadSnapshot::End(_) => HEAD_TTL,

@@ -1,3 +1,5 @@
+//! The read path of the batch API: pages, long polls, streaming reads and their encodings.
+
 pub(crate) mod arrow_stream;
 pub(crate) mod chunks;
 pub(crate) mod coalesce;

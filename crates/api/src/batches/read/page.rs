@@ -61,7 +61,7 @@ impl ReadRequest {
         tick: Option<Instant>,
     ) -> Option<ReadCacheKey> {
         let (after, offsets) = self.lag(until)?;
-        let as_of = if offsets <= NEAR_HEAD_OFFSETS {
+        let snapshot = if offsets <= NEAR_HEAD_OFFSETS {
             tick.map_or(ReadSnapshot::End(until), |tick| ReadSnapshot::Tick(tick, stream.skipped_offsets()))
         } else if !self.is_following {
             return None;
@@ -74,7 +74,7 @@ impl ReadRequest {
             stream: stream.journal_id,
             floor: stream.served.floor,
             after,
-            snapshot: as_of,
+            snapshot,
             limit: self.limit,
             max_bytes,
         })
@@ -109,7 +109,7 @@ impl BatchStream {
     /// # Errors
     /// 400 `invalid_cursor` if the cursor is malformed or belongs to another stream.
     pub(crate) fn decode_cursor(&self, cursor: &str) -> Result<i64, BatchApiError> {
-        self.tokens.decode_cursor(cursor).ok_or_else(BatchApiError::invalid_cursor)
+        self.codec.decode_cursor(cursor).ok_or_else(BatchApiError::invalid_cursor)
     }
 }
 
@@ -230,7 +230,7 @@ impl BatchService {
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
                 let message = "the entries after this cursor are no longer retained; resume from the earliest cursor";
                 let details =
-                    serde_json::json!({"earliest": stream.tokens.cursor(earliest), "earliestOffset": earliest});
+                    serde_json::json!({"earliest": stream.codec.cursor(earliest), "earliestOffset": earliest});
                 Err(BatchApiError::new(410, "cursor_expired", message).with_details(details))
             }
             Ok(ReplayDecision::Refuse(_)) => Err(BatchApiError::invalid_cursor()),

@@ -30,26 +30,26 @@ impl CommittedBatch {
 
 /// Renders the response to an insert without the `entries` array.
 #[must_use]
-pub(crate) fn insert_response(tokens: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
-    let mut out = summary(tokens, batch);
+pub(crate) fn insert_response(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
+    let mut out = summary(codec, batch);
     out.push(b'}');
     out
 }
 
 /// Renders the part of an insert response that lists the offsets in `entries`. The first part includes the summary and
 /// the last one closes the JSON object.
-pub(crate) fn insert_response_chunk(tokens: &CursorCodec, batch: &CommittedBatch, entries: Range<i64>) -> Vec<u8> {
+pub(crate) fn insert_response_chunk(codec: &CursorCodec, batch: &CommittedBatch, entries: Range<i64>) -> Vec<u8> {
     let mut out = Vec::new();
     if entries.start == batch.first {
-        out = summary(tokens, batch);
+        out = summary(codec, batch);
         push(&mut out, r#","entries":["#);
     }
     out.reserve((entries.end - entries.start) as usize * 104 + 2);
     for offset in entries.clone() {
         push(&mut out, if offset == batch.first { r#"{"id":""# } else { r#",{"id":""# });
-        tokens.push_entry_id(&mut out, offset);
+        codec.push_entry_id(&mut out, offset);
         push(&mut out, r#"","cursor":""#);
-        tokens.push_cursor(&mut out, offset + 1);
+        codec.push_cursor(&mut out, offset + 1);
         push(&mut out, r#"","offset":"#);
         push_number(&mut out, offset);
         out.push(b'}');
@@ -61,11 +61,11 @@ pub(crate) fn insert_response_chunk(tokens: &CursorCodec, batch: &CommittedBatch
 }
 
 /// Renders the summary members of an insert response, leaving the JSON object open.
-fn summary(tokens: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
+fn summary(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
     let CommittedBatch { first, count, ts_us, duplicate } = *batch;
     let mut out = Vec::with_capacity(320);
     push(&mut out, r#"{"batchId":""#);
-    push(&mut out, &tokens.batch_id(ts_us, first));
+    push(&mut out, &codec.batch_id(ts_us, first));
     push(&mut out, r#"","committedAt":""#);
     push(&mut out, &rfc3339_millis(ts_us));
     push(&mut out, r#"","inserted":"#);
@@ -73,9 +73,9 @@ fn summary(tokens: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
     push(&mut out, r#","duplicate":"#);
     push(&mut out, if duplicate { "true" } else { "false" });
     push(&mut out, r#","startCursor":""#);
-    tokens.push_cursor(&mut out, first);
+    codec.push_cursor(&mut out, first);
     push(&mut out, r#"","committedCursor":""#);
-    tokens.push_cursor(&mut out, batch.end());
+    codec.push_cursor(&mut out, batch.end());
     push(&mut out, r#"","offset":"#);
     push_number(&mut out, first);
     out
@@ -106,11 +106,11 @@ pub(crate) fn for_each_frame(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8
 }
 
 /// Appends one entry as a JSON object with its id, cursor, offset and timestamp.
-pub(crate) fn entry(out: &mut Vec<u8>, tokens: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
+pub(crate) fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
     push(out, r#"{"id":""#);
-    tokens.push_entry_id(out, offset);
+    codec.push_entry_id(out, offset);
     push(out, r#"","cursor":""#);
-    tokens.push_cursor(out, offset + 1);
+    codec.push_cursor(out, offset + 1);
     push(out, r#"","offset":"#);
     push_number(out, offset);
     push(out, r#","ts":"#);
@@ -123,7 +123,7 @@ pub(crate) fn entry(out: &mut Vec<u8>, tokens: &CursorCodec, offset: i64, ts_us:
 /// Renders the entries and the cursor of a page, leaving the object open for [`page_end`]. The cursor is null for an
 /// empty stream.
 #[must_use]
-pub(crate) fn page(tokens: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
+pub(crate) fn page(codec: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
     let bytes: usize = frames.iter().map(Vec::len).sum();
     let mut out = Vec::with_capacity(bytes * 2 + 256);
     push(&mut out, r#"{"entries":["#);
@@ -133,39 +133,39 @@ pub(crate) fn page(tokens: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>
             if !std::mem::take(&mut first) {
                 out.push(b',');
             }
-            entry(&mut out, tokens, offset, ts_us, row);
+            entry(&mut out, codec, offset, ts_us, row);
             true
         });
     }
     push(&mut out, r#"],"cursor":"#);
-    cursor_or_null(&mut out, tokens, cursor);
+    cursor_or_null(&mut out, codec, cursor);
     out
 }
 
 /// Renders the `head` member and closes the JSON object that [`page`] opened.
 #[must_use]
-pub(crate) fn page_end(tokens: &CursorCodec, head: Option<i64>) -> Vec<u8> {
+pub(crate) fn page_end(codec: &CursorCodec, head: Option<i64>) -> Vec<u8> {
     let mut out = Vec::with_capacity(40);
     push(&mut out, r#","head":"#);
-    cursor_or_null(&mut out, tokens, head);
+    cursor_or_null(&mut out, codec, head);
     out.push(b'}');
     out
 }
 
 /// Appends the rows in `frames` as newline-delimited JSON.
-pub(crate) fn ndjson(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8]) {
-    ndjson_until(out, tokens, frames, usize::MAX);
+pub(crate) fn ndjson(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8]) {
+    ndjson_until(out, codec, frames, usize::MAX);
 }
 
 /// Appends rows as newline-delimited JSON until `out` holds at least `bytes`. Returns the number of frame bytes
 /// consumed.
-pub(crate) fn ndjson_until(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8], bytes: usize) -> usize {
+pub(crate) fn ndjson_until(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8], bytes: usize) -> usize {
     let mut consumed = 0;
     for_each_frame(frames, |offset, ts_us, row, length| {
         if out.len() >= bytes {
             return false;
         }
-        entry(out, tokens, offset, ts_us, row);
+        entry(out, codec, offset, ts_us, row);
         out.push(b'\n');
         consumed += length;
         true
@@ -174,22 +174,22 @@ pub(crate) fn ndjson_until(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8
 }
 
 /// Appends the rows in `frames` as server-sent events with cursors as event ids.
-pub(crate) fn sse_events(out: &mut Vec<u8>, tokens: &CursorCodec, frames: &[u8]) {
+pub(crate) fn sse_events(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8]) {
     for_each_row(frames, |offset, ts_us, row| {
         push(out, "id: ");
-        tokens.push_cursor(out, offset + 1);
+        codec.push_cursor(out, offset + 1);
         push(out, "\ndata: ");
-        entry(out, tokens, offset, ts_us, row);
+        entry(out, codec, offset, ts_us, row);
         push(out, "\n\n");
         true
     });
 }
 
-fn cursor_or_null(out: &mut Vec<u8>, tokens: &CursorCodec, offset: Option<i64>) {
+fn cursor_or_null(out: &mut Vec<u8>, codec: &CursorCodec, offset: Option<i64>) {
     match offset {
         Some(offset) => {
             out.push(b'"');
-            tokens.push_cursor(out, offset);
+            codec.push_cursor(out, offset);
             out.push(b'"');
         }
         None => push(out, "null"),
@@ -210,29 +210,29 @@ mod tests {
 
     use super::*;
 
-    fn tokens() -> CursorCodec {
+    fn codec() -> CursorCodec {
         CursorCodec::new("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14")
     }
 
     #[test]
     fn insert_response_has_the_documented_members() {
-        let tokens = tokens();
+        let codec = codec();
         let done = CommittedBatch { first: 7, count: 2, ts_us: 1_793_361_600_123_456, duplicate: true };
         let response: serde_json::Value =
-            serde_json::from_slice(&insert_response_chunk(&tokens, &done, 7..9)).expect("json");
-        assert_eq!(response["batchId"], tokens.batch_id(done.ts_us, 7));
+            serde_json::from_slice(&insert_response_chunk(&codec, &done, 7..9)).expect("json");
+        assert_eq!(response["batchId"], codec.batch_id(done.ts_us, 7));
         assert_eq!(response["committedAt"], "2026-10-30T12:00:00.123Z");
         assert_eq!((&response["inserted"], &response["duplicate"]), (&2.into(), &true.into()));
         assert_eq!(
             (&response["startCursor"], &response["committedCursor"]),
-            (&tokens.cursor(7).into(), &tokens.cursor(9).into())
+            (&codec.cursor(7).into(), &codec.cursor(9).into())
         );
-        assert_eq!(response["entries"][0]["cursor"], tokens.cursor(8));
+        assert_eq!(response["entries"][0]["cursor"], codec.cursor(8));
         assert_eq!(response["entries"][1]["cursor"], response["committedCursor"]);
-        assert_eq!(response["entries"][1]["id"], tokens.entry_id(8));
-        let parts = [7..8, 8..9].map(|entries| insert_response_chunk(&tokens, &done, entries)).concat();
+        assert_eq!(response["entries"][1]["id"], codec.entry_id(8));
+        let parts = [7..8, 8..9].map(|entries| insert_response_chunk(&codec, &done, entries)).concat();
         assert_eq!(serde_json::from_slice::<serde_json::Value>(&parts).expect("json"), response);
-        let short: serde_json::Value = serde_json::from_slice(&insert_response(&tokens, &done)).expect("json");
+        let short: serde_json::Value = serde_json::from_slice(&insert_response(&codec, &done)).expect("json");
         assert_eq!(short.get("entries"), None);
     }
 
@@ -251,7 +251,7 @@ mod tests {
         });
         let expected: Vec<_> = texts.into_iter().zip(5..).map(|(text, offset)| (offset, 77, text)).collect();
         assert_eq!(seen, expected);
-        let text = [page(&tokens(), &[frames], Some(10)), page_end(&tokens(), None)].concat();
+        let text = [page(&codec(), &[frames], Some(10)), page_end(&codec(), None)].concat();
         let page: serde_json::Value = serde_json::from_slice(&text).expect("json");
         assert_eq!(page["entries"].as_array().map(Vec::len), Some(5));
         assert_eq!((&page["entries"][1]["offset"], &page["entries"][4]["cursor"]), (&6.into(), &page["cursor"]));
@@ -263,10 +263,10 @@ mod tests {
         let mut frames = Vec::new();
         (0..50).for_each(|offset| RowFramer::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
         let (mut whole, mut pieces, mut at) = (Vec::new(), Vec::new(), 0);
-        ndjson(&mut whole, &tokens(), &frames);
+        ndjson(&mut whole, &codec(), &frames);
         while at < frames.len() {
             let mut piece = Vec::new();
-            at += ndjson_until(&mut piece, &tokens(), &frames[at..], 700);
+            at += ndjson_until(&mut piece, &codec(), &frames[at..], 700);
             assert!((700..1_000).contains(&piece.len()) || at == frames.len(), "{}", piece.len());
             pieces.extend(piece);
         }

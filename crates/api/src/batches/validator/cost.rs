@@ -186,9 +186,8 @@ pub(crate) fn returns_scalar(name: &str) -> bool {
 
 /// Estimates the worst-case cost of evaluating `expression` with `entry` bound to `variable`.
 pub(crate) fn estimate_cost(expression: &IdedExpr, variable: &str, entry: &JsonValue) -> EvaluationCost {
-    let (bound, sizes) = Default::default();
-    let mut estimator =
-        CostEstimator { variable, entry, scope: bound, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
+    let (scope, sizes) = Default::default();
+    let mut estimator = CostEstimator { variable, entry, scope, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
     let (_, steps) = estimator.visit(expression);
     EvaluationCost { memory_bytes: estimator.memory_bytes, steps }
 }
@@ -230,8 +229,8 @@ impl<'e> CostEstimator<'e> {
             _ if let Some(part) = self.entry_path(expression) => (self.size_of(part), 0),
             // An identifier that is not a variable names a type or a function namespace.
             Expr::Ident(name) => {
-                let bound = self.scope.iter().rev().find(|(bound, _)| bound == name);
-                (bound.map_or(SizeBound::ONE, |(_, size)| *size), 0)
+                let scope = self.scope.iter().rev().find(|(scope, _)| scope == name);
+                (scope.map_or(SizeBound::ONE, |(_, size)| *size), 0)
             }
             Expr::Select(select) => {
                 let (size, steps) = self.visit(&select.operand);
@@ -398,7 +397,7 @@ impl<'e> CostEstimator<'e> {
     /// Resolves a chain of literal field accesses such as `entry.a["b"]` to that sub-value of the entry.
     fn entry_path(&self, expression: &IdedExpr) -> Option<&'e JsonValue> {
         match &expression.expr {
-            Expr::Ident(name) if *name == *self.variable && !self.scope.iter().any(|(bound, _)| bound == name) => {
+            Expr::Ident(name) if *name == *self.variable && !self.scope.iter().any(|(scope, _)| scope == name) => {
                 Some(self.entry)
             }
             Expr::Select(select) if !select.test => self.member(&select.operand, &select.field),

@@ -22,20 +22,20 @@ const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
 pub(crate) fn register(env: &mut Env) {
     // panics: only on a duplicate registration. The standard library defines none of the three, and tests use them all.
     env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("not registered yet");
-    cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
+    cel::add_overload!(env, fn check_string: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
         .expect("not registered yet");
-    cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
+    cel::add_overload!(env, fn pass_through: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
         .expect("not registered yet");
 }
 
-fn whole<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {
+fn check_string<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {
     if is_valid_duration(text.inner()) {
         return Ok(text.clone());
     }
     Err(ExecutionError::function_error("duration", SYNTAX_HINT))
 }
 
-fn same(duration: &CelDuration) -> CelDuration {
+fn pass_through(duration: &CelDuration) -> CelDuration {
     *duration
 }
 

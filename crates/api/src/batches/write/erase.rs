@@ -92,7 +92,7 @@ fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, Ba
     let end = stream.end();
     let offset = |(index, id): (usize, &JsonValue)| {
         match id {
-            JsonValue::String(id) => stream.tokens.decode_entry_id(id).filter(|offset| *offset < end),
+            JsonValue::String(id) => stream.codec.decode_entry_id(id).filter(|offset| *offset < end),
             _ => None,
         }
         .ok_or_else(|| {
@@ -197,7 +197,7 @@ impl BatchService {
         keyed: Option<IdempotencyKey>,
     ) -> Result<Option<ErasureMarker>, BatchApiError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
-        match self.run_command(move |office| office.find_earlier_erasure(id, &keyed, now_us())).await? {
+        match self.run_command(move |writer| writer.find_earlier_erasure(id, &keyed, now_us())).await? {
             Some(ErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
             Some(ErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
             _ => Ok(None),
@@ -215,7 +215,7 @@ impl BatchService {
             ErasureTarget::Entries(offsets) => offsets,
             ErasureTarget::Matching(filter) => self.find_matching(stream, filter).await?,
         };
-        match self.run_write_command(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
+        match self.run_write_command(move |writer| writer.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
             ErasureOutcome::Recorded(marker) => {
                 if !marker.duplicate {
                     // The erasure marker takes an offset too.
@@ -288,7 +288,7 @@ impl BatchService {
     /// 503 if the journal cannot be read.
     pub(crate) async fn erasures(&self, stream: &BatchStream, limit: usize) -> Result<Vec<Value>, BatchApiError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
-        let markers = self.run_command(move |office| office.erasures(id, limit)).await?;
+        let markers = self.run_command(move |writer| writer.erasures(id, limit)).await?;
         Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
     }
 }
@@ -297,11 +297,11 @@ impl BatchService {
 #[must_use]
 pub(crate) fn erasure_view(stream: &BatchStream, marker: &ErasureMarker) -> Value {
     json!({
-        "batchId": stream.tokens.batch_id(marker.ts_us, marker.offset),
+        "batchId": stream.codec.batch_id(marker.ts_us, marker.offset),
         "committedAt": rfc3339_millis(marker.ts_us),
         "erased": marker.records,
         "duplicate": marker.duplicate,
-        "cursor": stream.tokens.cursor(marker.offset + 1),
+        "cursor": stream.codec.cursor(marker.offset + 1),
         "purgedAt": marker.purged_us.map(rfc3339_millis),
     })
 }

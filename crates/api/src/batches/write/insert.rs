@@ -29,7 +29,7 @@ use crate::batches::{body, memory_budget};
 /// Time limit for running the validator over one batch.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a batch may wait for a validation slot. Well below the request timeout, so that no batch is validated for a
+/// Maximum wait of a batch for a validation slot. Well below the request timeout, so that no batch is validated for a
 /// request that is about to time out.
 const MAX_VALIDATOR_WAIT: Duration = Duration::from_secs(20);
 
@@ -160,7 +160,7 @@ impl BatchService {
             return Err(error);
         };
         let (id, body_hash) = (stream.journal_id, keyed.body_hash);
-        match self.run_command(move |office| office.receipt(id, &keyed, now_us())).await? {
+        match self.run_command(move |writer| writer.receipt(id, &keyed, now_us())).await? {
             Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
                 Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
             }

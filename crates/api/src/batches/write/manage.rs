@@ -18,7 +18,7 @@ use crate::batches::validator::CelValidator;
 /// Delay before a failed background step (reopen, purge) is retried.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long the response to a failed deletion waits for the stream to be served again.
+/// Maximum time that the response to a failed deletion waits for the stream to be reopened.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl BatchService {
@@ -105,7 +105,7 @@ impl BatchService {
         self.check_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
         // Queue the command directly. Waiting for the write permit would let a deletion overtake it.
-        let version = self.run_command(move |office| office.set_validator(id, recorded.as_deref())).await?;
+        let version = self.run_command(move |writer| writer.set_validator(id, recorded.as_deref())).await?;
         let check = Arc::new(VersionedValidator::new(version, source, validator));
         stream.update_validator(&check);
         Ok(check)
@@ -233,7 +233,7 @@ impl BatchService {
     async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
         let stream = deleted.stream;
         let purged = loop {
-            match self.run_write_command(move |office| office.purge_deleted(stream)).await {
+            match self.run_write_command(move |writer| writer.purge_deleted(stream)).await {
                 // Yield so that other tasks can run between purge steps.
                 Ok(true) => tokio::task::yield_now().await,
                 ended => break ended,
@@ -245,6 +245,6 @@ impl BatchService {
         purged?;
         self.scrub_until_done().await?;
         let stream_id = deleted.stream_id.clone();
-        self.run_write_command(move |office| office.mark_deletion_purged(&stream_id, now_us())).await
+        self.run_write_command(move |writer| writer.mark_deletion_purged(&stream_id, now_us())).await
     }
 }

@@ -1,3 +1,5 @@
+//! The write path of the batch API: inserts, erasures, retention and stream management.
+
 pub(crate) mod erase;
 pub(crate) mod fingerprint;
 pub(crate) mod insert;

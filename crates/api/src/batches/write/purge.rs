@@ -161,7 +161,7 @@ impl BatchService {
     /// Runs one purge pass. Returns false if the stream has no unpurged erasure.
     async fn purge_pass(&self, stream: u32, progress: &mut JournalPurgeProgress) -> Result<bool, BatchApiError> {
         let oldest = progress.oldest;
-        let unpurged = self.run_command(move |office| office.unpurged(stream, oldest)).await?;
+        let unpurged = self.run_command(move |writer| writer.unpurged(stream, oldest)).await?;
         self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
         let Some((first, newest, _)) = unpurged else { return Ok(false) };
         progress.oldest = Some(first);
@@ -169,7 +169,7 @@ impl BatchService {
             self.directory().request_purge(stream);
             let mut from = Some(PurgeCursor::since(first.max(progress.rewritten + 1)));
             while let Some(at) = from {
-                from = self.run_write_command(move |office| office.purge_step(stream, at)).await?;
+                from = self.run_write_command(move |writer| writer.purge_step(stream, at)).await?;
                 tokio::task::yield_now().await;
             }
             (progress.rewritten, progress.rewritten_at) = (newest, Instant::now());
@@ -179,7 +179,7 @@ impl BatchService {
         }
         let through = self.directory().purged_through(stream).map(|through| through.min(progress.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
-            self.run_write_command(move |office| office.mark_purged(stream, first..=through, now_us())).await?;
+            self.run_write_command(move |writer| writer.mark_purged(stream, first..=through, now_us())).await?;
             if through >= newest {
                 self.purges.set_pending_since(stream, None);
             }
@@ -208,7 +208,7 @@ impl BatchService {
         if scrubs.is_due(since) {
             let started = Instant::now();
             let mut first = true;
-            while self.run_write_command(move |office| office.scrub_step(first)).await? {
+            while self.run_write_command(move |writer| writer.scrub_step(first)).await? {
                 first = false;
                 tokio::task::yield_now().await;
             }
@@ -220,7 +220,7 @@ impl BatchService {
         }
         let deadline = Instant::now() + WAL_RESET_TIMEOUT;
         loop {
-            match self.run_command(|office| office.reset_wal()).await? {
+            match self.run_command(|writer| writer.reset_wal()).await? {
                 WalResetOutcome::Done => break,
                 WalResetOutcome::CheckpointPending if Instant::now() < deadline => {
                     tokio::time::sleep(WAL_RESET_RETRY_INTERVAL).await

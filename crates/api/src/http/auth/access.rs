@@ -14,7 +14,7 @@ use streamcast_auth::{ApiKeyView, AuthAction, Authenticator, GrantsView, IssuerV
 use utoipa::{OpenApi, ToSchema};
 
 use super::caller::HttpCaller;
-use crate::http::control::{Asked, Overseen};
+use crate::http::control::{CallerInfoErrors, ListAccessErrors};
 use crate::http::response::{error_envelope, internal_error, json, method_not_allowed};
 
 /// Path at which callers can look up their own identity and grants.
@@ -31,7 +31,8 @@ pub(crate) struct AccessApiDoc;
 
 /// The caller's identity and grants.
 #[derive(Serialize, ToSchema)]
-struct OwnAccess<'a> {
+#[schema(as = OwnAccess)]
+struct CallerAccessResponse<'a> {
     /// Whether the broker has a policy and so requires authentication.
     policy: bool,
     /// Name of the caller's principal; null if the caller sent no credentials and anonymous access is not allowed.
@@ -47,15 +48,16 @@ struct OwnAccess<'a> {
 
 /// One page of the policy's principals.
 #[derive(Serialize, ToSchema)]
-struct Principals {
+#[schema(as = Principals)]
+struct PrincipalListResponse {
     policy: bool,
     /// Grants of callers that send no credentials.
     #[schema(value_type = Option<BTreeMap<String, Vec<String>>>)]
     anonymous: Option<GrantsView>,
     /// Issuers whose tokens are accepted.
-    #[schema(value_type = Vec<IssuerShape>)]
+    #[schema(value_type = Vec<IssuerSchema>)]
     issuers: Vec<IssuerView>,
-    #[schema(value_type = Vec<PrincipalShape>)]
+    #[schema(value_type = Vec<PrincipalSchema>)]
     principals: Vec<PrincipalView>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
@@ -63,8 +65,9 @@ struct Principals {
 
 /// One page of API keys.
 #[derive(Serialize, ToSchema)]
-struct Keys {
-    #[schema(value_type = Vec<KeyShape>)]
+#[schema(as = Keys)]
+struct KeyListResponse {
+    #[schema(value_type = Vec<ApiKeySchema>)]
     keys: Vec<ApiKeyView>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
@@ -73,7 +76,8 @@ struct Keys {
 /// A token issuer and its grants.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
-struct IssuerShape {
+#[schema(as = IssuerShape)]
+struct IssuerSchema {
     issuer: String,
     grants: BTreeMap<String, Vec<String>>,
 }
@@ -81,7 +85,8 @@ struct IssuerShape {
 /// A principal with its grants and the number of its passwords and keys.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
-struct PrincipalShape {
+#[schema(as = PrincipalShape)]
+struct PrincipalSchema {
     name: String,
     passwords: u64,
     keys: u64,
@@ -91,7 +96,8 @@ struct PrincipalShape {
 /// Metadata of an API key, without the secret.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
-struct KeyShape {
+#[schema(as = KeyShape)]
+struct ApiKeySchema {
     id: String,
     name: String,
     created: u64,
@@ -102,12 +108,12 @@ struct KeyShape {
 }
 
 /// Builds the router for the access routes.
-pub(crate) fn router<S: Clone + Send + Sync + 'static>(gate: Authenticator) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(authenticator: Authenticator) -> Router<S> {
     Router::new()
         .route(ACCESS_PATH, get(own).fallback(only_get))
         .route("/control/v1/principals", get(principals).fallback(only_get))
         .route("/control/v1/keys", get(keys).fallback(only_get))
-        .with_state(gate)
+        .with_state(authenticator)
 }
 
 async fn only_get() -> Response<Body> {
@@ -117,12 +123,12 @@ async fn only_get() -> Response<Body> {
 #[utoipa::path(get, path = "/v1/access", operation_id = "own_access", tag = "control",
     summary = "Get the caller's identity and grants",
     security((), ("basic" = []), ("bearer" = [])),
-    responses((status = 200, description = "The caller", body = OwnAccess), Asked))]
-async fn own(State(gate): State<Authenticator>, caller: HttpCaller) -> Response<Body> {
+    responses((status = 200, description = "The caller", body = CallerAccessResponse), CallerInfoErrors))]
+async fn own(State(authenticator): State<Authenticator>, caller: HttpCaller) -> Response<Body> {
     let principal = caller.principal();
     let expires = principal.expires().and_then(|at: SystemTime| at.duration_since(UNIX_EPOCH).ok());
-    json_response(&OwnAccess {
-        policy: gate.has_policy(),
+    json_response(&CallerAccessResponse {
+        policy: authenticator.has_policy(),
         principal: Some(caller.name()).filter(|name| !name.is_empty()),
         anonymous: principal.is_anonymous(),
         expires: expires.map(|since| since.as_secs()),
@@ -134,9 +140,9 @@ async fn own(State(gate): State<Authenticator>, caller: HttpCaller) -> Response<
     summary = "List the policy's principals, without their secrets",
     params(("limit" = Option<u16>, Query, description = "Page size, 1 to 1,000 (default 100)", minimum = 1, maximum = 1000),
         ("after" = Option<String>, Query, description = "Return principals after this name")),
-    responses((status = 200, description = "One page of principals, sorted by name", body = Principals), Overseen))]
+    responses((status = 200, description = "One page of principals, sorted by name", body = PrincipalListResponse), ListAccessErrors))]
 async fn principals(
-    State(gate): State<Authenticator>,
+    State(authenticator): State<Authenticator>,
     caller: HttpCaller,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
@@ -144,24 +150,34 @@ async fn principals(
         Ok(page) => page,
         Err(response) => return response,
     };
-    let overview = gate.overview().unwrap_or_default();
+    let overview = authenticator.overview().unwrap_or_default();
     let (principals, next) = page.select(overview.principals, |principal| &principal.name);
-    let policy = gate.has_policy();
-    json_response(&Principals { policy, anonymous: overview.anonymous, issuers: overview.issuers, principals, next })
+    let policy = authenticator.has_policy();
+    json_response(&PrincipalListResponse {
+        policy,
+        anonymous: overview.anonymous,
+        issuers: overview.issuers,
+        principals,
+        next,
+    })
 }
 
 #[utoipa::path(get, path = "/control/v1/keys", operation_id = "list_keys", tag = "control",
     summary = "List API keys, without their secrets",
     params(("limit" = Option<u16>, Query, description = "Page size, 1 to 1,000 (default 100)", minimum = 1, maximum = 1000),
         ("after" = Option<String>, Query, description = "Return keys after this id")),
-    responses((status = 200, description = "One page of keys, sorted by id", body = Keys), Overseen))]
-async fn keys(State(gate): State<Authenticator>, caller: HttpCaller, RawQuery(query): RawQuery) -> Response<Body> {
+    responses((status = 200, description = "One page of keys, sorted by id", body = KeyListResponse), ListAccessErrors))]
+async fn keys(
+    State(authenticator): State<Authenticator>,
+    caller: HttpCaller,
+    RawQuery(query): RawQuery,
+) -> Response<Body> {
     let page = match authorize_listing(&caller, query.as_deref()) {
         Ok(page) => page,
         Err(response) => return response,
     };
-    let (keys, next) = page.select(gate.overview().unwrap_or_default().keys, |key| &key.id);
-    json_response(&Keys { keys, next })
+    let (keys, next) = page.select(authenticator.overview().unwrap_or_default().keys, |key| &key.id);
+    json_response(&KeyListResponse { keys, next })
 }
 
 /// The `limit` and `after` parameters of a listing sorted by name.

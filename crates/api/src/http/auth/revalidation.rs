@@ -7,7 +7,7 @@ use streamcast_auth::AuthAction;
 use super::caller::HttpCaller;
 use crate::batches::BatchApiError;
 
-/// How long the result of an authorization check is reused.
+/// Interval between authorization checks of a long-running request.
 const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for

@@ -52,7 +52,7 @@ pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
     }
     let response = match list {
         true => chunked_body(InsertResponseChunks::new(stream, inserted).map(Ok))?,
-        false => render::insert_response(&stream.tokens, &inserted).into(),
+        false => render::insert_response(&stream.codec, &inserted).into(),
     };
     Ok(json(StatusCode::OK, response))
 }
@@ -164,7 +164,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
-            let cursor = rows.next.map(|next| stream.tokens.cursor(next));
+            let cursor = rows.next.map(|next| stream.codec.cursor(next));
             let bytes = chunked_body(ArrowChunks::new(&stream, rows)?)?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::ARROW_MEDIA_TYPE, bytes)),
@@ -174,7 +174,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         ResponseFormat::Ndjson if query.get("limit").is_none() => streaming::ndjson(&request, stream, read).await,
         ResponseFormat::Ndjson => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
-            let cursor = rows.next.map(|next| stream.tokens.cursor(next));
+            let cursor = rows.next.map(|next| stream.codec.cursor(next));
             let lines = chunked_body(NdjsonChunks::new(stream, rows).map(Ok))?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::NDJSON_MEDIA_TYPE, lines)),
@@ -232,9 +232,9 @@ async fn json_page(
     let rows = long_poll(request, stream, read, wait).await?;
     let reservation = rows.reservation.clone();
     // A page that ends before the head may come from the cache with an outdated head, so report the current one.
-    let end = render::page_end(&stream.tokens, if rows.next == rows.head { rows.head } else { stream.head() });
+    let end = render::page_end(&stream.codec, if rows.next == rows.head { rows.head } else { stream.head() });
     let render_page = |stream: &BatchStream, rows: &SharedPage| {
-        rows.page(|rows| render::page(&stream.tokens, &rows.frames, rows.next))
+        rows.page(|rows| render::page(&stream.codec, &rows.frames, rows.next))
     };
     let text = if rows.bytes() > INLINE_RENDER_BYTES {
         let stream = stream.clone();

@@ -10,8 +10,8 @@ use super::query::QueryParams;
 use super::request::BatchRequest;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed};
+use crate::batches::erasure_view;
 use crate::batches::limits::MAX_LISTED;
-use crate::batches::view_erasure;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response;
 
@@ -22,7 +22,7 @@ pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
     let (_permit, body) = read_large_body(&request, body).await?;
     recheck.check(&stream.served.name)?;
     let marker = request.service.erase(&stream, body, || recheck.check(&stream.served.name)).await?;
-    Ok(response::json(StatusCode::OK, view_erasure(&stream, &marker).to_string()))
+    Ok(response::json(StatusCode::OK, erasure_view(&stream, &marker).to_string()))
 }
 
 /// Handles `GET /v1/streams/{stream}/erasures`, which lists the most recent erasures.

@@ -26,7 +26,7 @@ const STREAM_ERRORS: &[StatusAndCode] = &[
     (503, "unavailable"),
 ];
 
-macro_rules! refusals {
+macro_rules! error_responses {
     ($(#[$about:meta] $name:ident: $($codes:expr),+;)+) => {$(
         #[$about]
         pub(crate) struct $name;
@@ -39,36 +39,36 @@ macro_rules! refusals {
     )+};
 }
 
-refusals! {
+error_responses! {
     /// Error responses of reading a stream's retention.
-    Retention: STREAM_ERRORS;
+    GetRetentionErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's retention.
-    Retain: STREAM_ERRORS, BODY_ERRORS, &[(409, "history_is_guarded")];
+    SetRetentionErrors: STREAM_ERRORS, BODY_ERRORS, &[(409, "history_is_guarded")];
     /// Error responses of listing streams.
-    List: &[(400, "invalid_request")];
+    ListStreamsErrors: &[(400, "invalid_request")];
     /// Error responses of creating a stream.
-    Create: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (409, "stream_exists"), (422, "invalid_schema")];
+    CreateStreamErrors: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (409, "stream_exists"), (422, "invalid_schema")];
     /// Error responses of getting a stream.
-    One: STREAM_ERRORS;
+    GetStreamErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's validator.
-    Change: STREAM_ERRORS, BODY_ERRORS, &[(400, "invalid_validator")];
+    UpdateStreamErrors: STREAM_ERRORS, BODY_ERRORS, &[(400, "invalid_validator")];
     /// Error responses of deleting a stream.
-    Delete: STREAM_ERRORS, &[(409, "stream_is_configured"), (409, "stream_is_declared"), (409, "stream_is_taken_over")];
+    DeleteStreamErrors: STREAM_ERRORS, &[(409, "stream_is_configured"), (409, "stream_is_declared"), (409, "stream_is_taken_over")];
     /// Error responses of inserting entries.
-    Insert: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (422, "validation_failed")];
+    InsertErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (422, "validation_failed")];
     /// Error responses of reading entries.
-    Read: STREAM_ERRORS, &[
+    ReadErrors: STREAM_ERRORS, &[
         (400, "invalid_cursor"),
         (400, "invalid_where"),
         (410, "cursor_expired"),
         (429, "too_many_requests"),
     ];
     /// Error responses of erasing entries.
-    Erase: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[
+    EraseErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[
         (400, "invalid_entry_id"),
         (400, "invalid_where"),
         (409, "history_is_guarded"),
     ];
     /// Error responses of listing erasures.
-    Erasures: STREAM_ERRORS;
+    ListErasuresErrors: STREAM_ERRORS;
 }

@@ -66,7 +66,7 @@ pub(crate) fn router() -> Router<Arc<BatchService>> {
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/retention", operation_id = "get_retention", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::Retention))]
+    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::GetRetentionErrors))]
 pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     Ok(retention_response(&request.service.retention(&stream).await?))
@@ -74,7 +74,7 @@ pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
 
 #[utoipa::path(put, path = "/v1/streams/{stream}/retention", operation_id = "set_retention", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = RetentionChange,
-    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::Retain))]
+    responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::SetRetentionErrors))]
 pub(crate) async fn set(request: BatchRequest, body: Body) -> HandlerResult {
     change(&request, body).await
 }

@@ -45,35 +45,35 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService
 #[utoipa::path(get, path = "/v1/streams", operation_id = "list_streams", tag = "batches",
     params(("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000),
         ("after" = Option<String>, Query, description = "Return streams after this name")),
-    responses((status = 200, description = "One page of streams, sorted by name", body = StreamListSchema), error_responses::List))]
+    responses((status = 200, description = "One page of streams, sorted by name", body = StreamListSchema), error_responses::ListStreamsErrors))]
 pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
     streams::list(request)
 }
 
 #[utoipa::path(post, path = "/v1/streams", operation_id = "create_stream", tag = "batches",
     request_body = CreateStreamSchema,
-    responses((status = 201, description = "The stream", body = BatchStreamSchema), error_responses::Create))]
+    responses((status = 201, description = "The stream", body = BatchStreamSchema), error_responses::CreateStreamErrors))]
 pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
     streams::create(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}", operation_id = "get_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::One))]
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::GetStreamErrors))]
 pub(crate) async fn one(request: BatchRequest) -> HandlerResult {
     streams::get(request)
 }
 
 #[utoipa::path(patch, path = "/v1/streams/{stream}", operation_id = "change_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = UpdateStreamSchema,
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::Change))]
+    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::UpdateStreamErrors))]
 pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
     streams::change(request, body).await
 }
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeletedStreamSchema), error_responses::Delete))]
+    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeletedStreamSchema), error_responses::DeleteStreamErrors))]
 pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     streams::delete(request, body).await
 }
@@ -81,21 +81,21 @@ pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id"),
         ("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The most recent erasures, newest first", body = ErasureListSchema), error_responses::Erasures))]
+    responses((status = 200, description = "The most recent erasures, newest first", body = ErasureListSchema), error_responses::ListErasuresErrors))]
 pub(crate) async fn erasures(request: BatchRequest) -> HandlerResult {
     erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = ErasureRequestSchema,
-    responses((status = 200, description = "The committed erasure", body = ErasureSchema), error_responses::Erase))]
+    responses((status = 200, description = "The committed erasure", body = ErasureSchema), error_responses::EraseErrors))]
 pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
     erasures::erase(request, body).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = InsertRequestSchema,
-    responses((status = 200, description = "The committed batch", body = InsertResponseSchema), error_responses::Insert))]
+    responses((status = 200, description = "The committed batch", body = InsertResponseSchema), error_responses::InsertErrors))]
 pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
     entries::insert(request, body).await
 }
@@ -111,7 +111,7 @@ pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
         (EntryPageSchema = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
         headers(("Streamcast-Cursor" = String, description = "Cursor to continue from after an NDJSON or Arrow response"))),
-        error_responses::Read))]
+        error_responses::ReadErrors))]
 pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
     match entries::read(request).await {
         // Close the connection on 429, so that rejected readers do not occupy the connections reserved for other

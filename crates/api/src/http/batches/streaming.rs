@@ -92,7 +92,7 @@ pub(crate) async fn events(
 ) -> HandlerResult {
     // Sent immediately so that the client sees the connection is open. An `id` without `data` dispatches no event.
     let start_cursor =
-        is_at_head.then(|| stream.tokens.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
+        is_at_head.then(|| stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
     let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
@@ -105,10 +105,10 @@ pub(crate) async fn events(
             Ok(None) => None,
             Ok(Some(page)) if page.rows == 0 => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
             Ok(Some(page)) => {
-                let tokens = &reader.read.stream().tokens;
+                let codec = &reader.read.stream().codec;
                 let events = page.events(|page| {
                     let mut out = Vec::new();
-                    page.frames.iter().for_each(|frames| render::sse_events(&mut out, tokens, frames));
+                    page.frames.iter().for_each(|frames| render::sse_events(&mut out, codec, frames));
                     out
                 });
                 Some((Ok(with_reservation(events, &page.reservation)), Some(reader)))
@@ -133,15 +133,15 @@ pub(crate) async fn ndjson(
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
-    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let head = read.until().map(|head| read.stream().codec.cursor(head));
     let chunks = stream::unfold(Some(AuthorizedRead::new(request, read)), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now()).await {
             Ok(None) => None,
             Ok(Some(page)) => {
                 let mut out = Vec::new();
-                let tokens = &reader.read.stream().tokens;
-                page.frames.iter().for_each(|frames| render::ndjson(&mut out, tokens, frames));
+                let codec = &reader.read.stream().codec;
+                page.frames.iter().for_each(|frames| render::ndjson(&mut out, codec, frames));
                 Some((Ok(with_reservation(out, &page.reservation)), Some(reader)))
             }
             // Abort the response, so that the client sees it is truncated.
@@ -162,7 +162,7 @@ pub(crate) async fn arrow(
     // The schema is sent even if no row follows.
     let schema = Bytes::from(encoder.encode(&[])?.0);
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
-    let head = read.until().map(|head| read.stream().tokens.cursor(head));
+    let head = read.until().map(|head| read.stream().codec.cursor(head));
     let batches = stream::unfold(Some((AuthorizedRead::new(request, read), encoder, None)), |state| async move {
         let (mut reader, mut encoder, unfinished) = state?;
         let page = match unfinished {

@@ -199,7 +199,7 @@ fn view_with(stream: &BatchStream, validator: Option<&str>, version: u64) -> Val
         "name": served.name,
         "state": if served.retired.is_some() { "retired" } else { "active" },
         "createdAt": rfc3339_millis(served.created_us),
-        "cursor": stream.head().map(|head| stream.tokens.cursor(head)),
+        "cursor": stream.head().map(|head| stream.codec.cursor(head)),
         "endOffset": stream.end(),
         "entryCount": stream.entry_count(),
         "validator": validator,

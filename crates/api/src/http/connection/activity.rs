@@ -41,14 +41,8 @@ impl ConnectionActivity {
     /// Starts tracking a connection adopted at `now`. `has_bytes` is true if part of a request has already been read.
     pub(crate) fn new(has_bytes: bool, now: Instant) -> Self {
         let phase = if has_bytes { ConnectionPhase::Head } else { ConnectionPhase::Idle };
-        let [has_stall_grace, unread, is_long_lived, ends_by_close] = Default::default();
-        Self {
-            phase: Mutex::new((phase, now)),
-            has_stall_grace,
-            has_unread_input: unread,
-            is_long_lived,
-            is_close_delimited: ends_by_close,
-        }
+        let [has_stall_grace, has_unread_input, is_long_lived, is_close_delimited] = Default::default();
+        Self { phase: Mutex::new((phase, now)), has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
     }
 
     /// Records incoming bytes. Only the first byte of a request starts the header timeout. Bytes during a long-lived

@@ -57,7 +57,7 @@ impl ConnectionLimiter {
     }
 
     /// Number of permits in use.
-    pub(crate) fn per_address(&self) -> usize {
+    pub(crate) fn in_use(&self) -> usize {
         self.max - self.free()
     }
 }
@@ -82,8 +82,8 @@ mod tests {
         let held: Vec<ConnectionPermit> = std::iter::from_fn(|| limiter.try_acquire(of(1))).collect();
         assert_eq!((held.len(), limiter.free()), (14, 2));
         let others: Vec<ConnectionPermit> = std::iter::from_fn(|| limiter.try_acquire(of(other))).collect();
-        assert_eq!((others.len(), limiter.per_address()), (2, 16));
+        assert_eq!((others.len(), limiter.in_use()), (2, 16));
         drop(held);
-        assert!(limiter.try_acquire(of(1)).is_some() && limiter.per_address() == 2);
+        assert!(limiter.try_acquire(of(1)).is_some() && limiter.in_use() == 2);
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct PrefixedSocket {
     /// TLS records read since the last yield.
     records: usize,
     activity: Arc<ConnectionActivity>,
-    /// How long unread input is discarded after shutdown before the connection is reset.
+    /// Time for which unread input is discarded after shutdown before the connection is reset.
     linger_timeout: Duration,
     linger: Option<LingeringClose>,
     /// True while `SO_LINGER` is zero, so that closing the socket sends a reset.
@@ -144,9 +144,9 @@ impl PrefixedSocket {
     /// Returns the position within the current TLS record, counting the unconsumed prefix as read.
     #[must_use]
     pub(crate) fn record_boundary(&self) -> TlsRecordTracker {
-        let mut edge = self.record_boundary.unwrap_or_default();
-        edge.advance(self.already_read.get(self.consumed..).unwrap_or_default());
-        edge
+        let mut boundary = self.record_boundary.unwrap_or_default();
+        boundary.advance(self.already_read.get(self.consumed..).unwrap_or_default());
+        boundary
     }
 }
 
@@ -159,11 +159,11 @@ impl AsyncRead for PrefixedSocket {
         }
         if self.consumed < self.already_read.len() {
             let count = buf.remaining().min(self.already_read.len() - self.consumed);
-            let Self { already_read, consumed, record_boundary: edge, records, .. } = &mut *self;
+            let Self { already_read, consumed, record_boundary: boundary, records, .. } = &mut *self;
             let bytes = &already_read[*consumed..*consumed + count];
             buf.put_slice(bytes);
-            if let Some(edge) = edge {
-                *records += edge.advance(bytes);
+            if let Some(boundary) = boundary {
+                *records += boundary.advance(bytes);
             }
             self.consumed += count;
             if self.consumed == self.already_read.len() {
@@ -181,7 +181,7 @@ impl AsyncRead for PrefixedSocket {
             self.needs_ack = true;
             self.activity.on_bytes_received(Instant::now());
         }
-        self.records += self.record_boundary.as_mut().map_or(0, |edge| edge.advance(&buf.filled()[before..]));
+        self.records += self.record_boundary.as_mut().map_or(0, |boundary| boundary.advance(&buf.filled()[before..]));
         Poll::Ready(Ok(()))
     }
 }

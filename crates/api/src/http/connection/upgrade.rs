@@ -225,7 +225,7 @@ async fn return_to_shard(
         },
     };
     match detached {
-        Ok((socket, leftover, handshaken)) => on_upgrade(socket, head, leftover, handshaken),
+        Ok((socket, leftover, tls)) => on_upgrade(socket, head, leftover, tls),
         Err(error) => tracing::warn!(%error, "cannot return upgraded connection to a shard"),
     }
 }
@@ -238,7 +238,7 @@ fn detach_tls(
     mut session: ServerConnection,
     mut plain: Vec<u8>,
 ) -> std::io::Result<UpgradedSocketParts> {
-    let edge = socket.record_boundary();
+    let boundary = socket.record_boundary();
     let (socket, unread) = socket.into_parts()?;
     let mut unread = unread.as_slice();
     loop {
@@ -247,7 +247,11 @@ fn detach_tls(
         plain.resize(begin + state.plaintext_bytes_to_read(), 0);
         session.reader().read_exact(&mut plain[begin..])?;
         if unread.is_empty() {
-            return Ok((socket, plain, Some(EstablishedTlsSession { connection: Box::new(session), records: edge })));
+            return Ok((
+                socket,
+                plain,
+                Some(EstablishedTlsSession { connection: Box::new(session), records: boundary }),
+            ));
         }
         session.read_tls(&mut unread)?;
     }

@@ -341,7 +341,7 @@ impl IntoResponses for AcceptedResponses {
     }
 }
 
-macro_rules! refusals {
+macro_rules! error_responses {
     ($(#[$about:meta] $name:ident: [$($list:expr),*], $($fault:ident),+;)+) => {$(
         #[$about]
         pub(crate) struct $name;
@@ -381,23 +381,23 @@ const MUTATION_ERRORS: &[ControlApiError] = &[
     ControlApiError::InternalError,
 ];
 
-refusals! {
+error_responses! {
     /// Error responses of getting the broker's capabilities or the caller's access.
-    Asked: [], Forbidden, BrokerUnavailable;
+    CallerInfoErrors: [], Forbidden, BrokerUnavailable;
     /// Error responses of listing streams.
-    Listed: [], InvalidPagination, CollectionChanged, ProfileRevisionChanged, BrokerUnavailable;
+    ListStreamsErrors: [], InvalidPagination, CollectionChanged, ProfileRevisionChanged, BrokerUnavailable;
     /// Error responses of listing principals and keys.
-    Overseen: [], InvalidPagination;
+    ListAccessErrors: [], InvalidPagination;
     /// Error responses of getting a stream.
-    Viewed: [], UnknownStream, ProfileRevisionChanged, BrokerUnavailable;
+    GetStreamErrors: [], UnknownStream, ProfileRevisionChanged, BrokerUnavailable;
     /// Error responses of getting an operation.
-    Followed: [], UnknownOperation, BrokerUnavailable;
+    GetOperationErrors: [], UnknownOperation, BrokerUnavailable;
     /// Error responses of declaring a stream.
-    Defined: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage;
+    DeclareStreamErrors: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage;
     /// Error responses of setting a stream's desired state.
-    Desired: [MUTATION_ERRORS], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
+    SetDesiredStateErrors: [MUTATION_ERRORS], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
     /// Error responses of migrating a stream.
-    Migrated: [MUTATION_ERRORS], UnknownStream, InvalidMigration, InvalidDeclaration, IdentityMismatch, MustBeStopped;
+    MigrateStreamErrors: [MUTATION_ERRORS], UnknownStream, InvalidMigration, InvalidDeclaration, IdentityMismatch, MustBeStopped;
 }
 
 fn json_content(schema: &str) -> utoipa::openapi::Content {

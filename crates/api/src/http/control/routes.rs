@@ -95,7 +95,7 @@ async fn only_post() -> Response<Body> {
     summary = "Get the broker's identity and capabilities",
     responses(
         (status = 200, description = "Identity, limits and storage profiles", body = super::openapi::CapabilitiesSchema),
-        super::openapi::Asked,
+        super::openapi::CallerInfoErrors,
     )
 )]
 pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller: HttpCaller) -> Response<Body> {
@@ -118,7 +118,7 @@ pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller:
     ),
     responses(
         (status = 200, description = "One page of declared streams", body = super::openapi::StreamPageSchema),
-        super::openapi::Listed,
+        super::openapi::ListStreamsErrors,
     )
 )]
 pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
@@ -142,7 +142,7 @@ pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCal
     responses(
         (status = 200, description = "The stream", body = super::openapi::DeclaredStreamSchema,
             headers(("ETag" = String, description = "The stream's revision in double quotes"))),
-        super::openapi::Viewed,
+        super::openapi::GetStreamErrors,
     )
 )]
 pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
@@ -164,7 +164,7 @@ pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCal
     params(("id" = String, Path, description = "Operation id from the response to a mutation")),
     responses(
         (status = 200, description = "The operation", body = super::openapi::OperationSchema),
-        super::openapi::Followed,
+        super::openapi::GetOperationErrors,
     )
 )]
 pub(super) async fn operation(
@@ -194,7 +194,7 @@ pub(super) async fn operation(
         super::openapi::PreconditionHeaders,
     ),
     request_body = super::openapi::DeclarationSchema,
-    responses(super::openapi::AcceptedResponses, super::openapi::Defined)
+    responses(super::openapi::AcceptedResponses, super::openapi::DeclareStreamErrors)
 )]
 pub(super) async fn define(
     State(control): State<ControlRouterState>,
@@ -215,7 +215,7 @@ pub(super) async fn define(
         super::openapi::PreconditionHeaders,
     ),
     request_body = super::openapi::DesiredStateSchema,
-    responses(super::openapi::AcceptedResponses, super::openapi::Desired)
+    responses(super::openapi::AcceptedResponses, super::openapi::SetDesiredStateErrors)
 )]
 pub(super) async fn desire(
     State(control): State<ControlRouterState>,
@@ -236,7 +236,7 @@ pub(super) async fn desire(
         super::openapi::PreconditionHeaders,
     ),
     request_body = super::openapi::MigrationSchema,
-    responses(super::openapi::AcceptedMigrationResponse, super::openapi::Migrated)
+    responses(super::openapi::AcceptedMigrationResponse, super::openapi::MigrateStreamErrors)
 )]
 pub(super) async fn migrate(
     State(control): State<ControlRouterState>,
@@ -273,19 +273,14 @@ async fn mutate(
         let principal = caller.name().to_owned();
         let receipt = control
             .run_blocking(move |registry| {
-                let change = StreamMutation {
+                let mutation = StreamMutation {
                     name: &name,
                     kind,
                     body: &body,
                     if_match: if_match.as_deref(),
                     if_none_match: if_none_match.as_deref(),
                 };
-                registry.mutate(MutationRequest {
-                    principal: &principal,
-                    key: &key,
-                    method: method.as_str(),
-                    mutation: change,
-                })
+                registry.mutate(MutationRequest { principal: &principal, key: &key, method: method.as_str(), mutation })
             })
             .await?;
         Ok(accepted(&receipt))

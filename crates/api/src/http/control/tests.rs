@@ -82,10 +82,10 @@ impl ControlApiFixture {
 
 async fn read(response: Response<Body>) -> TestResponse {
     let status = response.status().as_u16();
-    let fields = response.headers().iter();
-    let fields = fields.map(|(name, value)| (name.to_string(), value.to_str().expect("text").to_owned())).collect();
+    let headers = response.headers().iter();
+    let headers = headers.map(|(name, value)| (name.to_string(), value.to_str().expect("text").to_owned())).collect();
     let body = response.into_body().collect().await.expect("a body").to_bytes();
-    TestResponse { status, headers: fields, body: String::from_utf8(body.to_vec()).expect("text") }
+    TestResponse { status, headers, body: String::from_utf8(body.to_vec()).expect("text") }
 }
 
 fn admin() -> HttpCaller {

@@ -1,3 +1,5 @@
+//! Health checks, statistics and Prometheus metrics.
+
 pub(crate) mod health;
 pub(crate) mod metrics;
 pub(crate) mod process;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_proto::ErrorExt as _;
 use streamcast_faults::FaultyCall;
+use streamcast_proto::ErrorExt as _;
 
 use super::super::store::{RETAINED_OPERATIONS, ReceiptKey, RegistryStore};
 use super::super::{DesiredStreamState, OperationKind, RegistryError, StreamRegistry, read_declaration, rebind_stream};
@@ -21,7 +21,8 @@ fn other_brokers_and_foreign_files_are_rejected() {
     let error = StreamRegistry::open(root.path(), renamed).err().expect("refused").coded().to_string();
     assert!(error.contains("\"primary\"") && error.contains("\"secondary\""), "{error}");
     let path = root.path().join(super::super::REGISTRY_FILE);
-    for (code, contents) in [("[registry_not_a_database]", "x".repeat(5_000)), ("[registry_foreign_database]", String::new())]
+    for (code, contents) in
+        [("[registry_not_a_database]", "x".repeat(5_000)), ("[registry_foreign_database]", String::new())]
     {
         std::fs::remove_file(&path).expect("removed");
         std::fs::write(&path, contents).expect("written");
@@ -110,9 +111,9 @@ fn old_receipts_are_dropped_but_pending_operations_kept() {
     fixture.create("a", "").expect("created");
     fixture.create("b", "").expect("created");
     let (record, mut operation) = {
-        let book = fixture.registry.0.state();
-        let record = book.records["a"].clone();
-        let operation = book.pending_of(&record).expect("pending").clone();
+        let state = fixture.registry.0.state();
+        let record = state.records["a"].clone();
+        let operation = state.pending_of(&record).expect("pending").clone();
         (record, operation)
     };
     let first = operation.id.clone();

@@ -52,8 +52,8 @@ impl RegistryFixture {
         (if_match, if_none_match): (Option<&str>, Option<&str>),
     ) -> Result<MutationReceipt, ControlApiError> {
         let method = if kind == OperationKind::Migration { "POST" } else { "PUT" };
-        let change = StreamMutation { name, kind, body, if_match, if_none_match };
-        self.registry.mutate(MutationRequest { principal, key, method, mutation: change })
+        let mutation = StreamMutation { name, kind, body, if_match, if_none_match };
+        self.registry.mutate(MutationRequest { principal, key, method, mutation })
     }
 
     pub(crate) fn create(&self, name: &str, more: &str) -> Result<MutationReceipt, ControlApiError> {
