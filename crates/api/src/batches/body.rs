@@ -34,6 +34,7 @@ pub(crate) type InvalidEntries = Vec<(usize, String)>;
 ///
 /// # Errors
 /// 400 for a malformed body, 413 if a size limit is exceeded, 422 listing the invalid entries.
+#[allow(dead_code, reason = "used by the tests and the fuzz targets")]
 pub(crate) fn parse_insert(
     body: &[u8],
     schema: Option<&Schema>,

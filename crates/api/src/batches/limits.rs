@@ -62,7 +62,7 @@ pub(crate) const MAX_WAITING_READS: usize = 768;
 /// Responses up to this many bytes are not charged to the memory budget.
 pub(crate) const UNMETERED_RESPONSE_BYTES: usize = 64 << 10;
 
-/// Maximum wait for memory budget for one row above [`UNMETERED_RESPONSE_BYTES`]. Short, because the row is
+/// Maximum wait for memory for a single row larger than [`UNMETERED_RESPONSE_BYTES`]. Short, because the row is
 /// already in memory.
 pub(crate) const MAX_RESPONSE_MEMORY_WAIT: Duration = Duration::from_millis(250);
 

@@ -63,6 +63,7 @@ impl CursorCodec {
 
     /// Returns the id of the entry at `offset`.
     #[must_use]
+    #[allow(dead_code, reason = "used by the tests and the fuzz targets")]
     pub(crate) fn entry_id(&self, offset: i64) -> String {
         ascii_string(|out| self.push_entry_id(out, offset))
     }

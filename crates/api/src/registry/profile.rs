@@ -16,6 +16,7 @@ pub struct StorageProfile {
 impl StorageProfile {
     /// Returns a profile that stores everything in the data root.
     #[must_use]
+    #[cfg(test)]
     pub(crate) fn new(revision: impl Into<String>) -> Self {
         Self { revision: revision.into(), ..Self::default() }
     }

@@ -1,6 +1,6 @@
 //! Encodes entries as an Arrow IPC stream.
 
-use streamcast_proto::Schema;
+use streamcast_proto::{ErrorExt as _, Schema};
 use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
 use super::render;
@@ -58,6 +58,6 @@ impl ArrowResponseEncoder {
 }
 
 fn encoding_failed(error: &ParquetCodecError) -> BatchApiError {
-    tracing::error!(%error, "cannot encode rows as Arrow record batches");
-    BatchApiError::unavailable(error.to_string())
+    tracing::error!(error = %error.coded(), "cannot encode rows as Arrow record batches");
+    BatchApiError::unavailable(error.coded().to_string())
 }
