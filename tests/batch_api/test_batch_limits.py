@@ -65,7 +65,7 @@ class BatchLimitTests(ApiCase):
         last = api.insert("s", [{"a": 1}]).json["entries"][0]["id"]
         self.assertEqual(api.erase("s", entryIds=[last] * (MAX_ERASED + 1), idempotencyKey="k").code, TOO_LARGE)
         self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="k").code, TOO_LARGE)
-        self.assertRegex(self.broker.log_path.read_text(), "an erasure that had begun has failed.*request_too_large")
+        self.assertRegex(self.broker.log_path.read_text(), "erasure failed after it started.*request_too_large")
         self.assertEqual(api.erase("s", where={"a": 1}, entryIds=[last]).code, (400, "invalid_request"))
         self.assertEqual(api.erase("s", where={"b": 1}, idempotencyKey="k").json["erased"], MAX_ERASED)
         self.assertEqual([one["id"] for one in api.everything("s")], [last])
@@ -196,7 +196,7 @@ class BatchLimitTests(ApiCase):
                 self.assertEqual(self.api.insert("s", [{"a": 3}]).status, 200)
                 self.assertIsNone(self.purged_at())
             self.assertTrue(self.has("SECRET"))
-            until(lambda: "transaction that is open on journal.db" in self.broker.log_path.read_text())
+            until(lambda: "open transaction on journal.db" in self.broker.log_path.read_text())
             self.assertGreater(self.unpurged_s(), 0)
         until(self.purged_at)
         self.assertFalse(self.has("SECRET"))
@@ -223,7 +223,7 @@ class BatchLimitTests(ApiCase):
     async def test_regex_too_complex_for_dfa_is_matched_or_rejected(self):
         text = "".join(random.Random(1).choices("ab", k=200_000))
         found = self.failing("entry.v.matches('a[ab]{20}c')", [text + "a" * 21 + "c", text + "b" * 21 + "c", "a" * 21 + "c"])
-        self.assertEqual(found, {1: "the validator is false"})
+        self.assertEqual(found, {1: "the validator returned false"})
         found = self.failing("entry.v.matches('a[ab]{900}c')", [text, "a" * 901 + "c"])
         self.assertEqual(list(found), [0])
         self.assertIn("too long", found[0])

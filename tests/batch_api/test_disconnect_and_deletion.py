@@ -63,10 +63,10 @@ class DisconnectAndDeletionTests(ApiCase):
         self.assertEqual(len(self.api.everything("v")), 1)
         self.assertEqual(self.api.get("/v1/streams").json["streams"][0]["validatorVersion"], 1)
         # Validators are compiled lazily, on the first insert, because compilation can be slow.
-        self.assertNotIn("does not compile", self.broker.log_path.read_text())
+        self.assertNotIn("no longer compiles", self.broker.log_path.read_text())
         refused = self.api.insert("v", [{"n": 2}])
         self.assertEqual(refused.status, 503)
-        self.assertIn("replace it", refused.json["error"]["message"])
+        self.assertIn("replace or remove it", refused.json["error"]["message"])
         self.assertEqual(self.api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 2"}).status, 200)
         self.assertEqual((self.api.insert("v", [{"n": 2}]).status, self.api.insert("v", [{"n": 3}]).status), (422, 200))
 
@@ -118,7 +118,7 @@ class DisconnectAndDeletionTests(ApiCase):
             # Abort the transaction that deletes the last mark.
             journal.execute("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'p19999' BEGIN SELECT raise(ABORT, 'kept'); END")
         self.assertEqual(self.api.call("DELETE", "/v1/streams/m").status, 202)
-        until(lambda: "cannot be cleared yet" in self.broker.log_path.read_text())
+        until(lambda: "cannot purge deleted stream" in self.broker.log_path.read_text())
         async with self.stopped() as journal:
             self.assertLess(journal.execute("SELECT count(*) FROM marks").fetchone()[0], 5_000)
             journal.execute("DROP TRIGGER last")

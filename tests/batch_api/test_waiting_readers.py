@@ -140,7 +140,7 @@ class StreamDeletionReaderTests(WaitingReaderCase):
                 api = Api(self.broker.port)
                 while (answer := api.read(made, limit=20)).status == 200:
                     pass
-                while answer.code == (503, "unavailable") and "out of service" in answer.json["error"]["message"]:
+                while answer.code == (503, "unavailable") and "not being served" in answer.json["error"]["message"]:
                     answer = api.read(made, limit=20)
                 api.close()
                 return answer.code
@@ -149,7 +149,7 @@ class StreamDeletionReaderTests(WaitingReaderCase):
             await asyncio.sleep(0.01 * number)
             self.assertEqual((await in_thread(self.api.call, "DELETE", "/v1/streams/s")).status, 202)
             self.assertEqual(await asyncio.gather(*readers), [(410, "stream_deleted")] * 3)
-        self.assertNotIn("cannot be read", self.broker.log_path.read_text())
+        self.assertNotRegex(self.broker.log_path.read_text(), "cannot read|cannot be read")
 
 
 class BrokerShutdownReaderTests(WaitingReaderCase):

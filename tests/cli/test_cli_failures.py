@@ -319,7 +319,7 @@ class RemoteCommand(CliTestCase):
                 title = json.loads("[" * (levels - 1) + "]" * (levels - 1))
                 self.assertEqual((await declare(broker, "r", A | {"title": title})).code, code)
             await broker.stop()
-            self.assertEqual(broker.log_path.read_text().count("over 128 levels of JSON"), 1)
+            self.assertEqual(broker.log_path.read_text().count("nested more than 128 levels"), 1)
 
     async def test_large_declarations_are_listed_in_size_limited_pages(self):
         async with Broker(**{"registry.control_max_bytes": 5 << 20}) as broker:

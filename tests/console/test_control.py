@@ -60,7 +60,7 @@ class Control(Page):
             samples.paused = True
             page.get_by_role("button", name="Stop orders").click()
             expect(row.locator("td").nth(1)).to_have_text("stopped")
-            expect(page.locator("#retain-details")).to_contain_text("there is no stream")
+            expect(page.locator("#retain-details")).to_contain_text('stream "orders" not found')
             samples.paused = False
             expect(page.locator("#retain-stream")).not_to_have_text("orders")
             expect(page.get_by_role("button", name="Stop orders")).to_be_disabled()

@@ -389,7 +389,7 @@ class History(Page):
             samples.paused = True
             self.broker.call("DELETE", "/v1/streams/shortlived")
             page.locator("#browse-last").click()
-            self.status(page, "there is no stream")
+            self.status(page, 'stream "shortlived" not found')
             # Once a sample reports it, the page selects another stream.
             samples.paused = False
             expect(page.locator("#browse-stream")).not_to_have_text("shortlived")

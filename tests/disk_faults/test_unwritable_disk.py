@@ -89,7 +89,7 @@ class UnwritableDisk(AsyncTestCase):
             # Create a file where the cleanup expects a directory.
             (trash / ".doomed").touch()
             await http(broker.port, "DELETE", "/v1/streams/h")
-            await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "no warning")
+            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "no warning")
             self.assertRegex(broker.log_path.read_text(), f"cannot delete [^ ]*/{trash.name}: Not a directory")
 
     async def test_control_request_that_fails_on_a_full_disk_is_retryable(self):

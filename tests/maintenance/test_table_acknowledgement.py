@@ -69,7 +69,7 @@ class TableAcknowledgementTests(AsyncCase):
                 proxy.heal()
                 status, answer = refused.result()
                 self.assertEqual(status, 429, answer)
-                self.assertIn("wait for the published table", answer["error"]["message"])
+                self.assertIn("waiting for an Iceberg commit", answer["error"]["message"])
                 del inserts[refused]
                 self.assertEqual([insert.result()[0] for insert in inserts], [200] * MAX_WAITING)
                 # The completed inserts have released their slots.

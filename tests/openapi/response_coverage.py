@@ -7,9 +7,9 @@ from support.settings import REPOSITORY
 
 #: Responses that cannot be triggered reliably from outside, each with the unit test that covers it.
 SHOWN_ELSEWHERE = {
-    (429, "control_unavailable"): "no_more_calls_are_judged_at_once_than_operations_may_wait",
-    (503, "broker_unavailable"): "a_broker_that_ends_takes_no_calls",
-    (503, "broker_stopping"): "a_broker_that_stops_between_two_checks_says_so",
+    (429, "control_unavailable"): "concurrent_mutations_are_limited_to_max_pending",
+    (503, "broker_unavailable"): "closing_registry_rejects_requests",
+    (503, "broker_stopping"): "shutdown_during_validation_is_reported",
 }
 
 #: Statuses and error codes of the control and batch API contracts. The OpenAPI document must list all of them.

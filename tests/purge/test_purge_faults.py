@@ -105,7 +105,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.start()
         self.proxy.fail(*fault)
         self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
-        until(lambda: "cannot be cleared yet" in self.broker.log(), "it counts as cleared")
+        until(lambda: "cannot purge deleted stream" in self.broker.log(), "it counts as cleared")
         self.broker.kill()
         self.proxy.heal()
         self.broker.start()
@@ -416,7 +416,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.store.client().put_object(Bucket="tables", Key=hint, Body=f"00002-{32 * '0'}.metadata.json".encode())
         with closing(Api(self.broker.port)) as api:
             gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
-            until(lambda: "cannot be cleared yet" in self.broker.log(), "the deletion does not fail")
+            until(lambda: "cannot purge deleted stream" in self.broker.log(), "the deletion does not fail")
             self.proxy.heal()
             until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
         self.assertEqual(self.store.keys("tables", f"{self.place}/"), [])

@@ -98,7 +98,7 @@ class ShutdownRaces(PausedThreadTestCase):
                     while not is_exiting(writer):
                         step()
                     http.close()
-                    await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "nobody clears it")
+                    await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "nobody clears it")
             await eventually(lambda: not broker.alive, "it still runs")
             self.assertEqual(broker.process.returncode, 0)
             self.assertNotIn("ERROR", broker.log_path.read_text())

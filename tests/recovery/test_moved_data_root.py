@@ -141,7 +141,7 @@ class MovedDataRoot(AsyncTestCase):
         (remains / ".doomed").touch()
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "the end of the table")
+        await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the end of the table")
         broker.kill()
         (remains / ".doomed").unlink()
         await self.recreate_in_former_root(broker, former)

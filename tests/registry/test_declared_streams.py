@@ -105,7 +105,7 @@ class DeclaredStreams(CliTestCase):
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
-            with self.assertRaisesRegex(StartFailed, "in the registry"):
+            with self.assertRaisesRegex(StartFailed, r"\[stream_configured_and_declared\]"):
                 await broker.start()
             broker.config["streams"] = []
             await broker.start()
@@ -124,7 +124,7 @@ class DeclaredStreams(CliTestCase):
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             execute(broker.root / "registry.db", "UPDATE streams SET definition = '{'")
-            self.assertIn('declaration of stream "r" cannot be read', await self.offline(broker, "retire", "r", code=4))
+            self.assertIn('invalid record of stream "r"', await self.offline(broker, "retire", "r", code=4))
 
     async def test_ingest_writes_to_the_location_of_the_storage_profile(self):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
@@ -304,7 +304,7 @@ class DeclaredStreams(CliTestCase):
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"u"}')).code, 201)
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
-            with self.assertRaisesRegex(StartFailed, "is not a registry"):
+            with self.assertRaisesRegex(StartFailed, r"\[registry_not_a_database\]"):
                 await broker.start()
             registry.write_bytes(sound)
             with self.assertRaisesRegex(StartFailed, "remote migrate"):

@@ -90,7 +90,7 @@ class UnfinishedOperations(CliTestCase):
             with closing(sqlite3.connect(broker.root / "registry.db")) as other:
                 other.execute("BEGIN IMMEDIATE")
                 await broker.start()
-            self.assertIn("cannot be kept", broker.log_path.read_text())
+            self.assertIn("cannot store operation progress", broker.log_path.read_text())
             await self.remote(broker, "stop", "r")
             await broker.restart()
             answer = await http(broker.port, "GET", f"/control/v1/operations/{operation}")

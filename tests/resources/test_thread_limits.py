@@ -164,7 +164,7 @@ class ThreadLimit(AsyncTestCase):
         def has_registry() -> bool:
             return "registry" in names_of_threads(broker).values()
 
-        await eventually(lambda: "came into service" in said()[earlier:] or "an operation failed" in said() or not has_registry(), "no end")
+        await eventually(lambda: "came into service" in said()[earlier:] or "control operation failed" in said() or not has_registry(), "no end")
         self.assertTrue(has_registry(), said())
         return broker, said()
 
@@ -184,14 +184,14 @@ class ThreadLimit(AsyncTestCase):
             # A file blocks the directory for deleted streams.
             (broker.root / ".deleted").touch()
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/x")).code, 202)
-            await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "no attempt to clear it")
+            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "no attempt to clear it")
 
         broker, said = await self.serving(room=0, before=delete)
-        self.assertIn("an operation failed", said)
+        self.assertIn("control operation failed", said)
         self.assertEqual((await http(broker.port, "GET", "/healthz")).code, 200)
 
     async def test_bucket_dns_lookup_without_a_thread_fails_only_the_operation(self):
         self.enterContext(mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b"))
         # Leave one spare thread for the object store client.
         _, said = await self.serving(room=1, **{"registry.profiles.local.published": "s3://bucket/p", "s3.endpoint": "http://localhost:1"})
-        self.assertIn("an operation failed", said)
+        self.assertIn("control operation failed", said)

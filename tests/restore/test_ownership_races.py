@@ -170,7 +170,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
             self.assertEqual(self.restored().returncode, 0)
             restored = self.objects()
-        until(lambda: "cannot be cleared yet" in former.log(), "the mark is not refused")
+        until(lambda: "cannot purge deleted stream" in former.log(), "the mark is not refused")
         # Restart instead of waiting 30 s for the retry.
         former.stop()
         former.start()

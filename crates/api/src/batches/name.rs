@@ -37,8 +37,8 @@ mod tests {
 
     #[test]
     fn names_follow_the_documented_grammar() {
-        for good in ["a", "0", "Events.v1_x-y", &"n".repeat(128)] {
-            assert!(is_valid_stream_name(good), "{good}");
+        for valid in ["a", "0", "Events.v1_x-y", &"n".repeat(128)] {
+            assert!(is_valid_stream_name(valid), "{valid}");
         }
         for bad in ["", ".a", "_a", "-a", "a b", "a/b", "é", "a%", &"n".repeat(129)] {
             assert!(!is_valid_stream_name(bad), "{bad}");
