@@ -98,6 +98,6 @@ impl CatalogConnection {
     }
 
     fn sql_error(&self, action: &'static str, source: rusqlite::Error) -> CatalogError {
-        CatalogError::Sql { action, path: self.path.clone(), source }
+        CatalogError::from_sqlite(action, &self.path, source)
     }
 }

@@ -1,14 +1,16 @@
 //! Error type of the file catalog.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rusqlite::ErrorCode;
+use streamcast_journal::WalSyncError;
 
 /// Failure to read or write the file catalog (`lake.db`).
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum CatalogError {
     /// A SQLite statement failed and changed nothing.
-    #[error("cannot {action} in the catalog {}: {source}{}", .path.display(), corruption_advice(.source))]
+    #[error("cannot {action} in catalog {}: {source}", .path.display())]
+    #[diagnostic(code(catalog_sql), help("Check the permissions, free space and health of the disk."))]
     Sql {
         /// Operation that failed, as a verb phrase.
         action: &'static str,
@@ -17,11 +19,26 @@ pub enum CatalogError {
         /// Underlying SQLite error.
         source: rusqlite::Error,
     },
+    /// SQLite reports that the catalog database is corrupt.
+    #[error("cannot {action} in catalog {}: {source}", .path.display())]
+    #[diagnostic(
+        code(catalog_corrupt),
+        help("Restore the data root from a backup, or move lake.db and lake.db-wal away; the next startup then \
+              reports what is missing.")
+    )]
+    Corrupt {
+        /// Operation that failed, as a verb phrase.
+        action: &'static str,
+        /// Path of the catalog database.
+        path: PathBuf,
+        /// Underlying SQLite error.
+        source: rusqlite::Error,
+    },
     /// A commit failed and could not be durably rolled back, so crash recovery may still apply the transaction.
-    #[error(
-        "cannot {action} in the catalog {}: {source}; if the disk does not recover before this process ends, the next one may \
-         find it done",
-        .path.display()
+    #[error("cannot {action} in catalog {}, and the commit is in doubt: {source}", .path.display())]
+    #[diagnostic(
+        code(catalog_commit_in_doubt),
+        help("If the disk does not recover before this process exits, the next startup may find the change applied.")
     )]
     CommitInDoubt {
         /// Operation that failed, as a verb phrase.
@@ -33,11 +50,13 @@ pub enum CatalogError {
     },
     /// The catalog's WAL could not be synced to disk.
     #[error(transparent)]
-    WalSync(#[from] streamcast_journal::WalSyncError),
+    #[diagnostic(transparent)]
+    WalSync(#[from] WalSyncError),
     /// The catalog was written by a newer version of the broker.
-    #[error(
-        "the catalog {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",
-        .path.display()
+    #[error("catalog {} has format {found}, newest supported is {known}", .path.display())]
+    #[diagnostic(
+        code(catalog_unsupported_format),
+        help("The catalog was written by a newer release. Run that release.")
     )]
     UnsupportedFormat {
         /// Path of the catalog database.
@@ -48,7 +67,8 @@ pub enum CatalogError {
         known: usize,
     },
     /// The SQLite database belongs to another application.
-    #[error("{} is no catalog (application id {application_id:#x}, format {format}); move the file away", .path.display())]
+    #[error("{} is not a catalog (application id {application_id:#x}, format {format})", .path.display())]
+    #[diagnostic(code(not_a_catalog), help("The database belongs to another application. Move the file away."))]
     NotACatalog {
         /// Path of the rejected database.
         path: PathBuf,
@@ -58,7 +78,8 @@ pub enum CatalogError {
         format: i32,
     },
     /// The catalog has no entry for the requested log.
-    #[error("the catalog has no log {log:?} of stream {stream:?}")]
+    #[error("catalog has no log {log:?} of stream {stream:?}")]
+    #[diagnostic(code(catalog_log_not_found))]
     LogNotFound {
         /// Name of the stream.
         stream: String,
@@ -66,7 +87,8 @@ pub enum CatalogError {
         log: String,
     },
     /// A Parquet file's offset range is empty or conflicts with the files already recorded.
-    #[error("a file with offsets {start} to {end} does not fit log {log:?}: {reason}")]
+    #[error("invalid file range {start}..{end} for log {log:?}: {reason}")]
+    #[diagnostic(code(catalog_invalid_file_range))]
     InvalidFileRange {
         /// Name of the log.
         log: String,
@@ -78,24 +100,24 @@ pub enum CatalogError {
         reason: String,
     },
     /// A file path is not UTF-8 and cannot be stored in the catalog.
-    #[error("the path of the file {} is not UTF-8", .0.display())]
+    #[error("file path {} is not UTF-8", .0.display())]
+    #[diagnostic(code(catalog_non_utf8_path), help("Use a directory whose path is valid UTF-8."))]
     NonUtf8Path(PathBuf),
 }
 
 impl CatalogError {
+    /// Classifies a SQLite error as [`Self::Corrupt`] or [`Self::Sql`].
+    pub(crate) fn from_sqlite(action: &'static str, path: &Path, source: rusqlite::Error) -> Self {
+        let path = path.to_owned();
+        match source.sqlite_error_code() {
+            Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => Self::Corrupt { action, path, source },
+            _ => Self::Sql { action, path, source },
+        }
+    }
+
     /// Whether the write failed, without effect, because the disk is full.
     #[must_use]
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Sql { source, .. } if source.sqlite_error_code() == Some(ErrorCode::DiskFull))
-    }
-}
-
-/// Recovery advice appended to the message when SQLite reports a corrupt database.
-fn corruption_advice(error: &rusqlite::Error) -> &'static str {
-    match error.sqlite_error_code() {
-        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => {
-            "; put the data root back from a backup, or move the file and its -wal away: a start tells what is missing then"
-        }
-        _ => "",
     }
 }

@@ -76,7 +76,7 @@ const MIGRATIONS: [&str; 3] = [
 
 /// Opens the catalog database and migrates it to the current format. The caller holds the data root lock.
 pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
-    let fail = |action| move |source| CatalogError::Sql { action, path: path.to_owned(), source };
+    let fail = |action| move |source| CatalogError::from_sqlite(action, path, source);
     let connection = open_sqlite_database(path).map_err(fail("open the file"))?;
     chown_database_to_parent(path);
     // Do not checkpoint the WAL into a database that fails validation: the WAL belongs to the file the operator will

@@ -56,8 +56,9 @@ pub struct CommittedLoadRange {
 }
 
 /// Failure of a bulk load. Rows committed before the failure remain in the stream.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 #[error("{cause}")]
+#[diagnostic(forward(cause))]
 pub struct BulkLoadError {
     /// The committed part, or `None` if the load failed before it started.
     pub loaded: Option<CommittedLoadRange>,

@@ -1,6 +1,9 @@
 //! Error type of stream lifecycle operations.
 
+use std::path::PathBuf;
+
 use streamcast_journal::JournalError;
+use streamcast_proto::ErrorExt as _;
 use streamcast_table::{IngestError, ParquetCodecError, StoreError, TableError};
 
 use crate::MetadataError;
@@ -8,35 +11,42 @@ use crate::catalog::CatalogError;
 use crate::maintenance::MaintenanceError;
 
 /// Failure of a lifecycle operation such as migrate, retire, restore or bulk load.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum LifecycleError {
     /// A journal operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Journal(#[from] JournalError),
     /// The stream metadata could not be read, validated or committed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Metadata(#[from] MetadataError),
     /// The data root has no stream with this name.
-    #[error("there is no stream {stream:?} in the data root; `streams` lists what there is")]
+    #[error("stream {stream:?} does not exist in the data root")]
+    #[diagnostic(code(stream_not_in_data_root), help("List the existing streams with the `streams` command."))]
     StreamNotFound {
         /// Name of the requested stream.
         stream: String,
     },
     /// The operation requires an active stream, but the stream is retired.
-    #[error("stream {stream:?} is retired; take it up again with `revive` first")]
+    #[error("stream {stream:?} is retired")]
+    #[diagnostic(code(stream_is_retired), help("Run `revive` first."))]
     Retired {
         /// Name of the stream.
         stream: String,
     },
     /// A flush was requested for a retired stream, whose rows are all published already.
-    #[error("stream {stream:?} is retired, and its table has all its rows; there is nothing to flush")]
+    #[error("stream {stream:?} is retired and has nothing to flush")]
+    #[diagnostic(code(nothing_to_flush))]
     NothingToFlush {
         /// Name of the stream.
         stream: String,
     },
     /// The change was committed to the data root, but a later step failed.
-    #[error(
-        "{cause}; the change of stream {stream:?} holds all the same, and a broker that serves it does what is left"
+    #[error("change of stream {stream:?} is committed, but a later step failed: {}", .cause.coded())]
+    #[diagnostic(
+        code(change_partially_applied),
+        help("The change is in effect. A broker that serves the stream completes the remaining steps.")
     )]
     PartiallyApplied {
         /// Name of the stream.
@@ -45,13 +55,15 @@ pub enum LifecycleError {
         cause: Box<LifecycleError>,
     },
     /// A revival was requested for a stream that is not retired.
-    #[error("stream {stream:?} is not retired, so there is nothing to revive")]
+    #[error("cannot revive stream {stream:?}: it is not retired")]
+    #[diagnostic(code(stream_not_retired))]
     NotRetired {
         /// Name of the stream.
         stream: String,
     },
     /// The schema is invalid or cannot be stored in an Iceberg table.
-    #[error("the schema for stream {stream:?} is refused: {reason}")]
+    #[error("invalid schema for stream {stream:?}: {reason}")]
+    #[diagnostic(code(invalid_log_schema))]
     InvalidSchema {
         /// Name of the stream.
         stream: String,
@@ -59,7 +71,8 @@ pub enum LifecycleError {
         reason: String,
     },
     /// A sort column is invalid for the schema.
-    #[error("stream {stream:?} cannot be sorted by {column:?}, which {reason}; choose the columns with --sort-by")]
+    #[error("stream {stream:?} cannot be sorted by {column:?}, which {reason}")]
+    #[diagnostic(code(invalid_migration_sort_column), help("Choose the sort columns with `--sort-by`."))]
     InvalidSortColumn {
         /// Name of the stream.
         stream: String,
@@ -69,9 +82,10 @@ pub enum LifecycleError {
         reason: &'static str,
     },
     /// A migration would change the type of a column that an earlier log has.
-    #[error(
-        "column {column:?} of stream {stream:?} has the type {before} in log {log:?} and cannot become {after}: readers \
-         put all logs together, so a type is for life; use another name"
+    #[error("column {column:?} of stream {stream:?} has type {before} in log {log:?} and cannot become {after}")]
+    #[diagnostic(
+        code(column_type_change),
+        help("Readers combine all logs of a stream, so a column keeps its type. Use another column name.")
     )]
     TypeChange {
         /// Name of the stream.
@@ -87,24 +101,31 @@ pub enum LifecycleError {
     },
     /// An Iceberg table operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Table(#[from] TableError),
     /// An object store operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Store(#[from] StoreError),
     /// A catalog operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Catalog(#[from] CatalogError),
     /// A Parquet file could not be read or written.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Parquet(#[from] ParquetCodecError),
     /// Sealing or publishing failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Maintenance(#[from] MaintenanceError),
     /// An input file of a bulk load is unreadable or invalid.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Ingest(#[from] IngestError),
     /// A background task or thread could not start, panicked or was cancelled.
-    #[error("the rows of stream {stream:?} cannot be moved into its table: {reason}")]
+    #[error("background task for {stream:?} failed: {reason}")]
+    #[diagnostic(code(lifecycle_task_failed))]
     TaskFailed {
         /// Name of the stream, or URI of the file that was being read.
         stream: String,
@@ -112,7 +133,8 @@ pub enum LifecycleError {
         reason: String,
     },
     /// After a flush, the Iceberg table has fewer rows than the catalog.
-    #[error("the table {location} has {published} rows, and {sealed} are sealed; nothing was changed, try again")]
+    #[error("table {location} has {published} rows, expected {sealed}")]
+    #[diagnostic(code(table_row_count_mismatch), help("Nothing was changed. Retry the operation."))]
     RowCountMismatch {
         /// URI of the table.
         location: String,
@@ -122,33 +144,42 @@ pub enum LifecycleError {
         sealed: u64,
     },
     /// The Iceberg table of a finished log does not exist.
-    #[error("there is no table at {location}, although the log is finished; bring it back, or move the document away")]
+    #[error("table {location} of a finished log is missing")]
+    #[diagnostic(
+        code(finished_table_missing),
+        help("Restore the table from a backup, or move the stream metadata away.")
+    )]
     TableMissing {
         /// Expected URI of the table.
         location: String,
     },
     /// `accept-loss` found that the whole data root is an outdated backup, not just a journal with lost commits.
-    #[error(
-        "the documents beside the tables of stream {stream:?} are later than those here: this data root was put back from an older copy. \
-         Move it away, and `restore` the stream"
+    #[error("stale data root: the metadata copy of stream {stream:?} is newer")]
+    #[diagnostic(
+        code(accept_loss_stale_data_root),
+        help("This data root was restored from an outdated backup, which `accept-loss` cannot repair. Move it \
+              away and `restore` the stream.")
     )]
     StaleDataRoot {
         /// Name of the stream.
         stream: String,
     },
     /// The declared schema or sort order differs from that of the tables being restored.
-    #[error(
-        "stream {stream:?} is declared, in the configuration or over the control API, with other columns or another order than its \
-         tables have; nothing was restored. Restore it where it is not declared, and declare it afterwards"
+    #[error("stream {stream:?} is declared with other columns or another sort order than its tables have")]
+    #[diagnostic(
+        code(restore_declaration_mismatch),
+        help("Nothing was restored. Restore the stream where neither the configuration nor the control API \
+              declares it, and declare it afterwards.")
     )]
     DeclarationMismatch {
         /// Name of the stream.
         stream: String,
     },
     /// The restore source describes a deleted stream whose table location now belongs to a newer stream.
-    #[error(
-        "the place of the tables of stream {stream:?} is that of another stream of the same name by now; nothing was restored. That one is \
-         restored with --published {published}"
+    #[error("table location {published} now belongs to another stream named {stream:?}")]
+    #[diagnostic(
+        code(restore_stream_replaced),
+        help("Nothing was restored. To restore the newer stream, pass this location to `--published`.")
     )]
     StreamReplaced {
         /// Name of the stream.
@@ -157,10 +188,11 @@ pub enum LifecycleError {
         published: String,
     },
     /// The restore source has no metadata for the stream.
-    #[error(
-        "there is no metadata document of stream {stream:?} at {published} or below it; nothing was restored. Name what the \
-         stream had as `published`, or the data root that wrote it. For a table on disk that has no documents `--table-only` does, \
-         if its stream was never migrated or retired"
+    #[error("no metadata of stream {stream:?} found at or under {published}")]
+    #[diagnostic(
+        code(restore_metadata_not_found),
+        help("Pass the stream's `published` location or the data root that wrote it. A local table without \
+              metadata can be restored with `--table-only` if its stream was never migrated or retired.")
     )]
     MetadataNotFound {
         /// Name of the stream.
@@ -169,8 +201,10 @@ pub enum LifecycleError {
         published: String,
     },
     /// The table to restore was moved or copied away from the location it records.
-    #[error(
-        "the table at {found} was made at {recorded}, and names its files by that path; put it there, or a link to it in that place"
+    #[error("table at {found} was created at {recorded}")]
+    #[diagnostic(
+        code(restore_table_moved),
+        help("A table references its files by absolute path. Move it back, or create a symlink at the original path.")
     )]
     TableMoved {
         /// URI at which the table was found.
@@ -179,9 +213,11 @@ pub enum LifecycleError {
         recorded: String,
     },
     /// The metadata to restore was moved, and no table exists at the location it records.
-    #[error(
-        "the document at {published} says that the table is at {table}, and there is none; tables name their files by absolute \
-         paths: put it back, or a link in its old place, and restore from there. If it never had a table, name its own data root"
+    #[error("metadata at {published} references table {table}, which does not exist")]
+    #[diagnostic(
+        code(restore_table_not_found),
+        help("A table references its files by absolute path: move it back or create a symlink there, and restore \
+              from that path. If the stream never had a table, restore from its own data root.")
     )]
     TableNotAtRecordedPath {
         /// Prefix at which the metadata was found.
@@ -190,30 +226,55 @@ pub enum LifecycleError {
         table: String,
     },
     /// The data root already has rows of a stream with the name being restored.
-    #[error(
-        "stream {stream:?} is in the data root already; a stream is restored where nothing of it is left, so name a new one with --root"
-    )]
+    #[error("stream {stream:?} already exists in the data root")]
+    #[diagnostic(code(restore_stream_exists), help("Restore into a new data root with `--root`."))]
     StreamExists {
         /// Name of the stream.
         stream: String,
     },
     /// A deletion of the stream is still pending, and would remove the restored tables.
-    #[error(
-        "stream {stream:?} was deleted in this data root, and a broker goes on deleting its tables when it starts; restore it \
-         into another data root before that"
+    #[error("stream {stream:?} has a pending deletion in this data root")]
+    #[diagnostic(
+        code(restore_deletion_pending),
+        help("A broker resumes deleting its tables at startup. Restore the stream into another data root before \
+              that.")
     )]
     DeletionPending {
         /// Name of the stream.
         stream: String,
     },
     /// The stream to restore is retired and no revival was requested.
-    #[error("stream {stream:?} is retired; say `--revive` to take it up again")]
+    #[error("stream {stream:?} is retired")]
+    #[diagnostic(code(restore_source_retired), help("Pass `--revive` to restore and revive it."))]
     SourceRetired {
         /// Name of the stream.
         stream: String,
     },
+    /// The location of the next log already has a table with rows.
+    #[error("table {location} has rows of a log that the stream does not list")]
+    #[diagnostic(
+        code(next_log_table_exists),
+        help("If this data root was restored from a backup, `restore` the stream into a new one (`restore \
+              --revive` if it is retired). Otherwise move the table away and repeat the command.")
+    )]
+    NextTableExists {
+        /// URI of the table.
+        location: String,
+    },
+    /// The table to restore is marked as retired, but the metadata lists its log as live.
+    #[error("table {location} is marked as finished, but the metadata lists its log as live")]
+    #[diagnostic(
+        code(restore_log_half_finished),
+        help("The server that wrote it stopped during a migration or retirement. Complete that operation there \
+              first.")
+    )]
+    LogHalfFinished {
+        /// URI of the table.
+        location: String,
+    },
     /// An Iceberg table contradicts the stream metadata.
-    #[error("the table {location} cannot be taken up: {reason}")]
+    #[error("table {location} does not match the stream metadata: {reason}")]
+    #[diagnostic(code(restore_table_mismatch))]
     TableMismatch {
         /// URI of the table.
         location: String,
@@ -221,9 +282,11 @@ pub enum LifecycleError {
         reason: String,
     },
     /// The restore source has a replica of the Python server's buffer, which may hold unpublished rows.
-    #[error(
-        "there is a replica of the buffer of stream {stream:?} at {uri}, which cannot be read here: rows that were never \
-         published are only in there. Restore it with the program that wrote it, or give them up with `--ignore-replica`"
+    #[error("stream {stream:?} has a buffer replica at {uri}, which may hold unpublished rows")]
+    #[diagnostic(
+        code(restore_buffer_replica),
+        help("This broker cannot read the replica. Restore it with the program that wrote it, or discard its rows \
+              with `--ignore-replica`.")
     )]
     BufferReplicaFound {
         /// Name of the stream.
@@ -232,22 +295,28 @@ pub enum LifecycleError {
         uri: String,
     },
     /// The Python server's buffer has, or may have, rows that are not in the table.
-    #[error(
-        "the buffer {} of stream {stream:?} {reason}. Publish them with the program that wrote them, or give them up with \
-         `--ignore-replica`", .path.display()
+    #[error("buffer {} of stream {stream:?} {reason}", .path.display())]
+    #[diagnostic(
+        code(restore_unpublished_buffer),
+        help("Publish the rows with the program that wrote them, or discard them with `--ignore-replica`.")
     )]
     UnpublishedBuffer {
         /// Name of the stream.
         stream: String,
         /// Path of `buffer.db`.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// Finding about the buffer.
         reason: String,
     },
     /// `accept-loss` found that the catalog has lost commits too: the table has rows beyond the sealed offset.
     #[error(
-        "the table of stream {stream:?} has rows up to offset {}, and lake.db knows of none from {sealed_end} on: it has lost commits, \
-         too. Leave the data root where it is, and `restore` its streams into a new one (docs/operations.md)", .end - 1
+        "table of stream {stream:?} has rows up to offset {}, but lake.db has none from {sealed_end} on",
+        .end - 1
+    )]
+    #[diagnostic(
+        code(accept_loss_catalog_behind),
+        help("The catalog has lost commits too. Leave the data root in place and `restore` its streams into a new \
+              one.")
     )]
     CatalogBehind {
         /// Name of the stream.
@@ -258,32 +327,35 @@ pub enum LifecycleError {
         end: i64,
     },
     /// `accept-loss` found that the catalog has lost commits too: an unrecorded Parquet file has newer rows.
-    #[error(
-        "{} has rows of stream {stream:?} up to offset {last}, and lake.db does not know it: it has lost commits, too. Move the file \
-         to a safe place, for it would be deleted, run this again, and load those of its rows anew that are given up (docs/operations.md)",
-        .file.display()
+    #[error("{} has rows of stream {stream:?} up to offset {last}, but is not in lake.db", .file.display())]
+    #[diagnostic(
+        code(accept_loss_uncataloged_file),
+        help("The catalog has lost commits too. Move the file out of the data root so it is not deleted, run \
+              `accept-loss` again, then load its lost rows.")
     )]
     UncatalogedFile {
         /// Name of the stream.
         stream: String,
         /// Path of the unrecorded file.
-        file: std::path::PathBuf,
+        file: PathBuf,
         /// Last offset in the file.
         last: i64,
     },
     /// The data root being restored from is in use by a running process.
-    #[error(
-        "the tables of stream {stream:?} are those of the data root {}, which is in use: a broker that runs would go on taking rows \
-         that nobody publishes any more. Stop it first", .root.display()
+    #[error("data root {} of stream {stream:?} is in use", .root.display())]
+    #[diagnostic(
+        code(restore_source_in_use),
+        help("Stop its broker first; it would keep accepting rows that can no longer be published.")
     )]
     SourceInUse {
         /// Name of the stream.
         stream: String,
         /// Path of the data root in use.
-        root: std::path::PathBuf,
+        root: PathBuf,
     },
     /// A bulk load was asked to skip more rows than its input files contain.
-    #[error("--skip-rows is {skipped}, and the files have {rows} rows; it counts from the first file that is named")]
+    #[error("--skip-rows is {skipped}, but the files have {rows} rows")]
+    #[diagnostic(code(skip_exceeds_input), help("`--skip-rows` counts from the start of the first file."))]
     SkipExceedsInput {
         /// Number of rows to skip.
         skipped: u64,
@@ -291,7 +363,8 @@ pub enum LifecycleError {
         rows: u64,
     },
     /// The stream's next offset would overflow `i64`.
-    #[error("the offsets of stream {stream:?} are used up")]
+    #[error("stream {stream:?} has no offsets left")]
+    #[diagnostic(code(stream_offsets_exhausted))]
     OffsetsExhausted {
         /// Name of the stream.
         stream: String,

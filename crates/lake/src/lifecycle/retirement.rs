@@ -66,12 +66,7 @@ pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &s
     if let Some(table) = IcebergTable::open_partial(context.storage.store, &metadata.live_log.table()).await? {
         table.check_owner(metadata.owner.as_ref())?;
         if table.snapshot_count() > 0 {
-            let reason = "it has rows of a log that the stream does not know. If this data root was put back from a backup, \
-                       `restore --revive` the stream into a new one; otherwise move the table away, and revive again";
-            return Err(LifecycleError::TableMismatch {
-                location: metadata.live_log.table(),
-                reason: reason.to_owned(),
-            });
+            return Err(LifecycleError::NextTableExists { location: metadata.live_log.table() });
         }
     }
     if metadata.has_copy(context.storage.root) {

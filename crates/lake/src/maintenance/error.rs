@@ -1,33 +1,43 @@
 //! Error type of table maintenance.
 
+use std::path::PathBuf;
+
 use streamcast_journal::JournalError;
+use streamcast_sys::enospc_hint;
 use streamcast_table::{ParquetCodecError, StoreError, TableError};
 
 use crate::MetadataError;
 use crate::catalog::CatalogError;
+use crate::lifecycle::LifecycleError;
 
 /// Failure of a maintenance step. Completed steps remain valid, and a retry continues from there.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum MaintenanceError {
     /// A journal operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Journal(#[from] JournalError),
     /// A catalog operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Catalog(#[from] CatalogError),
     /// A Parquet file could not be read or written.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Parquet(#[from] ParquetCodecError),
     /// An Iceberg table operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Table(#[from] TableError),
     /// An object store operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Store(#[from] StoreError),
     /// Acknowledged rows are in neither the journal nor any cataloged file.
-    #[error(
-        "stream {stream:?} has no rows from offset {from} to {to} in the journal, and lake.db knows no file with them; put \
-         the whole data root back from one backup, or `restore` the stream into a new one (docs/operations.md)"
+    #[error("stream {stream:?} has no rows from offset {from} to {to} in the journal or in lake.db")]
+    #[diagnostic(
+        code(journal_rows_missing),
+        help("Restore the whole data root from one backup, or `restore` the stream into a new data root.")
     )]
     RowsMissing {
         /// Name of the stream.
@@ -38,7 +48,8 @@ pub enum MaintenanceError {
         to: i64,
     },
     /// The output of a compaction does not match its inputs.
-    #[error("merging {parts} files of log {log:?} from offset {start} to {end} gave {problem}; nothing was changed")]
+    #[error("compacting {parts} files of log {log:?} at offsets {start}..{end} produced {problem}")]
+    #[diagnostic(code(compaction_mismatch), help("Nothing was changed. One of the input files may be corrupt."))]
     MergeMismatch {
         /// Name of the log.
         log: String,
@@ -52,11 +63,12 @@ pub enum MaintenanceError {
         problem: String,
     },
     /// The Iceberg table no longer has published rows, and no local file has them either.
-    #[error(
-        "the table {location} does not have the rows from offset {from} to {to} any more, and their files are not here either; \
-         bring the table back from a backup, or from earlier versions of the bucket's objects; but if another program has had \
-         metadata/version-hint.text name an older version, delete that file, and if it has rolled the table back, have it \
-         make the newest snapshot the current one again. Until then nothing is published, and rows stay here, where replays have them"
+    #[error("table {location} has lost the rows from offset {from} to {to}, and no local file has them")]
+    #[diagnostic(
+        code(table_lost_rows),
+        help("Publishing is suspended and new rows stay local. Restore the table from a backup or from object \
+              versions; if another program rewound metadata/version-hint.text, delete that file, and if it rolled \
+              the table back, make the newest snapshot current again.")
     )]
     TableLostRows {
         /// URI of the table.
@@ -67,19 +79,19 @@ pub enum MaintenanceError {
         to: i64,
     },
     /// A sealed file is missing or truncated before it was published.
-    #[error(
-        "the file {uri} is missing or cut, and no other has its rows; put it back from a backup, or from below the mount that hides \
-         it. Until then nothing is published"
+    #[error("unpublished file {uri} is missing or truncated")]
+    #[diagnostic(
+        code(unpublished_file_missing),
+        help("No other file has its rows, so publishing is suspended. Restore it from a backup, or from under a \
+              mount that hides it.")
     )]
     UnpublishedFileMissing {
         /// URI of the file.
         uri: String,
     },
     /// A table's metadata is gone, but data files that may contain erased rows remain.
-    #[error(
-        "there is no table at {location} that can be read, and {uri} may have rows that were erased; bring the table's metadata \
-         back, or delete the files that it has left"
-    )]
+    #[error("no readable table at {location}, but {uri} may contain erased rows")]
+    #[diagnostic(code(files_without_table), help("Restore the table's metadata, or delete its remaining data files."))]
     FilesWithoutTable {
         /// URI of the missing table.
         location: String,
@@ -87,18 +99,21 @@ pub enum MaintenanceError {
         uri: String,
     },
     /// The table has erased rows in a file that the catalog does not know, so they cannot be purged.
-    #[error(
-        "{uri} has rows that were erased, and lake.db does not know it: this data root was put back from an older copy, or somebody \
-         else has written the table or set it back. With the broker stopped, leave the data root where it is, and `restore` each of its streams into a new one (docs/operations.md)"
+    #[error("{uri} contains erased rows, but is not in lake.db")]
+    #[diagnostic(
+        code(unpurgeable_file),
+        help("This data root is an outdated backup, or another program wrote or rolled back the table. Stop the \
+              broker, leave the data root in place, and `restore` each of its streams into a new one.")
     )]
     UnpurgeableFile {
         /// URI of the unknown file.
         uri: String,
     },
     /// Too many purge attempts have table commits in doubt; further attempts wait until those are resolved.
-    #[error(
-        "{attempts} files that were written anew have not got into the table {location}, and the log tells why; the next attempt \
-         is made when the first is two minutes old"
+    #[error("{attempts} purge commits to table {location} are in doubt")]
+    #[diagnostic(
+        code(purge_in_doubt),
+        help("Earlier log lines show why they failed. Purging resumes when the first attempt is two minutes old.")
     )]
     PurgeInDoubt {
         /// URI of the table.
@@ -107,11 +122,12 @@ pub enum MaintenanceError {
         attempts: usize,
     },
     /// The data root is stale: the table records offsets that the journal has not assigned yet.
-    #[error(
-        "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \
-         an older copy, so new rows get the offsets of others, and none is published. With the broker stopped, leave the data root \
-         where it is, `restore` each of its streams into a new one, and publish again what came since. If a later backup was \
-         copied over it, delete `<stream>/<log>.behind` (docs/operations.md)"
+    #[error("stale data root: table {location} has offsets up to {issued}, but the next offset here is {end}")]
+    #[diagnostic(
+        code(stale_journal),
+        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+              `restore` each of its streams into a new data root, and publish the newer rows again. If a newer \
+              backup has since been copied over it, delete `<stream>/<log>.behind`.")
     )]
     TableAhead {
         /// URI of the table.
@@ -122,44 +138,48 @@ pub enum MaintenanceError {
         end: i64,
     },
     /// The data root is stale: an uncataloged Parquet file has offsets that the journal has not assigned yet.
-    #[error(
-        "{} has offsets up to {issued}, and the next row here gets {end}: this data root was put back from an older copy, and the \
-         rows of the later files may be nowhere else. Copy these, leave the data root where it is, `restore` each of its streams \
-         into a new one, and publish again what the table lacks (docs/operations.md)",
-        .file.display()
+    #[error("stale data root: {} has offsets up to {issued}, but the next offset here is {end}", .file.display())]
+    #[diagnostic(
+        code(stale_newer_file),
+        help("This data root was restored from an outdated backup, and the newer files may have the only copy of \
+              their rows. Copy them, leave the data root in place, `restore` each of its streams into a new one, \
+              and publish the missing rows again.")
     )]
     FileAhead {
         /// Path of the uncataloged file.
-        file: std::path::PathBuf,
+        file: PathBuf,
         /// Last offset in the file.
         issued: i64,
         /// Next offset the journal would assign.
         end: i64,
     },
     /// An uncataloged file cannot be read, so the staleness check cannot rule out that it has newer offsets.
-    #[error(
-        "{} cannot be read now, and lake.db does not know it: it may have offsets that would be given out again. Try again; if it \
-         stays so and no backup was put back, move it away",
-        .file.display()
+    #[error("cannot read {}, which is not in lake.db and may have newer offsets", .file.display())]
+    #[diagnostic(
+        code(uncataloged_file_unreadable),
+        help("Retry. If the error persists and no backup was restored, move the file away.")
     )]
     UnreadableFile {
         /// Path of the unreadable file.
-        file: std::path::PathBuf,
+        file: PathBuf,
     },
     /// The data root is stale: its live log has already been migrated or retired.
-    #[error(
-        "the log of the table {location} is over, and here it still takes rows: this data root, or the stream's documents in it, \
-         was put back from an older copy, from before a migration or a retirement. With the broker stopped, leave the data root \
-         where it is, `restore` each of its streams into a new one, and publish again what came since (docs/operations.md)"
+    #[error("stale data root: the log of table {location} was already migrated or retired")]
+    #[diagnostic(
+        code(stale_log_ended),
+        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+              `restore` each of its streams into a new data root, and publish the newer rows again.")
     )]
     LogEnded {
         /// URI of the log's table.
         location: String,
     },
     /// The data root is stale: the stream was restored into a data root at this path, which a backup then overwrote.
-    #[error(
-        "the table {location} was restored at {at} into a data root that had the path of this one: this one was put back from an older \
-         copy. With the broker stopped, put that one back, or `restore` each stream of this one into a new data root"
+    #[error("stale data root: table {location} was restored at {at} into another data root at this path")]
+    #[diagnostic(
+        code(stale_after_restore),
+        help("An outdated backup was copied over the restored data root. Stop the broker and put the restored \
+              data root back, or `restore` each stream into a new one.")
     )]
     RestoredOverDataRoot {
         /// URI of the table.
@@ -170,36 +190,45 @@ pub enum MaintenanceError {
     /// The table location no longer belongs to the stream: [`MetadataError::StreamReplaced`] or
     /// [`MetadataError::DeletedByNewOwner`].
     #[error(transparent)]
+    #[diagnostic(transparent)]
     LocationLost(Box<MetadataError>),
     /// The data root may be a copy, and the table that would show whether it is stale is on an unmounted volume.
     #[error(
-        "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
-         or serve the stream again. Only if {} is lost, make that directory anew, with any file in it",
+        "cannot check this possibly copied data root against table {location}: {} is missing",
         .directory.display()
+    )]
+    #[diagnostic(
+        code(staleness_unverifiable),
+        help("Mount the table's disk, then start or serve the stream again. Only if the directory is lost, create \
+              it with any file in it.")
     )]
     StalenessUnverifiable {
         /// Directory that is missing or empty.
-        directory: std::path::PathBuf,
+        directory: PathBuf,
         /// URI of the table.
         location: String,
     },
     /// An earlier check marked the data root as stale, and the table cannot be read to check again.
-    #[error(
-        "this data root was put back from an older copy, as the table {location} has told before, which cannot be asked now; start \
-         or serve the stream again when it can. Only if a later backup was copied over it, delete {}",
-        .marker.display()
+    #[error("stale data root: marked by {}, and table {location} cannot be checked again", .marker.display())]
+    #[diagnostic(
+        code(stale_marker_present),
+        help("Start or serve the stream again when the table is reachable. Delete the marker only if a newer \
+              backup has since been copied over the data root.")
     )]
     MarkedStale {
         /// URI of the table.
         location: String,
         /// Path of the stale marker file.
-        marker: std::path::PathBuf,
+        marker: PathBuf,
     },
     /// The catalog's sealed offset is beyond the journal's end, so the journal is older than the catalog.
     #[error(
-        "lake.db has everything of stream {stream:?} before offset {sealed_end} in files, and the next row in journal.db gets \
-         {end}: they are of different times. Stop the broker, and put both back from the same backup; without \
-         one, `accept-loss` goes on with what the files have"
+        "lake.db has stream {stream:?} sealed below offset {sealed_end}, but the next offset in journal.db is {end}"
+    )]
+    #[diagnostic(
+        code(catalog_ahead_of_journal),
+        help("Stop the broker and restore both files from the same backup. Without a backup, `accept-loss` \
+              continues with the rows in the Parquet files.")
     )]
     CatalogAhead {
         /// Name of the stream.
@@ -211,10 +240,13 @@ pub enum MaintenanceError {
     },
     /// Rows have left the journal for files that the catalog does not know, so the catalog is older than the journal.
     #[error(
-        "the rows of stream {stream:?} from offset {from} to {to} have left journal.db for files that lake.db does not know, such as \
-         {}: it is of an earlier time, or was deleted. Put the whole data root back from one backup. Or copy it, for the rows that \
-         are not published, leave it where it is, and `restore` its streams into a new one (docs/operations.md)",
+        "rows of stream {stream:?} from offset {from} to {to} are in files unknown to lake.db, such as {}",
         .file.display()
+    )]
+    #[diagnostic(
+        code(catalog_behind_journal),
+        help("lake.db is outdated or was deleted. Restore the whole data root from one backup, or copy it to keep \
+              its unpublished rows, leave it in place, and `restore` its streams into a new one.")
     )]
     CatalogBehind {
         /// Name of the stream.
@@ -224,10 +256,11 @@ pub enum MaintenanceError {
         /// Offset after the last affected row.
         to: i64,
         /// Path of one uncataloged file.
-        file: std::path::PathBuf,
+        file: PathBuf,
     },
     /// The table location is neither a `file://` nor an `s3://` URI.
-    #[error("the published location {location:?} of stream {stream:?} {reason}")]
+    #[error("table location {location:?} of stream {stream:?} {reason}")]
+    #[diagnostic(code(invalid_table_location))]
     InvalidLocation {
         /// Name of the stream.
         stream: String,
@@ -237,14 +270,17 @@ pub enum MaintenanceError {
         reason: &'static str,
     },
     /// The rows were not published before the caller's deadline.
-    #[error("the rows of stream {stream:?} are not in its published table yet")]
+    #[error("timed out waiting for the rows of stream {stream:?} to be published")]
+    #[diagnostic(code(publish_wait_timeout))]
     PublishTimeout {
         /// Name of the stream.
         stream: String,
     },
     /// The table's bucket stopped responding during a final flush.
-    #[error(
-        "the bucket of {location} has not answered for {seconds} s; what is not published waits here until the stream is served again"
+    #[error("bucket of {location} did not respond for {seconds} s")]
+    #[diagnostic(
+        code(bucket_unresponsive),
+        help("Unpublished rows stay in the data root until the stream is served again.")
     )]
     BucketUnresponsive {
         /// URI of the table.
@@ -253,23 +289,57 @@ pub enum MaintenanceError {
         seconds: u64,
     },
     /// The stream is not registered with the lake service.
-    #[error("stream {0:?} has no log in this lake; declare it first")]
+    #[error("stream {0:?} is not registered for maintenance")]
+    #[diagnostic(code(stream_not_registered), help("Declare the stream first."))]
     StreamNotRegistered(String),
     /// A file system operation failed.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
+    #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
+    #[diagnostic(code(maintenance_io), help("Check the permissions, free space and health of the disk."))]
     Io {
         /// Operation that failed, as a verb phrase.
         action: &'static str,
         /// File or directory that was accessed.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// The stream metadata could not be read or written, or is inconsistent.
-    #[error("the documents of the stream: {0}")]
-    Metadata(String),
-    /// A maintenance task panicked, was cancelled or timed out, or found a violated invariant.
-    #[error("background work broke off: {0}")]
+    /// The stream metadata could not be read or written.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Metadata(Box<MetadataError>),
+    /// Updating the statistics or the retired mark of a finished log failed.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    FinishedLog(Box<LifecycleError>),
+    /// The stream has finished logs, but its metadata, which lists them, is missing.
+    #[error("metadata of stream {stream:?} is missing, so its earlier logs are unknown")]
+    #[diagnostic(code(earlier_logs_unknown), help("Restore the stream's metadata from a backup."))]
+    EarlierLogsUnknown {
+        /// Name of the stream.
+        stream: String,
+    },
+    /// The catalog has files of a log that the stream metadata does not list.
+    #[error("stream metadata does not list log {log:?} with table {table}")]
+    #[diagnostic(
+        code(log_not_in_metadata),
+        help("Restore the earlier metadata from a backup. Only if it is lost, delete the table.")
+    )]
+    UnlistedLog {
+        /// Name of the log.
+        log: String,
+        /// URI of the log's table.
+        table: String,
+    },
+    /// The shutdown deadline passed before the work was done.
+    #[error("shutdown timeout expired")]
+    #[diagnostic(
+        code(shutdown_flush_timeout),
+        help("The remaining work is done after the next startup. Raise `stop_timeout_s` to allow more time.")
+    )]
+    ShutdownTimeout,
+    /// A maintenance task panicked, was cancelled, or found a violated invariant.
+    #[error("maintenance aborted: {0}")]
+    #[diagnostic(code(maintenance_aborted))]
     Aborted(String),
 }
 
@@ -311,13 +381,16 @@ impl MaintenanceError {
         }
     }
 
-    /// Wraps an error from reading, writing or interpreting the stream metadata.
-    pub(crate) fn metadata(error: impl std::fmt::Display) -> Self {
-        Self::Metadata(error.to_string())
+    /// Wraps a metadata error. The result is never transient, even if the cause is.
+    pub(crate) fn metadata(error: MetadataError) -> Self {
+        Self::Metadata(Box::new(error))
     }
-}
 
-impl MaintenanceError {
+    /// Wraps the error of a lifecycle step on a finished log. The result is never transient, even if the cause is.
+    pub(crate) fn finished_log(error: LifecycleError) -> Self {
+        Self::FinishedLog(Box::new(error))
+    }
+
     /// Whether a retry may succeed without operator action.
     #[must_use]
     pub(crate) fn is_transient(&self) -> bool {

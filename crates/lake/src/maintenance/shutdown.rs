@@ -86,7 +86,7 @@ pub(crate) fn finish_with_watchdog(
     abort_handle.abort();
     tracing::warn!("a directory or a disk does not answer; what is left to publish or purge waits for the next start");
     let maintained = context.all_streams().into_iter().filter(|stream| stream.settings.maintain);
-    let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &shutdown_timeout()));
+    let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &MaintenanceError::ShutdownTimeout));
     left.filter(|left| left.unpublished_rows > 0).collect()
 }
 
@@ -173,7 +173,7 @@ async fn final_flush(
         publishing::publish(context, stream).await?;
         metadata_sync::publish_holes(context, stream).await
     };
-    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
+    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(MaintenanceError::ShutdownTimeout))
 }
 
 fn unflushed_report(
@@ -221,15 +221,11 @@ async fn purge_by(
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
         let unpurged = context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?;
-        return unpurged.map_or(Ok(()), |_| Err(shutdown_timeout()));
+        return unpurged.map_or(Ok(()), |_| Err(MaintenanceError::ShutdownTimeout));
     }
     let work = async {
         metadata_sync::publish_holes(context, stream).await?;
         purging::purge(context, stream, purging::ObsoleteFileAction::Skip).await.map(drop)
     };
-    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(shutdown_timeout()))
-}
-
-fn shutdown_timeout() -> MaintenanceError {
-    MaintenanceError::Aborted("the time for stopping was up".to_owned())
+    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(MaintenanceError::ShutdownTimeout))
 }

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 
+use streamcast_sys::enospc_hint;
 use streamcast_table::{StoreError, StreamOwner};
 
 /// Failure to read, validate or commit stream metadata.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum MetadataError {
     /// A file system operation failed.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
+    #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
+    #[diagnostic(code(metadata_io), help("Check the permissions, free space and health of the disk."))]
     Io {
         /// Operation that failed, as a verb phrase.
         action: &'static str,
@@ -18,7 +20,11 @@ pub enum MetadataError {
         source: std::io::Error,
     },
     /// The data root's path cannot be used in a table URI.
-    #[error("the data root {} cannot be named in metadata documents, because its path {reason}; choose another", .root.display())]
+    #[error("data root path {} {reason}", .root.display())]
+    #[diagnostic(
+        code(invalid_data_root_path),
+        help("Table URIs contain this path verbatim. Choose another data root.")
+    )]
     InvalidDataRoot {
         /// Path of the data root.
         root: PathBuf,
@@ -26,7 +32,12 @@ pub enum MetadataError {
         reason: &'static str,
     },
     /// A metadata file cannot be parsed or is inconsistent.
-    #[error("the metadata document {} is damaged: {reason}; restore it from a backup", .path.display())]
+    #[error("metadata file {} is corrupt: {reason}", .path.display())]
+    #[diagnostic(
+        code(metadata_corrupt),
+        help("Restore the file from a backup. A corrupt `.claim` file can instead be deleted if no stream \
+              publishes to its directory.")
+    )]
     Corrupt {
         /// Path or URI of the corrupt file.
         path: PathBuf,
@@ -34,9 +45,10 @@ pub enum MetadataError {
         reason: String,
     },
     /// A metadata file has a format version newer than this build supports. Such a file is never overwritten.
-    #[error(
-        "the metadata document {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",
-        .path.display()
+    #[error("metadata file {} has format {found}, newest supported is {known}", .path.display())]
+    #[diagnostic(
+        code(metadata_unsupported_format),
+        help("The file was written by a newer release. Run that release.")
     )]
     UnsupportedFormat {
         /// Path or URI of the file.
@@ -47,10 +59,11 @@ pub enum MetadataError {
         known: u32,
     },
     /// The data root has metadata for a stream that the journal does not know.
-    #[error(
-        "{} describes a stream {stream:?} that the journal does not have. If a `restore` was cut off, run it again. If it is of the \
-         Python package or of a journal that is lost, take it into another data root with `restore`. Or move its directory away",
-        .path.display()
+    #[error("{} describes stream {stream:?}, which is not in the journal", .path.display())]
+    #[diagnostic(
+        code(metadata_not_in_journal),
+        help("If a `restore` was interrupted, run it again. If the stream comes from the Python server or a lost \
+              journal, `restore` it into another data root; otherwise move its directory away.")
     )]
     NotInJournal {
         /// Name of the stream.
@@ -59,7 +72,8 @@ pub enum MetadataError {
         path: PathBuf,
     },
     /// A new stream's directory or table location already contains a file that would be mistaken for its data.
-    #[error("stream {stream:?} is new, and {} is where it would keep its rows; move that away, or choose another name", .path.display())]
+    #[error("cannot create stream {stream:?}: {} already exists in its data directory", .path.display())]
+    #[diagnostic(code(stream_path_occupied), help("Move the file away, or choose another stream name."))]
     PathOccupied {
         /// Name of the new stream.
         stream: String,
@@ -68,11 +82,12 @@ pub enum MetadataError {
     },
     /// An existing stream's directory is missing or empty, as with an unmounted volume. Files written there now would
     /// be hidden by a later mount.
-    #[error(
-        "stream {stream:?} is not new, and its directory {} is missing or is empty; mount its disk, or put it back. Only if what it had is \
-         lost, have it there with any file in it, and delete the stream after the next start, or `restore` the streams into a new data \
-         root before they take rows",
-        .path.display()
+    #[error("directory {} of existing stream {stream:?} is missing or empty", .path.display())]
+    #[diagnostic(
+        code(stream_directory_missing),
+        help("Mount its disk, or restore the directory from a backup. Only if its contents are lost, create it \
+              with any file in it, then delete the stream after the next startup or `restore` the streams into a \
+              new data root before they accept rows.")
     )]
     StreamDirectoryMissing {
         /// Name of the stream.
@@ -81,19 +96,22 @@ pub enum MetadataError {
         path: PathBuf,
     },
     /// An existing stream has no metadata in the data root.
-    #[error(
-        "its documents in {} are missing; mount its disk, or put them back. Only if they are lost, have the directory there with any file \
-         in it, and start the broker again, which writes new ones. Tables that these do not name are to be deleted by hand",
-        .path.display()
+    #[error("stream metadata in {} is missing", .path.display())]
+    #[diagnostic(
+        code(metadata_missing),
+        help("Mount its disk, or restore the metadata from a backup. Only if it is lost, create the directory \
+              with any file in it and restart the broker, which writes new metadata; delete the tables it no \
+              longer lists by hand.")
     )]
     Missing {
         /// Path of the stream's directory.
         path: PathBuf,
     },
     /// A metadata file belongs to another stream, possibly an earlier one with the same name.
-    #[error(
-        "the metadata document {} describes the stream with {field} {found}, but the journal records {recorded}; restore the journal that belongs to it, or move the directory away",
-        .path.display()
+    #[error("metadata file {} has {field} {found}, but the journal records {recorded}", .path.display())]
+    #[diagnostic(
+        code(metadata_stream_mismatch),
+        help("Restore the journal that belongs to this metadata, or move the stream directory away.")
     )]
     StreamMismatch {
         /// Path or URI of the file.
@@ -106,9 +124,11 @@ pub enum MetadataError {
         recorded: String,
     },
     /// The metadata predates the journal's live log, so it was restored from an older backup.
-    #[error(
-        "the document of stream {stream:?} does not know its log {log:?}: it is an older copy. Put the newer {stream}/{stream}.metadata \
-         back, or the whole data root from one backup"
+    #[error("metadata of stream {stream:?} predates its log {log:?}")]
+    #[diagnostic(
+        code(metadata_older_than_journal),
+        help("Put the newer `<stream>/<stream>.metadata` directory back, or restore the whole data root from one \
+              backup.")
     )]
     OlderThanJournal {
         /// Name of the stream.
@@ -117,27 +137,34 @@ pub enum MetadataError {
         log: String,
     },
     /// No next log can be named, because a log already has the highest possible number.
-    #[error(
-        "the document of stream {stream:?} names a log with the highest number that there is, so no log can follow it"
-    )]
+    #[error("stream {stream:?} has no log number left")]
+    #[diagnostic(code(log_number_overflow))]
     LogNumberOverflow {
         /// Name of the stream.
         stream: String,
     },
     /// A concurrent commit changed the metadata. The operation can be retried.
-    #[error("the metadata document of stream {stream:?} was changed by somebody else meanwhile; try again")]
+    #[error("metadata of stream {stream:?} was changed concurrently")]
+    #[diagnostic(code(metadata_conflict), help("Retry the operation."))]
     Conflict {
         /// Name of the stream.
         stream: String,
     },
     /// The stream's tables are in a bucket, but no object store is configured.
-    #[error("the tables of stream {stream:?} are in a bucket, and no object store is set up")]
+    #[error("stream {stream:?} has its tables in a bucket, but no object store is configured")]
+    #[diagnostic(code(no_object_store))]
     NoObjectStore {
         /// Name of the stream.
         stream: String,
     },
     /// The configured table prefix is invalid.
-    #[error("the published location {prefix:?} {reason}")]
+    #[error("published location {prefix:?} {reason}")]
+    #[diagnostic(
+        code(invalid_published_location),
+        help("Use file:///absolute/path or s3://bucket/prefix, not percent-encoded and outside the logs of other \
+              streams. The stream name is part of the location, so rename the stream or the directory if it has \
+              an unsupported character.")
+    )]
     InvalidPrefix {
         /// Rejected prefix.
         prefix: String,
@@ -145,9 +172,11 @@ pub enum MetadataError {
         reason: &'static str,
     },
     /// The configured table prefix differs from the one the stream was created with.
-    #[error(
-        "stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}, where they stay for its life; declare \
-         that place again, or see \"Beginning anew\" in docs/operations.md"
+    #[error("stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}")]
+    #[diagnostic(
+        code(published_location_changed),
+        help("The location is fixed when a stream is created. Declare the original location again, or create a \
+              new stream.")
     )]
     PrefixChanged {
         /// Name of the stream.
@@ -158,8 +187,11 @@ pub enum MetadataError {
         recorded: String,
     },
     /// A new stream's table location already has a table, possibly of an earlier stream with the same name.
-    #[error(
-        "stream {stream:?} is new in this data root, and there is a table of another one at {published}, which would not take its rows. If the data root that wrote it is lost, go on with that stream by `restore` (docs/operations.md). Otherwise bring back that data root, move the table away, or publish elsewhere"
+    #[error("cannot create stream {stream:?}: another stream has a table at {published}")]
+    #[diagnostic(
+        code(published_location_in_use),
+        help("If the data root that wrote the table is lost, continue its stream with `restore`. Otherwise use \
+              that data root, move the table away, or publish elsewhere.")
     )]
     TableExists {
         /// Name of the new stream.
@@ -169,9 +201,11 @@ pub enum MetadataError {
     },
     /// A new stream's bucket prefix contains only another stream's plain metadata copy, possibly written after that
     /// stream was deleted.
-    #[error(
-        "stream {stream:?} is new in this data root, and the place of its tables has a document of another one. If that stream was \
-         deleted, this is a copy that came late: delete {copy}. Otherwise go on with that stream by `restore`, or publish elsewhere"
+    #[error("cannot create stream {stream:?}: found metadata of another stream at {copy}")]
+    #[diagnostic(
+        code(stray_metadata_copy),
+        help("If that stream was deleted, this file is a delayed write: delete it. Otherwise continue that stream \
+              with `restore`, or publish elsewhere.")
     )]
     StrayCopy {
         /// Name of the new stream.
@@ -181,9 +215,12 @@ pub enum MetadataError {
     },
     /// A stream of another data root has claimed the table directory.
     #[error(
-        "stream {stream:?} is new in this data root, and one of that name has the directory of its tables, from the data root that was {} on the machine {host:?}; publish elsewhere. Only if that stream is no more, delete {}",
-        .data_root.display(),
-        .path.display()
+        "table directory of stream {stream:?} is claimed by data root {} on host {host:?} in {}",
+        .data_root.display(), .path.display()
+    )]
+    #[diagnostic(
+        code(directory_claimed),
+        help("Publish elsewhere. Delete the claim file only if the other stream no longer exists.")
     )]
     DirectoryClaimed {
         /// Name of the stream.
@@ -196,10 +233,11 @@ pub enum MetadataError {
         data_root: PathBuf,
     },
     /// The data root was moved together with its tables, which reference their files by absolute path.
-    #[error(
-        "the data root of stream {stream:?} was at {} and is now at {}, but its tables name their files by absolute paths; move it back, or make the old path lead here",
-        .original.display(),
-        .current.display()
+    #[error("data root of stream {stream:?} was moved from {} to {}", .original.display(), .current.display())]
+    #[diagnostic(
+        code(data_root_moved),
+        help("Its tables reference their files by absolute path. Move the data root back, or make the old path a \
+              symlink to the new one.")
     )]
     DataRootMoved {
         /// Name of the stream.
@@ -211,10 +249,13 @@ pub enum MetadataError {
     },
     /// This data root is a copy of another one that still exists and writes the same tables.
     #[error(
-        "the data root {} writes the tables that stream {stream:?} of {} has, so this one is not opened: a copy cannot go on beside the original; if {} is never to run again and has taken no row since it was copied, move it away and put a link to this one in its place; otherwise copy it again",
-        .original.display(),
-        .current.display(),
-        .original.display()
+        "data root {} is a copy of {}, which writes the tables of stream {stream:?}",
+        .current.display(), .original.display()
+    )]
+    #[diagnostic(
+        code(data_root_copied),
+        help("A copy cannot run beside the original. If the original will never run again and has accepted no row \
+              since the copy, replace it with a symlink to the copy; otherwise copy it again.")
     )]
     DataRootCopied {
         /// Name of the stream.
@@ -225,10 +266,12 @@ pub enum MetadataError {
         current: PathBuf,
     },
     /// Another data root has restored the stream, so this one may no longer write it.
-    #[error(
-        "stream {stream:?} belongs to {owner}, so nothing of it is published from here. Stop this broker: rows that it has \
-         not published are only in its data root. If it is to go on instead, stop the other one, and `restore` the stream \
-         into a new data root"
+    #[error("stream {stream:?} belongs to {owner}")]
+    #[diagnostic(
+        code(stream_fenced),
+        help("Another data root has restored the stream. Stop this broker and keep its data root, which has the \
+              only copy of its unpublished rows; to continue from it instead, stop the other broker and `restore` \
+              the stream into a new data root.")
     )]
     Fenced {
         /// Name of the stream.
@@ -237,19 +280,23 @@ pub enum MetadataError {
         owner: Box<StreamOwner>,
     },
     /// The table location now belongs to a different stream with the same name.
-    #[error(
-        "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted, or another one has restored and deleted it, or made its own at the same time. With the broker stopped, `restore` the other \
-         streams of this one into a new data root, and the stream that is there now as well unless another data root serves it"
+    #[error("table location {location} belongs to another stream of the same name")]
+    #[diagnostic(
+        code(stream_replaced),
+        help("This data root is an outdated backup, or another data root deleted or created the stream. Stop the \
+              broker and `restore` its streams into a new data root, including the one now at this location \
+              unless another broker serves it.")
     )]
     StreamReplaced {
         /// URI of the table.
         location: String,
     },
     /// Another data root has restored the stream and then deleted it.
-    #[error(
-        "stream {stream:?} was deleted by {by}, as {path} tells, so nothing of it is published from here. Delete it here as well: rows \
-         that it has not published are only in this data root"
+    #[error("stream {stream:?} was deleted by {by} (tombstone {path})")]
+    #[diagnostic(
+        code(stream_deleted_by_new_owner),
+        help("Nothing is published from this data root any more, and it has the only copy of its unpublished \
+              rows. Delete the stream here too.")
     )]
     DeletedByNewOwner {
         /// Name of the stream.
@@ -260,10 +307,11 @@ pub enum MetadataError {
         path: String,
     },
     /// The metadata copy records a migration, a retirement or a newer stream that the data root does not know.
-    #[error(
-        "beside its tables the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \
-         copy. With the broker stopped, leave the data root where it is, `restore` each of its streams into a new one, and publish again \
-         what came since (docs/operations.md)"
+    #[error("stale data root: the metadata copy shows that log {log:?} of stream {stream:?} has ended")]
+    #[diagnostic(
+        code(stale_metadata),
+        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+              `restore` each of its streams into a new data root, and publish the newer rows again.")
     )]
     StaleDataRoot {
         /// Name of the stream.
@@ -272,10 +320,11 @@ pub enum MetadataError {
         log: String,
     },
     /// The data root has lost its metadata, and the copy has another owner or is ahead of the journal.
-    #[error(
-        "stream {stream:?} has no documents in this data root, and their copy {copy} is not taken: {reason}. Put the data root's own \
-         {stream}/{stream}.metadata back; or leave the data root as it is, with rows that it has not published, and `restore` the \
-         stream into a new one (docs/operations.md)"
+    #[error("stream {stream:?} has no metadata in the data root and cannot adopt {copy}: {reason}")]
+    #[diagnostic(
+        code(metadata_copy_not_adoptable),
+        help("Put the data root's own `<stream>/<stream>.metadata` directory back. Otherwise keep the data root, \
+              which may have unpublished rows, and `restore` the stream into a new one.")
     )]
     CopyNotAdoptable {
         /// Name of the stream.
@@ -287,6 +336,7 @@ pub enum MetadataError {
     },
     /// An object store operation failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Store(#[from] StoreError),
 }
 

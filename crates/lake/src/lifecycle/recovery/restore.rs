@@ -407,11 +407,7 @@ fn warn_if_rolled_back(table: &IcebergTable) {
 fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLog) -> Result<(), LifecycleError> {
     let mismatch = |reason: String| LifecycleError::TableMismatch { location: table.location().to_owned(), reason };
     if table.retired().is_some() {
-        return Err(mismatch(
-            "it is marked as finished and the document says that it is written: the server that wrote it was stopped \
-             in the middle of a migration or a retirement, which has to be completed there first"
-                .to_owned(),
-        ));
+        return Err(LifecycleError::LogHalfFinished { location: table.location().to_owned() });
     }
     let expected = layout(stream, live)?;
     let same = match table.arrow_schema() {

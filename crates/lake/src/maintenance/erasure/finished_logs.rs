@@ -8,7 +8,7 @@ use streamcast_sys::{StreamCounters, may_exist, now_us};
 use streamcast_table::IcebergTable;
 
 use crate::catalog::{FileOrigin, NewCatalogFile};
-use crate::lifecycle;
+use crate::lifecycle::{self, LifecycleError};
 use crate::maintenance::context::MaintenanceContext;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::{MaintainedStream, StreamRegistration};
@@ -51,9 +51,7 @@ pub(crate) async fn find_unpurged(
         if stream.log_name == stream.name {
             return Ok(FinishedLogs::default());
         }
-        return Err(MaintenanceError::metadata(
-            "they are gone, and nothing else tells of its earlier logs; put them back",
-        ));
+        return Err(MaintenanceError::EarlierLogsUnknown { stream: stream.name.clone() });
     };
     let (mut logs, mut orphaned) = (Vec::new(), None);
     for log in &metadata.sealed_logs {
@@ -91,10 +89,7 @@ fn check_unlisted_logs(
             && metadata.tables().all(|(_, name)| name != log.name)
             && file_uri_to_path(&log.location).is_none_or(|table| may_exist(&table))
     })?;
-    let (name, table) = (&log.name, &log.location);
-    Some(MaintenanceError::metadata(format!(
-        "they do not tell of its log {name:?}; put the earlier ones back. Only if they are lost, delete {table}"
-    )))
+    Some(MaintenanceError::UnlistedLog { log: log.name.clone(), table: log.location.clone() })
 }
 
 fn is_purged(context: &MaintenanceContext, stream: &str, log: &str, newest: i64) -> Result<bool, MaintenanceError> {
@@ -123,7 +118,7 @@ pub(crate) async fn open_finished_log(
     };
     // The first file can start below the retention floor, because retention deletes only whole files.
     let start_offset = files.first().map_or(log.start_offset, |file| file.start.min(log.start_offset));
-    let schema = Schema::compile(&log.schema, true).map_err(MaintenanceError::metadata)?;
+    let schema = Schema::compile(&log.schema, true).map_err(|error| { MaintenanceError::finished_log(LifecycleError::InvalidSchema { stream: stream.name.clone(), reason: error.to_string() }) })?;
     let record = StreamRecord {
         id: stream.id,
         name: stream.name.clone(),
@@ -168,7 +163,7 @@ pub(crate) async fn before_purge(
     context: &Arc<MaintenanceContext>,
     log: &MaintainedStream,
 ) -> Result<(), MaintenanceError> {
-    lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::metadata)
+    lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::finished_log)
 }
 
 /// Recomputes a finished log's manifest statistics after a purge.
@@ -178,5 +173,5 @@ pub(crate) async fn after_purge(
 ) -> Result<(), MaintenanceError> {
     lifecycle::refresh_log_statistics(context.storage(), &log.name, &log.log_name)
         .await
-        .map_err(MaintenanceError::metadata)
+        .map_err(MaintenanceError::finished_log)
 }

@@ -42,7 +42,7 @@ pub(crate) async fn sync_metadata(
     if let Some(current) =
         context.storage().metadata_store(&stream.name).current().await.map_err(MaintenanceError::metadata)?
     {
-        mark_finished_table(&context.store, &current.metadata, now_us()).await.map_err(MaintenanceError::metadata)?;
+        mark_finished_table(&context.store, &current.metadata, now_us()).await.map_err(MaintenanceError::finished_log)?;
     }
     stream.metadata_dirty.complete(&ticket);
     Ok(())
