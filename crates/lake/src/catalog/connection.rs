@@ -68,7 +68,7 @@ impl CatalogConnection {
 
     /// Checkpoints and truncates the WAL. Returns false if another process blocks the checkpoint.
     pub(super) fn truncate_wal(&mut self) -> Result<bool, CatalogError> {
-        let emptied = self.read("empty the write-ahead log", |connection| {
+        let emptied = self.read("truncate the WAL", |connection| {
             checkpoint_with_timeout(connection, "TRUNCATE", Duration::ZERO)
         });
         self.reserve_wal_space();
@@ -85,7 +85,7 @@ impl CatalogConnection {
             reserve_wal_space(&self.path, WAL_RESERVE_BYTES, if self.wal_reserved { 0 } else { WAL_RESERVE_BYTES });
         self.wal_reserved = reserved.is_ok();
         if let Err(error) = reserved {
-            tracing::debug!(%error, "no room is kept for the catalog");
+            tracing::debug!(%error, "cannot preallocate the catalog's WAL");
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
+use streamcast_proto::ErrorExt as _;
 use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
 use streamcast_sys::now_us;
 use streamcast_table::{DataFile, local_uri};
@@ -82,13 +83,17 @@ impl FileCatalog {
     /// Fails if SQLite fails, or if the file is not a catalog of a supported format.
     pub(crate) fn open(root: &Path) -> Result<Self, CatalogError> {
         let mut database = CatalogConnection::open(root.join(CATALOG_FILE))?;
-        let action = "begin a writer epoch";
+        let action = "start a writer epoch";
         let number = |connection: &Connection, sql| connection.query_row(sql, [now_us() / 1000], |row| row.get(0));
         let sql = "UPDATE meta SET writer_epoch = max(writer_epoch + 1, ?1) RETURNING writer_epoch";
         let epoch: i64 = match database.write(action, |transaction| number(transaction, sql)) {
             // A full disk must not prevent reads. The next epoch is still higher, because epochs follow the wall clock.
             Err(error) if error.is_disk_full() => {
-                tracing::warn!(%error, "a writer epoch is not recorded");
+                tracing::warn!(
+                    error = %error.coded(),
+                    help = error.help_text(),
+                    "disk is full; the writer epoch is not persisted"
+                );
                 database.read(action, |connection| number(connection, "SELECT max(writer_epoch + 1, ?1) FROM meta"))?
             }
             epoch => epoch?,
@@ -159,7 +164,7 @@ impl FileCatalog {
         let sql = "INSERT OR REPLACE INTO intents (path, log, tier, start_offset, end_offset, created_us)
                    VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
         let values = params![relative, log.0, tier.as_str(), range.0, range.1, now_us()];
-        self.execute("note a file", sql, values)
+        self.execute("record a write intent", sql, values)
     }
 
     /// Stores the file's statistics in its write intent. Call this before the table commit that makes the file replace
@@ -171,7 +176,7 @@ impl FileCatalog {
         let relative = self.stored_path(path)?;
         let sql = "UPDATE intents SET description = ?2 WHERE path = ?1";
         let values = params![relative, row_mapping::encode_description(file)];
-        self.execute("describe a file", sql, values)
+        self.execute("update a write intent", sql, values)
     }
 
     /// Removes the write intent for `path` without adding the file to the catalog.
@@ -180,7 +185,7 @@ impl FileCatalog {
     /// Fails if SQLite fails or the path is not UTF-8.
     pub(crate) fn remove_intent(&self, path: &Path) -> Result<(), CatalogError> {
         let relative = self.stored_path(path)?;
-        self.execute("forget a file", "DELETE FROM intents WHERE path = ?1", [relative])
+        self.execute("remove a write intent", "DELETE FROM intents WHERE path = ?1", [relative])
     }
 
     /// Returns the pending write intents of all logs, oldest first.
@@ -188,7 +193,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite query fails.
     pub(crate) fn intents(&self) -> Result<Vec<WriteIntent>, CatalogError> {
-        self.lock().read("read noted files", |connection| {
+        self.lock().read("read write intents", |connection| {
             let mut statement = connection.prepare_cached(
                 "SELECT log, tier, path, description, created_us, start_offset, end_offset FROM intents
                           ORDER BY created_us",
@@ -220,7 +225,7 @@ impl FileCatalog {
         for NewCatalogFile { file, .. } in files {
             if file.start < end || file.end <= file.start {
                 let name = view.as_ref().map_or_else(String::new, |view| view.name.clone());
-                let reason = format!("everything before {end} is sealed");
+                let reason = format!("offsets below {end} are already sealed");
                 return Err(CatalogError::InvalidFileRange { log: name, start: file.start, end: file.end, reason });
             }
             end = file.end;
@@ -262,7 +267,7 @@ impl FileCatalog {
             || !old.iter().all(|file| inside(file.start, file.end))
             || !new.iter().all(|new| inside(new.file.start, new.file.end))
         {
-            let reason = "it does not replace whole files".to_owned();
+            let reason = "the range does not align with file boundaries".to_owned();
             return Err(CatalogError::InvalidFileRange { log: view.name.clone(), start, end, reason });
         }
         self.update_log(log, [start, end], "replace files", |transaction| {
@@ -304,7 +309,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite transaction fails.
     pub(crate) fn skip_to_offset(&self, log: LogId, end: i64) -> Result<Arc<LogView>, CatalogError> {
-        self.update_log(log, [], "record offsets that are left out", |transaction| {
+        self.update_log(log, [], "record skipped offsets", |transaction| {
             transaction
                 .execute("UPDATE logs SET sealed_end = max(sealed_end, ?2) WHERE id = ?1", params![log.0, end])?;
             advance_published_end(transaction, log, end)
@@ -317,7 +322,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite transaction fails.
     pub(crate) fn mark_unpublished(&self, log: LogId, files: &[(i64, DataFile)]) -> Result<Arc<LogView>, CatalogError> {
-        self.update_log(log, files.iter().map(|(start, _)| *start), "mark files as waiting", |transaction| {
+        self.update_log(log, files.iter().map(|(start, _)| *start), "mark files as unpublished", |transaction| {
             let sql = "UPDATE files SET published = 0, description = ?3 WHERE log = ?1 AND start_offset = ?2";
             for (start, file) in files {
                 transaction.execute(sql, params![log.0, start, row_mapping::encode_description(file)])?;

@@ -27,7 +27,7 @@ impl FileCatalog {
     /// Fails if the SQLite query fails.
     pub(crate) fn rewritten_through(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT through FROM purges WHERE log = ?1";
-        self.lock().read("read how far a log is purged", |connection| {
+        self.lock().read("read purge progress", |connection| {
             connection.query_row(sql, [log.0], |row| row.get(0)).optional()
         })
     }
@@ -40,7 +40,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite transaction fails.
     pub(crate) fn record_condemned(&self, log: LogId, through: i64, uris: &[String]) -> Result<(), CatalogError> {
-        self.lock().write("note files with erased rows", |transaction| {
+        self.lock().write("record files with erased rows", |transaction| {
             let before = "SELECT coalesce(max(through) + 1, 0) FROM purges WHERE log = ?1";
             let marker: i64 = transaction.query_row(before, [log.0], |row| row.get(0))?;
             let mut insert =
@@ -84,7 +84,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite transaction fails.
     pub(crate) fn remove_condemned(&self, log: LogId, uris: &[String]) -> Result<(), CatalogError> {
-        self.lock().write("forget files with erased rows", |transaction| {
+        self.lock().write("remove files with erased rows", |transaction| {
             for uri in uris {
                 transaction
                     .prepare_cached("DELETE FROM condemned WHERE log = ?1 AND uri = ?2")?

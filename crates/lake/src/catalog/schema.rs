@@ -77,19 +77,19 @@ const MIGRATIONS: [&str; 3] = [
 /// Opens the catalog database and migrates it to the current format. The caller holds the data root lock.
 pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     let fail = |action| move |source| CatalogError::from_sqlite(action, path, source);
-    let connection = open_sqlite_database(path).map_err(fail("open the file"))?;
+    let connection = open_sqlite_database(path).map_err(fail("open the database"))?;
     chown_database_to_parent(path);
     // Do not checkpoint the WAL into a database that fails validation: the WAL belongs to the file the operator will
     // restore.
-    keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
+    keep_wal_on_close(&connection, true).map_err(fail("open the database"))?;
     let number = |pragma| {
-        connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format"))
+        connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format version"))
     };
     let (application_id, format) = (number("application_id")?, number("user_version")?);
     let empty = connection
         .query_row("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(()))
         .optional()
-        .map_err(fail("read the tables"))?
+        .map_err(fail("read the schema"))?
         .is_none();
     if application_id == APPLICATION_ID && format > MIGRATIONS.len() as i32 {
         return Err(CatalogError::UnsupportedFormat { path: path.to_owned(), found: format, known: MIGRATIONS.len() });
@@ -97,18 +97,18 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     if application_id != APPLICATION_ID && !(empty && format == 0) {
         return Err(CatalogError::NotACatalog { path: path.to_owned(), application_id, format });
     }
-    keep_wal_on_close(&connection, false).map_err(fail("choose settings"))?;
-    configure(&connection).map_err(fail("choose settings"))?;
+    keep_wal_on_close(&connection, false).map_err(fail("set pragmas"))?;
+    configure(&connection).map_err(fail("set pragmas"))?;
     rewrite_wal(&connection, path)?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
-        tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");
+        tracing::warn!(%error, catalog = %path.display(), "cannot checkpoint the catalog's WAL");
     }
     for (step, tables) in MIGRATIONS.iter().enumerate().skip(format.max(0) as usize) {
         let next = step + 1;
         let sql = format!(
             "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"
         );
-        connection.execute_batch(&sql).map_err(fail("bring the tables to the current format"))?;
+        connection.execute_batch(&sql).map_err(fail("migrate the schema"))?;
     }
     Ok(connection)
 }

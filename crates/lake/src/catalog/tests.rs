@@ -67,7 +67,7 @@ fn update_reloads_only_changed_files_and_matches_database() {
         assert_eq!(*after, catalog.lock().read("read", |connection| catalog.load_view(connection, log)).expect("read"));
         assert_ne!(after, before);
         for start in [10, 90] {
-            let of = |view: &LogView| Arc::clone(view.file_at_or_above(start, |_| true).expect("there").1);
+            let of = |view: &LogView| Arc::clone(view.file_at_or_above(start, |_| true).expect("present").1);
             assert!(Arc::ptr_eq(&of(&before), &of(&after)), "{start} was read again");
         }
         before = after;
@@ -88,7 +88,7 @@ fn files_and_watermarks_survive_reopen() {
     let epoch = catalog.writer_epoch();
     let intent = file(dir.path(), 1, 6);
     let path = intent.path.clone().expect("local");
-    catalog.record_intent(log, FileOrigin::Sealed, &path, (1, 6)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Sealed, &path, (1, 6)).expect("recorded");
     let noted = &catalog.intents().expect("read")[0];
     assert_eq!((noted.log, noted.tier, &noted.path, &noted.file), (log, FileOrigin::Sealed, &path, &None));
     catalog.append(log, std::slice::from_ref(&intent)).expect("recorded");
@@ -103,7 +103,7 @@ fn files_and_watermarks_survive_reopen() {
 
     let (catalog, log) = open(dir.path());
     assert!(catalog.writer_epoch() > epoch);
-    let view = catalog.find("t", "t").expect("there");
+    let view = catalog.find("t", "t").expect("present");
     assert_eq!((view.id, view.sealed_end, view.published_end), (log, 11, 6));
     assert_eq!(ranges(&view), [(1, 6, true, true), (8, 11, true, false)]);
     assert!(matches!(catalog.find("t", "t-v2"), Err(CatalogError::LogNotFound { .. })));
@@ -124,7 +124,7 @@ fn replace_requires_whole_files_and_trashes_inputs() {
     catalog.mark_published(log, &[1], 5).expect("marked");
     let merged = NewCatalogFile { tier: FileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
     let path = merged.path.clone().expect("local");
-    catalog.record_intent(log, FileOrigin::Compacted, &path, (1, 9)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Compacted, &path, (1, 9)).expect("recorded");
     catalog.describe_intent(&path, &merged.file).expect("described");
     assert_eq!(catalog.intents().expect("read")[0].file, Some(merged.file.clone()));
     for (start, end) in [(1, 8), (2, 9), (13, 20)] {
@@ -141,12 +141,12 @@ fn replace_requires_whole_files_and_trashes_inputs() {
         |start, end| format!("file://{}/t/t/published/t/data/sealed/{start}-{end}.parquet", dir.path().display());
     assert_eq!(due, [local(1, 5), local(5, 9)]);
     assert_eq!(catalog.trash_of(log).expect("read").len(), 2);
-    catalog.remove_from_trash(&due[0]).expect("forgotten");
+    catalog.remove_from_trash(&due[0]).expect("removed");
     assert_eq!(catalog.due_trash(10).expect("read").len(), 1);
     // The second deadline simulates a clock that ran a day ahead.
     for (seconds, is_due) in [(60, false), (86_460, true)] {
         let trash = TrashEntry { uri: due[1].clone(), log };
-        catalog.add_to_trash(&trash, streamcast_sys::now_us() + seconds * 1_000_000).expect("noted");
+        catalog.add_to_trash(&trash, streamcast_sys::now_us() + seconds * 1_000_000).expect("recorded");
         assert_eq!(catalog.due_trash(10).expect("read").contains(&trash), is_due);
     }
 }
@@ -180,8 +180,8 @@ fn reused_stream_name_starts_with_empty_state() {
     catalog.append(log, &[copy.clone(), file(dir.path(), 5, 9)]).expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
     let intent = dir.path().join("x.parquet");
-    catalog.record_intent(log, FileOrigin::Sealed, &intent, (9, 10)).expect("noted");
-    catalog.record_condemned(log, 7, &["file:///gone.parquet".to_owned()]).expect("noted");
+    catalog.record_intent(log, FileOrigin::Sealed, &intent, (9, 10)).expect("recorded");
+    catalog.record_condemned(log, 7, &["file:///gone.parquet".to_owned()]).expect("recorded");
     ensure_log(&catalog, dir.path(), "a", "t-v2");
 
     let next = ensure_log(&catalog, dir.path(), "b", "t");
@@ -196,7 +196,7 @@ fn reused_stream_name_starts_with_empty_state() {
     let due = catalog.due_trash(10).expect("read");
     let left: Vec<_> = due.iter().map(|trash| trash.uri.clone()).collect();
     assert_eq!(left, [format!("file://{}", copy.path.as_deref().expect("local").display())]);
-    catalog.append(next.id, &[copy]).expect("taken up again");
+    catalog.append(next.id, &[copy]).expect("appended again");
     assert_eq!(catalog.due_trash(10).expect("read"), []);
     drop(catalog);
     let catalog = FileCatalog::open(dir.path()).expect("opens");
@@ -214,7 +214,7 @@ fn migration_to_stream_ids_keeps_files() {
     connection.execute_batch("ALTER TABLE logs DROP COLUMN stream_id; PRAGMA user_version = 2").expect("changed");
     drop(connection);
     let (catalog, log) = open(dir.path());
-    assert_eq!(catalog.log(log).expect("there").files.len(), 1);
+    assert_eq!(catalog.log(log).expect("present").files.len(), 1);
     assert!(catalog.logs("t").iter().all(|log| log.stream_id.as_deref() == Some("a")));
     assert_eq!(ensure_log(&catalog, dir.path(), "b", "t").files.len(), 0);
     assert_eq!(catalog.logs("t").len(), 1);
@@ -228,7 +228,7 @@ fn mark_unpublished_rewinds_published_offset() {
     catalog.append(log, &files).expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
     assert_eq!(catalog.data_files(log, &[5]).expect("read"), []);
-    let view = catalog.mark_unpublished(log, &[(5, files[1].file.clone())]).expect("recalled");
+    let view = catalog.mark_unpublished(log, &[(5, files[1].file.clone())]).expect("marked unpublished");
     assert_eq!((ranges(&view), view.published_end), (vec![(1, 5, true, true), (5, 9, true, false)], 5));
     assert_eq!(catalog.data_files(log, &[5]).expect("read"), [files[1].file.clone()]);
 }
@@ -237,17 +237,17 @@ fn mark_unpublished_rewinds_published_offset() {
 fn moved_data_root_keeps_its_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
-    std::fs::create_dir(&old).expect("made");
+    std::fs::create_dir(&old).expect("created");
     let (catalog, log) = open(&old);
     catalog.append(log, &[file(&old, 1, 5)]).expect("recorded");
     drop(catalog);
     std::fs::rename(&old, &new).expect("moved");
     let (catalog, log) = open(&new);
-    let view = catalog.log(log).expect("there");
+    let view = catalog.log(log).expect("present");
     assert_eq!(view.files[0].path, Some(new.join("t/t/published/t/data/sealed/1-5.parquet")));
     assert!(view.location.contains("/new/"), "{}", view.location);
     let outside = PathBuf::from("/elsewhere/x.parquet");
-    catalog.record_intent(log, FileOrigin::Sealed, &outside, (5, 6)).expect("noted");
+    catalog.record_intent(log, FileOrigin::Sealed, &outside, (5, 6)).expect("recorded");
     assert_eq!(catalog.intents().expect("read")[0].path, outside);
 }
 
@@ -261,7 +261,7 @@ fn ten_thousand_files_open_within_a_second() {
     let before = thread_cpu_time();
     let catalog = FileCatalog::open(dir.path()).expect("opens");
     let took = thread_cpu_time() - before;
-    assert_eq!(catalog.log(log).expect("there").files.len(), 10_000);
+    assert_eq!(catalog.log(log).expect("present").files.len(), 10_000);
     assert!(took < Duration::from_secs(1), "{took:?}");
 }
 
@@ -275,14 +275,14 @@ fn thread_cpu_time() -> Duration {
 fn foreign_database_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
-    connection.execute_batch("CREATE TABLE x (y)").expect("made");
+    connection.execute_batch("CREATE TABLE x (y)").expect("created");
     assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::NotACatalog { .. })));
 }
 
 #[test]
 fn newer_format_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    drop(FileCatalog::open(dir.path()).expect("made"));
+    drop(FileCatalog::open(dir.path()).expect("created"));
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.pragma_update(None, "user_version", 99).expect("set");
     assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::UnsupportedFormat { found: 99, .. })));
@@ -294,7 +294,7 @@ fn ranges_after_crash(root: &Path, log: LogId) -> Vec<(i64, i64)> {
     for name in [CATALOG_FILE, "lake.db-wal"] {
         std::fs::copy(root.join(name), copy.path().join(name)).expect("copied");
     }
-    let view = FileCatalog::open(copy.path()).expect("opens").log(log).expect("there");
+    let view = FileCatalog::open(copy.path()).expect("opens").log(log).expect("present");
     view.files.iter().map(|file| (file.start, file.end)).collect()
 }
 
@@ -328,11 +328,11 @@ fn reads_fail_while_a_commit_is_in_doubt() {
             return true;
         }
         drop((writes, sync));
-        catalog.intents().expect("the disk is well again");
+        catalog.intents().expect("the disk has recovered");
         false
     });
     assert!(spared.is_some());
-    assert_eq!(catalog.data_files(log, &[1, 5]).expect("the disk is well again").len(), 2);
+    assert_eq!(catalog.data_files(log, &[1, 5]).expect("the disk has recovered").len(), 2);
     assert_eq!(ranges_after_crash(root, log), [(1, 5), (5, 9)]);
 }
 
@@ -342,7 +342,7 @@ fn wal_space_is_reserved_again_after_truncation() {
     let other = tempfile::tempfile_in(dir.path()).expect("a file");
     let can_keep = rustix::fs::fallocate(other, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 1).is_ok();
     let (catalog, _) = open(dir.path());
-    let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("there");
+    let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("present");
     assert_eq!(log().blocks() * 512 >= connection::WAL_RESERVE_BYTES, can_keep);
     assert!(catalog.truncate_wal().expect("emptied"));
     assert_eq!((log().len(), log().blocks() * 512 >= connection::WAL_RESERVE_BYTES), (0, can_keep));

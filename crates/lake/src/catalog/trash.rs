@@ -26,7 +26,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite query fails.
     pub(crate) fn due_trash(&self, count: usize) -> Result<Vec<TrashEntry>, CatalogError> {
-        self.lock().read("read what is to be deleted", |connection| {
+        self.lock().read("read the trash", |connection| {
             let sql = "SELECT uri, log FROM trash WHERE due_us NOT BETWEEN ?1 + 1 AND ?1 + ?3 ORDER BY due_us LIMIT ?2";
             let mut statement = connection.prepare_cached(sql)?;
             let rows = statement.query_map(params![now_us(), count as i64, MAX_TRASH_DELAY_US], |row| {
@@ -41,7 +41,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite query fails.
     pub(crate) fn trash_of(&self, log: LogId) -> Result<Vec<TrashEntry>, CatalogError> {
-        self.lock().read("read what is to be deleted", |connection| {
+        self.lock().read("read the trash", |connection| {
             let mut statement = connection.prepare_cached("SELECT uri FROM trash WHERE log = ?1")?;
             let rows = statement.query_map([log.0], |row| Ok(TrashEntry { uri: row.get(0)?, log }))?;
             rows.collect()
@@ -54,7 +54,7 @@ impl FileCatalog {
     /// Fails if the SQLite transaction fails.
     pub(crate) fn add_to_trash(&self, trash: &TrashEntry, due_us: i64) -> Result<(), CatalogError> {
         let sql = "INSERT OR REPLACE INTO trash (uri, log, due_us) VALUES (?1, ?2, ?3)";
-        self.execute("note what is to be deleted", sql, params![trash.uri, trash.log.0, due_us])
+        self.execute("add a trash entry", sql, params![trash.uri, trash.log.0, due_us])
     }
 
     /// Removes the trash entry of a file that has been deleted.
@@ -62,6 +62,6 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the SQLite transaction fails.
     pub(crate) fn remove_from_trash(&self, uri: &str) -> Result<(), CatalogError> {
-        self.execute("forget what was deleted", "DELETE FROM trash WHERE uri = ?1", [uri])
+        self.execute("remove a trash entry", "DELETE FROM trash WHERE uri = ?1", [uri])
     }
 }

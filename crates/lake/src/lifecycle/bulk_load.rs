@@ -227,15 +227,15 @@ impl BulkLoader<'_> {
         let path = self.directory.join(&name);
         catalog.record_intent(log.id, FileOrigin::Ingested, &path, (start, end))?;
         let mut file = staged.persist(&name)?;
-        failpoint("loaded file written");
+        failpoint("load: file written");
         file.uri = format!("{}/data/{}/{name}", log.location, FileOrigin::Ingested.as_str());
         let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Ingested, local: true, published: false };
         catalog.append(log.id, &[new])?;
-        failpoint("loaded file in the catalog");
+        failpoint("load: catalog updated");
         self.loaded.end = end;
         (self.loaded.source, self.loaded.source_rows) = at;
         committed(end, self.file_ts_us)?;
-        failpoint("journal goes on behind it");
+        failpoint("load: journal advanced");
         Ok(())
     }
 }

@@ -124,13 +124,14 @@ pub async fn delete_published_data(
         tracing::warn!(
             stream = deleted.stream,
             published,
-            "a restore has begun to take its tables, which stay; finish that, and delete it there"
+            help = "Finish the restore, then delete the stream in the new data root.",
+            "a restore has started to take over the tables, so they are not deleted"
         );
         return Ok(());
     }
     for location in owned {
         owns_all &= delete_table_if_owned(store, &location, metadata.owner.as_ref()).await?;
-        failpoint("delete: a table is deleted");
+        failpoint("delete: table deleted");
     }
     // Write the tombstone before removing the metadata copy, which has fenced former owners until now.
     if owns_all && !is_claimed_by_other && metadata.has_copy(deleted.root) {

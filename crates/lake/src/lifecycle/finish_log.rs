@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use streamcast_proto::StreamRecord;
+use streamcast_proto::{ErrorExt as _, StreamRecord};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
     DataFile, IcebergTable, LogStatistics, ObjectStoreClient, RetirementMarker, StoreError, StreamOwner, TableLayout,
@@ -39,13 +39,18 @@ pub(crate) async fn finish_live_log(
     }
     // A crash may have left the previous log's table unmarked, and only the most recently finished log is ever checked.
     if let Err(error) = mark_finished_table(context.storage.store, metadata, now_us()).await {
-        tracing::warn!(stream = record.name, %error, "the table of an earlier log may lack its mark");
+        tracing::warn!(
+            stream = record.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "cannot mark the table of the previous log as finished"
+        );
     }
     context.flusher.flush(&record.name).await?;
     failpoint("rows published");
     let layout = layout(&record.name, live)?;
     let mut table = open_live_table(context.storage, metadata, &layout).await?;
-    failpoint("table there");
+    failpoint("table opened");
     let files = table.files_with_columns().await?;
     let known = context.storage.catalog.find(&record.name, &live.name)?;
     let (published, sealed) = (files.iter().map(|file| file.rows).sum::<u64>(), known.rows());
@@ -61,9 +66,15 @@ pub(crate) async fn finish_live_log(
             first = first.uri,
             files = missing.len(),
             rows = missing.iter().map(|file| file.rows).sum::<u64>(),
-            "the log ends with files of its table missing or cut; whoever reads their rows fails until they are put back"
+            help = "Reads of these rows fail until the files are restored from a backup.",
+            "finishing a log whose table has missing or truncated files"
         ),
-        Err(error) => tracing::warn!(stream = record.name, %error, "it is not known whether the table has its files"),
+        Err(error) => tracing::warn!(
+            stream = record.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "cannot verify the table's data files"
+        ),
     }
     let end = record.end_offset;
     let statistics = log_statistics(&layout, &live.name, live.start_offset, Some(end), &files);

@@ -77,17 +77,16 @@ pub async fn migrate_stream(
         .await?
         .is_some_and(|table| table.snapshot_count() > 0)
     {
-        let reason = "it has rows of a log that the stream does not know; move it away, and migrate again".to_owned();
-        return Err(LifecycleError::TableMismatch { location: next.table(), reason });
+        return Err(LifecycleError::NextTableExists { location: next.table() });
     }
     let mut metadata: StreamMetadata = current.metadata.clone();
     let ts_range = finished.ts_us;
     metadata.sealed_logs.push(live.seal(finished.end, ts_range.map(|ts| ts.0), ts_range.map(|ts| ts.1)));
     metadata.live_log = next;
     let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
-    failpoint("document committed");
+    failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
-    failpoint("journal follows");
+    failpoint("journal updated");
     finish_log::mark_finished_table(context.storage.store, &committed.metadata, now_us()).await?;
     let live = committed.metadata.live_log;
     Ok(MigrationOutcome { log: live.name, start_offset: live.start_offset, changed: true })

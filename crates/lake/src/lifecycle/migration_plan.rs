@@ -124,7 +124,7 @@ mod tests {
             .filter(|(_, property)| property["type"].is_string())
             .map(|(name, _)| name)
             .collect();
-        Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true).expect("fine")
+        Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true).expect("valid")
     }
 
     fn metadata_with(properties: Value) -> StreamMetadata {
@@ -149,14 +149,14 @@ mod tests {
             json!({"id": {"type": ["integer", "null"]}, "old": {"type": "string"}}),
             json!({"old": {"type": "string"}, "id": {"type": "integer"}}),
         ] {
-            let plan = plan_migration(&now, &schema(requested), None, 7).expect("may be").expect("changes");
+            let plan = plan_migration(&now, &schema(requested), None, 7).expect("allowed").expect("changes");
             assert_eq!((plan.live_log.name.as_str(), plan.live_log.start_offset), ("t-v2", 7));
             assert_eq!(plan.live_log.sort_by, Some(vec!["id".to_owned()]));
         }
         let same = schema(json!({"id": {"type": "integer"}, "old": {"type": "string"}}));
-        assert_eq!(plan_migration(&now, &same, None, 7).expect("may be"), None);
-        assert_eq!(plan_migration(&now, &same, Some(&["id".to_owned()]), 7).expect("may be"), None);
-        assert!(plan_migration(&now, &same, Some(&[]), 7).expect("may be").is_some());
+        assert_eq!(plan_migration(&now, &same, None, 7).expect("allowed"), None);
+        assert_eq!(plan_migration(&now, &same, Some(&["id".to_owned()]), 7).expect("allowed"), None);
+        assert!(plan_migration(&now, &same, Some(&[]), 7).expect("allowed").is_some());
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         let columns = |hash: Value, object: Value| json!({"id": {"type": "integer"}, "hash": hash, "object": object});
         let now = metadata_with(columns(bytes("base16"), object("x", "y", "base16")));
         let requested = schema(columns(bytes("base64"), object("x", "y", "base64")));
-        assert!(plan_migration(&now, &requested, None, 7).expect("may be").is_some());
+        assert!(plan_migration(&now, &requested, None, 7).expect("allowed").is_some());
         let turned = schema(columns(bytes("base16"), object("y", "x", "base16")));
         assert!(matches!(plan_migration(&now, &turned, None, 7), Err(LifecycleError::TypeChange { .. })));
         let text = schema(columns(json!({"type": ["string", "null"]}), object("x", "y", "base16")));
@@ -184,7 +184,7 @@ mod tests {
         assert!(error.contains("\"id\"") && error.contains("int32") && error.contains("int64"), "{error}");
         let renamed = |kind: &str| schema(json!({"id": {"type": "integer"}, "Old": {"type": kind}}));
         assert!(matches!(plan_migration(&now, &renamed("number"), None, 7), Err(LifecycleError::TypeChange { .. })));
-        assert!(plan_migration(&now, &renamed("string"), None, 7).expect("may be").is_some());
+        assert!(plan_migration(&now, &renamed("string"), None, 7).expect("allowed").is_some());
         // The rule also covers columns that exist only in a finished log.
         let old = now.live_log.clone().seal(7, None, None);
         now.sealed_logs.push(old);
@@ -197,7 +197,7 @@ mod tests {
         let back = schema(json!({"id": {"type": "integer"}, "old": {"type": ["integer", "null"]}}));
         assert!(plan_migration(&now, &back, None, 9).expect_err("refused").to_string().contains("log \"t\""));
         let back = schema(json!({"id": {"type": "integer"}, "old": {"type": ["string", "null"]}}));
-        assert_eq!(plan_migration(&now, &back, None, 9).expect("may be").expect("changes").live_log.name, "t-v3");
+        assert_eq!(plan_migration(&now, &back, None, 9).expect("allowed").expect("changes").live_log.name, "t-v3");
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
         let now = metadata_with(json!({"id": {"type": "integer"}, "old": {"type": "string"}}));
         let without = schema(json!({"old": {"type": "string"}}));
         assert!(plan_migration(&now, &without, None, 7).expect_err("refused").to_string().contains("\"id\""));
-        assert!(plan_migration(&now, &without, Some(&["old".to_owned()]), 7).expect("may be").is_some());
+        assert!(plan_migration(&now, &without, Some(&["old".to_owned()]), 7).expect("allowed").is_some());
         let twice = ["old".to_owned(), "old".to_owned()];
         assert!(plan_migration(&now, &without, Some(&twice), 7).expect_err("refused").to_string().contains("twice"));
         let retirement = StreamRetirement { at: 1, end_offset: 7, sort_by: None, start_ts: None, end_ts: None };

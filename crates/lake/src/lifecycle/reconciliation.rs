@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use streamcast_journal::{Journal, JournalRowReader};
-use streamcast_proto::{Schema, StreamRecord, check_durable_name};
+use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::UNKNOWN_TIMESTAMPS;
 
@@ -48,10 +48,20 @@ pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Resu
         };
         let stream = record.name;
         if needs_new_log {
-            tracing::warn!(%error, stream, "a stream is not served until the journal has room to begin its log");
+            tracing::warn!(
+                error = %error.coded(),
+                help = error.help_text(),
+                stream,
+                "stream is not served until the journal has disk space to start its new log"
+            );
             behind.push(stream);
         } else {
-            tracing::warn!(%error, stream, "a retired stream leaves the journal at a later start");
+            tracing::warn!(
+                error = %error.coded(),
+                help = error.help_text(),
+                stream,
+                "disk is full; the retired stream's rows are evicted from the journal at a later startup"
+            );
         }
     }
     Ok(behind)
@@ -81,7 +91,7 @@ pub fn reconcile_stream(
     let metadata_store = MetadataStore::new(root, &record.name, None);
     // Check ownership first: a copied data root must not modify the original's data.
     let current = block_on_local(metadata_store.relocate(root, record, current)).map_err(|source| {
-        MetadataError::Io { action: "wait for the documents below", path: root.to_owned(), source }
+        MetadataError::Io { action: "wait for the metadata lock in", path: root.to_owned(), source }
     })??;
     if is_journal_behind(record, &current.metadata) || current.metadata.retirement.is_some() {
         metadata_store.fsync_local()?;
@@ -115,7 +125,7 @@ pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut 
         if MetadataStore::read_local(root, &record.name)?
             .is_some_and(|current| current.metadata.stream_id == record.stream_id)
         {
-            tracing::info!(stream = record.name, end = last.end, "the journal goes on behind files that were loaded");
+            tracing::info!(stream = record.name, end = last.end, "advancing the journal past bulk-loaded files");
             let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
             journal.advance_end(record.id, last.end, last_ts_us)?;
         }
@@ -134,7 +144,12 @@ pub fn evict_finished_logs(root: &Path, catalog: &FileCatalog, record: &StreamRe
         if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
             match catalog.evict_local(log.id, &starts, now_us()) {
                 Err(error) if error.is_disk_full() => {
-                    tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
+                    tracing::warn!(
+                        error = %error.coded(),
+                        help = error.help_text(),
+                        stream = record.name,
+                        "disk is full; cannot evict the files of a finished log yet"
+                    );
                 }
                 result => drop(result?),
             }
@@ -157,7 +172,12 @@ fn record_restore_gap(
         && JournalRowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
         && let Err(error) = catalog.skip_to_offset(log.id, end)
     {
-        tracing::warn!(%error, stream = record.name, "the catalog does not know yet of the offsets that are left out");
+        tracing::warn!(
+            error = %error.coded(),
+            help = error.help_text(),
+            stream = record.name,
+            "cannot record the skipped offsets in the catalog yet"
+        );
     }
     Ok(())
 }
@@ -196,7 +216,7 @@ pub(crate) fn apply_metadata(
     }
     let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
     let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
-    tracing::info!(stream = record.name, log = live.name, "the journal goes on in another log");
+    tracing::info!(stream = record.name, log = live.name, "starting a new log in the journal");
     journal.evict(record.id, live.start_offset)?;
     let sort_by = live.sort_by.clone().unwrap_or_default();
     journal.begin_log(record.id, &live.name, schema.canonical(), &sort_by, metadata.floor())?;

@@ -177,12 +177,12 @@ async fn run_pass(
         // date at one retention period from now.
         let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
         let stream = current.metadata.stream.as_str();
-        if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("cut ahead", stream) {
+        if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("future expiry", stream) {
             tracing::warn!(
                 stream,
                 until = super::timestamp::format_iso8601(pending.at),
-                "rows were cut off by a clock that was ahead: their files stay until then, and erasures may not count as purged; \
-                 set a retention, and they go when that has passed"
+                help = "Set a retention period; the files are deleted when it has elapsed.",
+                "rows were expired by a clock that ran ahead; their files stay until then, which may delay purges"
             );
         }
         if pending.at > latest_us && !dry_run {
@@ -298,7 +298,7 @@ async fn delete_pending(
         let count = truncate_table(storage, &metadata, &table, expired_log, floor).await?;
         set_count(&mut rows, expired_log, count.and_then(|count| i64::try_from(count).ok()));
     }
-    failpoint("table cut");
+    failpoint("table truncated");
     metadata.pending = None;
     let manifest = manifest_update(&metadata, rows)?;
     metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
@@ -374,10 +374,10 @@ async fn truncate_table(
         let now_us = now_us();
         storage.catalog.evict_local(known.id, &starts, now_us)?;
         storage.catalog.remove_files(known.id, &starts)?;
-        failpoint("files left the catalog");
+        failpoint("files removed from catalog");
     }
     let (writer_epoch, owner) = (Some(storage.catalog.writer_epoch()), metadata.owner.clone());
     table.truncate(floor, &CommitOptions { writer_epoch, owner, ..CommitOptions::default() }).await?;
-    failpoint("files left the table");
+    failpoint("files removed from table");
     Ok(Some(table.row_count().await?))
 }

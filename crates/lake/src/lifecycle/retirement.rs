@@ -40,9 +40,9 @@ pub async fn retire_stream(
     };
     let metadata = StreamMetadata { retirement: Some(retirement.clone()), ..current.metadata.clone() };
     let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
-    failpoint("document committed");
+    failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
-    failpoint("journal follows");
+    failpoint("journal updated");
     finish_log::mark_finished_table(context.storage.store, &committed.metadata, now_us()).await?;
     Ok(retirement)
 }
@@ -77,9 +77,9 @@ pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &s
     }
     let committed =
         metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst).await?;
-    failpoint("document committed");
+    failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
-    failpoint("journal follows");
+    failpoint("journal updated");
     Ok(committed.metadata.live_log)
 }
 

@@ -24,7 +24,7 @@ pub(crate) async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log:
         let count = rows.iter_mut().find(|row| row.log == log).and_then(|row| row.record_count.take());
         if is_lost || count.is_some() {
             commit_manifest(&metadata_store, &current, manifest_update(&current.metadata, rows)?).await?;
-            failpoint("recount: the count is open");
+            failpoint("statistics: row count cleared");
         }
         Ok(())
     })
@@ -81,7 +81,7 @@ async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Resu
         && read_manifest_parquet(log, bytes.clone().into())? != before
     {
         commit_manifest(&metadata_store, &current, manifest).await?;
-        failpoint("recount: the log is counted");
+        failpoint("statistics: refreshed");
     }
     Ok(())
 }

@@ -34,7 +34,7 @@ fn schema(properties: Value) -> Schema {
         .filter(|(_, property)| property["type"].is_string())
         .map(|(name, _)| name.clone())
         .collect();
-    Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true).expect("fine")
+    Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true).expect("valid")
 }
 
 fn first_schema() -> Schema {
@@ -48,7 +48,7 @@ fn second_schema() -> Schema {
 /// Creates a data root with an empty stream that has metadata.
 fn root_with_metadata() -> (tempfile::TempDir, PathBuf) {
     let (dir, root, record) = root_without_metadata();
-    ensure_metadata(&root, &record, &MetadataInitOptions::default()).expect("documents");
+    ensure_metadata(&root, &record, &MetadataInitOptions::default()).expect("metadata");
     (dir, root)
 }
 
@@ -101,7 +101,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     let retirement = root.retire("r").expect("retired");
     assert_eq!((retirement.end_offset, root.retire("r").expect("still").at), (14, retirement.at));
     assert!(matches!(root.migrate("r", &first_schema(), None), Err(LifecycleError::Retired { .. })));
-    assert!(!root.migrate("r", &second_schema(), None).expect("it is like that").changed);
+    assert!(!root.migrate("r", &second_schema(), None).expect("already has this schema").changed);
     let refused = load(&mut root, &file, 14..15).expect_err("retired");
     assert!(refused.loaded.is_none());
     for evict in [false, true] {
@@ -110,7 +110,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     let live = root.revive("r").expect("revived");
     assert_eq!((live.name.as_str(), live.start_offset), ("r-v3", 14));
     drop(root);
-    let report = open(&path).report("r").expect("there");
+    let report = open(&path).report("r").expect("present");
     let logs: Vec<_> = report.logs.iter().map(|log| (log.start_offset, log.end_offset)).collect();
     assert_eq!(logs, [(1, Some(11)), (11, Some(14)), (14, None)]);
     assert_eq!(report.end_offset, 14);
@@ -118,7 +118,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
 
 /// Copies a directory recursively.
 fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).expect("made");
+    fs::create_dir(to).expect("created");
     for entry in fs::read_dir(from).expect("listed") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
@@ -150,7 +150,7 @@ fn copied_data_root_is_rejected_and_moved_one_works() {
 fn journal_is_reconciled_with_metadata_after_crash() {
     let (_dir, path) = root_with_metadata();
     let metadata_store = MetadataStore::new(&path, "r", None);
-    let current = metadata_store.current().now_or_never().expect("no waiting").expect("read").expect("there");
+    let current = metadata_store.current().now_or_never().expect("ready").expect("read").expect("present");
     // Simulate a migration that crashes right after its metadata commit.
     let mut metadata = current.metadata.clone();
     let mut next = metadata.live_log.clone();
@@ -161,7 +161,7 @@ fn journal_is_reconciled_with_metadata_after_crash() {
     let committed = metadata_store
         .commit(metadata, ManifestUpdate::Clear, Some(&current), CommitOrder::DataRootFirst)
         .now_or_never();
-    committed.expect("no waiting").expect("committed");
+    committed.expect("ready").expect("committed");
     let mut journal = streamcast_journal::open_journal(&path, JournalSettings::default()).expect("opened");
     reconcile_journal(&path, &mut journal).expect("followed");
     let record = journal.streams().remove(0);
@@ -186,7 +186,7 @@ fn failed_load_reports_committed_rows_and_can_resume() {
         root.ingest(&BulkLoadRequest { stream: "r", sources: &sources, format: None, skip_rows: 1 }, &mut |_| {});
     assert_eq!(loaded.map(|loaded| (loaded.start, loaded.end)).expect("loaded"), (1, 2));
     // The journal's end offset has advanced past the loaded row.
-    assert_eq!(root.report("r").expect("there").end_offset, 2);
+    assert_eq!(root.report("r").expect("present").end_offset, 2);
 }
 
 #[test]
@@ -197,28 +197,28 @@ fn retention_expires_rows_before_deleting_them() {
     root.migrate("r", &second_schema(), None).expect("migrated");
     assert_eq!(root.retention_pass("r").expect("nothing set"), RetentionOutcome::Unchanged);
     root.retain("r", Some(1)).expect("set");
-    let preview = root.preview_retention("r", None).expect("looked");
+    let preview = root.preview_retention("r", None).expect("checked");
     let cut = RetentionOutcome::Expired { floor: 6, dropped: vec!["r".to_owned()] };
     assert_eq!(preview, cut);
-    assert_eq!(root.retention_pass("r").expect("cut off"), cut);
+    assert_eq!(root.retention_pass("r").expect("expired"), cut);
     assert_eq!(root.retention_pass("r").expect("too early"), RetentionOutcome::Unchanged);
     assert!(path.join("r/r").exists());
-    let report = root.report("r").expect("there");
+    let report = root.report("r").expect("present");
     assert_eq!((report.pending_floor, report.logs.len()), (Some(6), 1));
     root.retain("r", None).expect("for ever");
-    assert_eq!(root.report("r").expect("there").retention_us, None);
+    assert_eq!(root.report("r").expect("present").retention_us, None);
 }
 
 /// Commits a modified version of the stream's metadata.
 fn update_metadata(path: &Path, change: impl FnOnce(&mut StreamMetadata)) {
     let metadata_store = MetadataStore::new(path, "r", None);
-    let current = metadata_store.current().now_or_never().expect("no waiting").expect("read").expect("there");
+    let current = metadata_store.current().now_or_never().expect("ready").expect("read").expect("present");
     let mut metadata = current.metadata.clone();
     change(&mut metadata);
     let committed = metadata_store
         .commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst)
         .now_or_never();
-    committed.expect("no waiting").expect("committed");
+    committed.expect("ready").expect("committed");
 }
 
 #[test]
@@ -232,9 +232,9 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
     update_metadata(&path, |metadata| (metadata.live_log.start_offset, metadata.pending) = (6, pending(now_us())));
     let recorded_counts = || {
         let metadata_store = MetadataStore::new(&path, "r", None);
-        let current = metadata_store.current().now_or_never().expect("no waiting").expect("read").expect("there");
+        let current = metadata_store.current().now_or_never().expect("ready").expect("read").expect("present");
         let rows =
-            finish_log::manifest_rows(&metadata_store, &current).now_or_never().expect("no waiting").expect("read");
+            finish_log::manifest_rows(&metadata_store, &current).now_or_never().expect("ready").expect("read");
         rows.iter().map(|row| (row.log.clone(), row.record_count)).collect::<Vec<_>>()
     };
     root.migrate("r", &second_schema(), None).expect("migrated");
@@ -242,7 +242,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
     let lake = Arc::clone(&root.lake);
     let storage = lake.storage();
     let metadata_store = MetadataStore::new(&path, "r", None);
-    let current = || lake.block_on(metadata_store.current()).expect("read").expect("there");
+    let current = || lake.block_on(metadata_store.current()).expect("read").expect("present");
     let rows = || lake.block_on(finish_log::manifest_rows(&metadata_store, &current())).expect("read");
     let commit = |before: &MetadataVersion, rows| {
         let manifest = finish_log::manifest_update(&before.metadata, rows).expect("a manifest");
@@ -270,7 +270,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
     let (before, mut short) = (current(), rows());
     finish_log::set_count(&mut short, "r", Some(4));
     commit(&before, short);
-    lake.block_on(refresh_log_statistics(storage, "r", "r")).expect("looked");
+    lake.block_on(refresh_log_statistics(storage, "r", "r")).expect("checked");
     assert_eq!(recorded_counts(), [("r".to_owned(), Some(4))], "a table that has lost a row");
 }
 
@@ -279,9 +279,9 @@ fn outdated_metadata_is_rejected_and_recreated_metadata_finds_table() {
     let (dir, path) = root_with_metadata();
     let mut root = open(&path);
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
-    let earlier = root.read_metadata("r").expect("read").expect("there").metadata;
+    let earlier = root.read_metadata("r").expect("read").expect("present").metadata;
     root.migrate("r", &second_schema(), None).expect("migrated");
-    let table = root.read_metadata("r").expect("read").expect("there").metadata.live_log.table();
+    let table = root.read_metadata("r").expect("read").expect("present").metadata.live_log.table();
     drop(root);
     update_metadata(&path, |metadata| *metadata = earlier.clone());
     assert!(matches!(
@@ -294,7 +294,7 @@ fn outdated_metadata_is_rejected_and_recreated_metadata_finds_table() {
     let record =
         streamcast_journal::open_journal(&path, JournalSettings::default()).expect("opened").streams().remove(0);
     assert_eq!(
-        ensure_metadata(&path, &record, &MetadataInitOptions::default()).expect("made anew").live_log.table(),
+        ensure_metadata(&path, &record, &MetadataInitOptions::default()).expect("recreated").live_log.table(),
         table
     );
 }
@@ -308,12 +308,12 @@ fn future_dated_expiry_delays_retention_by_one_period() {
     update_metadata(&path, |metadata| metadata.retention = Some(2 * DAY_US));
     let (lake, today_us) = (Arc::clone(&root.lake), now_us());
     let storage = lake.storage();
-    let on = |day: i64| lake.block_on(run_retention(storage, "r", today_us + day * DAY_US)).expect("looked");
+    let on = |day: i64| lake.block_on(run_retention(storage, "r", today_us + day * DAY_US)).expect("checked");
     assert_eq!(on(365), RetentionOutcome::Expired { floor: 6, dropped: Vec::new() });
     assert_eq!(
         [on(0), on(1), on(2)],
         [RetentionOutcome::Unchanged, RetentionOutcome::Unchanged, RetentionOutcome::Unchanged],
-        "none goes before its time"
+        "no file is deleted early"
     );
     assert_eq!(on(3), RetentionOutcome::Deleted { floor: 6, dropped: Vec::new() });
 }
@@ -325,17 +325,17 @@ fn retention_floor_is_found_without_timestamp_bounds() {
     for rows in [1..6, 6..9, 9..11] {
         load(&mut root, &dir.path().join("rows.ndjson"), rows).expect("loaded");
     }
-    let live = root.read_metadata("r").expect("read").expect("there").metadata.live_log;
+    let live = root.read_metadata("r").expect("read").expect("present").metadata.live_log;
     let layout = finish_log::layout("r", &live).expect("columns");
     let (lake, store) = (Arc::clone(&root.lake), root.lake.store());
-    let files = lake.block_on(async { IcebergTable::open(store, &live.table()).await?.expect("there").files().await });
+    let files = lake.block_on(async { IcebergTable::open(store, &live.table()).await?.expect("present").files().await });
     let mut files = files.expect("read");
     let newest_us: Vec<i64> = files.iter().map(|file| file.ts_us.1).collect();
     assert_eq!(finish_log::timestamp_range(&files), Some((files[0].ts_us.0, newest_us[2])));
     files[1].ts_us = UNKNOWN_TIMESTAMPS;
-    assert_eq!(finish_log::timestamp_range(&files), None, "a document says null for what is not known");
+    assert_eq!(finish_log::timestamp_range(&files), None, "unknown bounds are stored as null");
     files.iter_mut().for_each(|file| file.ts_us = UNKNOWN_TIMESTAMPS);
-    let found = |cutoff_us| lake.block_on(first_offset_newer_than(store, &layout, &files, cutoff_us)).expect("looked");
+    let found = |cutoff_us| lake.block_on(first_offset_newer_than(store, &layout, &files, cutoff_us)).expect("checked");
     assert_eq!(
         [newest_us[0] - 1, newest_us[0], newest_us[1], newest_us[2]].map(found),
         [Some(1), Some(6), Some(9), None]
@@ -354,15 +354,15 @@ fn restore_resumes_after_offset_gap() {
     let options = RestoreOptions { exactly_once: true, ..RestoreOptions::with_defaults("r", &published) };
     let restored = root.restore(&options).expect("restored");
     assert_eq!((restored.rows, restored.published_end, restored.next_offset), (5, 6, 6 + RESTORE_OFFSET_GAP));
-    let report = root.report("r").expect("there");
+    let report = root.report("r").expect("present");
     assert_eq!(report.logs[0].files.map(|files| (files.files, files.local_files)), Some((1, 1)));
-    assert_eq!((report.unsealed_rows, report.unpublished_rows), (0, 0), "nobody ever wrote what is left out");
+    assert_eq!((report.unsealed_rows, report.unpublished_rows), (0, 0), "skipped offsets are not backlog");
     assert!(matches!(root.restore(&options), Err(LifecycleError::StreamExists { .. })));
     let nowhere = RestoreOptions { published: "file:///nowhere", stream: "x", ..options };
     assert!(matches!(root.restore(&nowhere), Err(LifecycleError::MetadataNotFound { .. })));
     // `remove_if_empty` deletes a data root only if it has no streams.
     root.remove_if_empty();
-    assert_eq!(open(&other).report("r").expect("still there").end_offset, 6 + RESTORE_OFFSET_GAP);
+    assert_eq!(open(&other).report("r").expect("still present").end_offset, 6 + RESTORE_OFFSET_GAP);
     let empty = dir.path().join("empty");
     let mut root = open(&empty);
     assert!(matches!(root.restore(&nowhere), Err(LifecycleError::MetadataNotFound { .. })));
@@ -370,7 +370,7 @@ fn restore_resumes_after_offset_gap() {
     assert!(!empty.exists());
     // A buffer replica may hold unpublished rows, so the restore needs `ignore_replica`.
     let replica = path.join("r/r/published/r/_wal/buffer.db/0000");
-    fs::create_dir_all(&replica).expect("made");
+    fs::create_dir_all(&replica).expect("created");
     fs::write(replica.join("1.ltx"), "x").expect("written");
     let mut third = open(&dir.path().join("third"));
     assert!(matches!(third.restore(&options), Err(LifecycleError::BufferReplicaFound { .. })));
@@ -385,7 +385,7 @@ fn timestamps_stay_monotonic_after_restore_with_slow_clock() {
         streamcast_journal::open_journal(&path, JournalSettings::default())
             .expect("opened")
             .advance_end(1, 1, ahead_us)
-            .expect("noted");
+            .expect("recorded");
         let mut root = open(&path);
         load(&mut root, &file, 1..3).expect("loaded");
         if is_migrated {
@@ -404,7 +404,7 @@ fn timestamps_stay_monotonic_after_restore_with_slow_clock() {
 #[test]
 fn last_timestamp_ignores_unknown_bounds() {
     let (_dir, path) = root_with_metadata();
-    let mut metadata = open(&path).read_metadata("r").expect("read").expect("there").metadata;
+    let mut metadata = open(&path).read_metadata("r").expect("read").expect("present").metadata;
     metadata.sealed_logs = [7, i64::MAX].map(|end_ts| metadata.live_log.clone().seal(1, None, Some(end_ts))).into();
     assert_eq!(restore::last_timestamp(&metadata, &[], &[]), Some(7));
 }
@@ -419,7 +419,7 @@ fn table_only_restore_requires_an_active_table() {
             &record,
             &MetadataInitOptions { published: Some(&published), ..MetadataInitOptions::default() },
         )
-        .expect("documents");
+        .expect("metadata");
         let mut root = open(&path);
         load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
         if is_migrated {
@@ -427,12 +427,12 @@ fn table_only_restore_requires_an_active_table() {
         }
         drop(root);
         fs::remove_dir_all(&path).expect("lost");
-        fs::remove_file(dir.path().join("tables/r/.claim")).expect("nothing leads to the copy of its documents");
+        fs::remove_file(dir.path().join("tables/r/.claim")).expect("claim removed");
         let options = RestoreOptions::with_defaults("r", &published);
         let mut root = open(&path);
         assert!(
             matches!(root.restore(&options), Err(LifecycleError::MetadataNotFound { .. })),
-            "only where it is asked for"
+            "requires `table_only`"
         );
         match root.restore(&RestoreOptions { table_only: true, ..options }) {
             Ok(found) => {
@@ -445,7 +445,7 @@ fn table_only_restore_requires_an_active_table() {
             Err(error) => assert!(is_migrated && matches!(error, LifecycleError::MetadataNotFound { .. }), "{error}"),
         }
         if !is_migrated {
-            assert_eq!(root.load_stream("r").expect("there").0.schema_canonical, first_schema().canonical());
+            assert_eq!(root.load_stream("r").expect("present").0.schema_canonical, first_schema().canonical());
             load(&mut root, &dir.path().join("more.ndjson"), 6..8).expect("loaded");
             assert_eq!(root.flush("r", false).expect("flushed").rows, 7);
         }
@@ -461,17 +461,17 @@ fn table_only_restore_uses_recorded_table_location() {
         &record,
         &MetadataInitOptions { published: Some(&uri("tables")), ..MetadataInitOptions::default() },
     )
-    .expect("documents");
+    .expect("metadata");
     load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     fs::remove_dir_all(&path).expect("lost");
-    fs::remove_file(dir.path().join("tables/r/.claim")).expect("nothing leads to the copy of its documents");
+    fs::remove_file(dir.path().join("tables/r/.claim")).expect("claim removed");
     fs::rename(dir.path().join("tables"), dir.path().join("disk")).expect("moved");
     let (mut root, published) = (open(&path), uri("disk"));
     let options = RestoreOptions { table_only: true, ..RestoreOptions::with_defaults("r", &published) };
     assert!(matches!(root.restore(&options), Err(LifecycleError::TableMoved { .. })));
     std::os::unix::fs::symlink("disk", dir.path().join("tables")).expect("linked");
     assert_eq!(root.restore(&options).expect("restored").rows, 5);
-    assert_eq!(root.load_stream("r").expect("there").1.metadata.live_log.table(), uri("tables/r/r"));
+    assert_eq!(root.load_stream("r").expect("present").1.metadata.live_log.table(), uri("tables/r/r"));
 }
 
 #[test]
@@ -511,9 +511,9 @@ fn partly_expired_file_is_restored_whole() {
     let options = RestoreOptions::with_defaults("r", &published);
     let mut root = open(&dir.path().join("other"));
     assert_eq!(root.restore(&options).expect("restored").rows, 5);
-    let files = |root: &OfflineDataRoot| root.report("r").expect("there").logs[0].files.expect("files");
+    let files = |root: &OfflineDataRoot| root.report("r").expect("present").logs[0].files.expect("files");
     assert_eq!((files(&root).files, files(&root).rows), (1, 5));
-    let loaded = load(&mut root, &file, 6..8).expect("it goes on");
+    let loaded = load(&mut root, &file, 6..8).expect("loads after the restore");
     assert_eq!((loaded.start, files(&root).rows), (6 + RESTORE_OFFSET_GAP, 7));
 }
 
@@ -533,7 +533,7 @@ fn repeated_restores_never_reuse_offsets_and_fence_the_original() {
     let refused = load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect_err("it has another owner");
     assert!(refused.to_string().contains(&format!("belongs to the data root {}", dir.path().join("b").display())));
     // The fenced data root must not have loaded any row.
-    assert_eq!(open(&path).report("r").expect("there").end_offset, 1);
+    assert_eq!(open(&path).report("r").expect("present").end_offset, 1);
 }
 
 #[test]

@@ -124,7 +124,7 @@ impl MaintenanceContext {
     /// other streams.
     pub(crate) async fn with_merge_permit<T>(&self, write: impl Future<Output = T>) -> T {
         // panics: never, the semaphore is never closed
-        let _permit = self.merge_permits.acquire().await.expect("the semaphore is open");
+        let _permit = self.merge_permits.acquire().await.expect("the semaphore is never closed");
         write.await
     }
 

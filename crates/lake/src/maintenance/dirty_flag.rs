@@ -12,7 +12,7 @@ pub(crate) struct DirtyFlag {
 }
 
 /// Snapshot of the request counter, taken when the work starts.
-#[must_use = "the work stays due until its end is told"]
+#[must_use = "the flag stays set until the ticket is passed to `complete`"]
 pub(crate) struct DirtyFlagTicket(u64);
 
 impl DirtyFlag {
@@ -53,7 +53,7 @@ mod tests {
         let ticket = flag.begin_work();
         flag.set();
         flag.complete(&ticket);
-        assert!(flag.is_set(), "it was asked for after the work had begun");
+        assert!(flag.is_set(), "the request came after the work started");
         let (early, late) = (flag.begin_work(), flag.begin_work());
         flag.complete(&late);
         flag.complete(&early);

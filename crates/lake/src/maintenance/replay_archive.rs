@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_journal::RowArchive;
 use streamcast_table::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
@@ -211,7 +212,7 @@ impl ParquetArchive {
                     return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
                 }
                 // The file may have been compacted or evicted meanwhile, so retry with a fresh view.
-                Err(error) => failure = error.to_string(),
+                Err(error) => failure = error.coded().to_string(),
             }
         }
         Err(failure)
@@ -269,12 +270,12 @@ impl RowArchive for ParquetArchive {
                 return Ok(());
             }
             let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
-            while let Some(row) = cursor.rows.peek().map_err(|error| error.to_string())? {
+            while let Some(row) = cursor.rows.peek().map_err(|error| error.coded().to_string())? {
                 let offset = row.offset;
                 if offset >= cursor.end {
                     let (name, end) = (cursor.rows.name(), cursor.end);
                     return Err(format!(
-                        "{name} has the offset {offset} and should end before {end}: it is another file"
+                        "{name} contains offset {offset}, but the catalog says it ends before {end}"
                     ));
                 }
                 if offset >= until {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{JobSender, JournalRowReader, RowArchive};
-use streamcast_proto::{CompiledFilter, StreamRecord};
+use streamcast_proto::{ErrorExt as _, CompiledFilter, StreamRecord};
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{IcebergTable, ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
 use tokio::runtime::Runtime;
@@ -71,7 +71,7 @@ impl LakeService {
     pub fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
         let context = Arc::new(MaintenanceContext::open(root, journal, settings)?);
         let runtime = runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
-            MaintenanceError::Io { action: "start the threads of the lake below", path: root.to_owned(), source }
+            MaintenanceError::Io { action: "start the maintenance runtime for", path: root.to_owned(), source }
         })?;
         let (stop, _) = watch::channel(false);
         Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })
@@ -115,7 +115,12 @@ impl LakeService {
             };
             match intent_recovery::recover_intents(&self.context, &state, mode).await {
                 Err(error) if error.is_transient() || may_wait(&error) => {
-                    tracing::warn!(stream = state.name, %error, "what a crash left cannot be settled yet");
+                    tracing::warn!(
+                        stream = state.name,
+                        error = %error.coded(),
+                        help = error.help_text(),
+                        "cannot resolve the write intents of an earlier process yet"
+                    );
                     Ok(())
                 }
                 result => result.map(drop),
@@ -499,7 +504,7 @@ impl LakeService {
         let stream = self
             .context
             .stream(stream)
-            .ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("number {stream}")))?;
+            .ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("id {stream}")))?;
         self.block_on(search::find_unreplayable(&self.context, &stream, filter, limit))
     }
 
@@ -512,7 +517,7 @@ impl LakeService {
     /// Returns the maintenance state of a registered stream.
     #[cfg(test)]
     pub(crate) fn stream_state(&self, stream: &str) -> Arc<MaintainedStream> {
-        self.context.stream_by_name(stream).expect("it is here")
+        self.context.stream_by_name(stream).expect("present")
     }
 
     /// Finds orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
@@ -542,14 +547,14 @@ impl LakeService {
         let (future, mut result) = (boxed_local(future), None);
         self.runtime().block_on(boxed_local(async { result = Some(future.await) }));
         // panics: never, `block_on` returns only after the future has stored its output
-        result.expect("a result")
+        result.expect("the future has completed")
     }
 
     fn runtime(&self) -> &Runtime {
         match &self.runtime {
             Some(runtime) => runtime,
             // panics: never, the runtime is taken only in `drop`
-            None => unreachable!("the lake is dropped"),
+            None => unreachable!("the runtime is taken only in drop"),
         }
     }
 

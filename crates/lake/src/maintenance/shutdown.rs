@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
+use streamcast_proto::ErrorExt as _;
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, join_all};
 use tokio::runtime::Handle;
@@ -84,7 +85,10 @@ pub(crate) fn finish_with_watchdog(
         return answer.ok().and_then(Result::ok).unwrap_or_default();
     }
     abort_handle.abort();
-    tracing::warn!("a directory or a disk does not answer; what is left to publish or purge waits for the next start");
+    tracing::warn!(
+        "shutdown is blocked by an unresponsive directory or disk; publishing and purging resume after the next \
+         startup"
+    );
     let maintained = context.all_streams().into_iter().filter(|stream| stream.settings.maintain);
     let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &MaintenanceError::ShutdownTimeout));
     left.filter(|left| left.unpublished_rows > 0).collect()
@@ -185,7 +189,7 @@ fn unflushed_report(
     let view = stream.view(&context.catalog).ok()?;
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
-    Some(UnflushedStream { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
+    Some(UnflushedStream { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.with_help().to_string() })
 }
 
 /// Whether all rows of the stream are published and all erasures are purged.
@@ -207,9 +211,19 @@ pub(crate) async fn finish_purging(
     let Err(error) = purge_by(context, stream, deadline).await else { return };
     // With no unpurged erasure, only `holes.json` was pending; a restore also creates a hole.
     if matches!(context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
-        tracing::warn!(stream = stream.name, %error, "the document of holes is looked at again after the next start");
+        tracing::warn!(
+            stream = stream.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "holes.json is checked again after the next startup"
+        );
     } else {
-        tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start");
+        tracing::warn!(
+            stream = stream.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "erased rows are purged after the next startup"
+        );
     }
 }
 

@@ -120,7 +120,7 @@ impl MaintainedStream {
         let log_name = &record.log;
         let location = join_uri(stream.published, log_name);
         if file_uri_to_path(&location).is_none() && !is_s3_uri(&location) {
-            let reason = "is neither file:///… nor s3://…";
+            let reason = "is neither a file:// nor an s3:// URI";
             return Err(MaintenanceError::InvalidLocation { stream: record.name.clone(), location, reason });
         }
         let data = data_directory(root, &record.name, log_name, &location);

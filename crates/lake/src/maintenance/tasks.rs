@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use streamcast_proto::ErrorExt as _;
 use futures_util::FutureExt as _;
 use streamcast_sys::LogRateLimiter;
 use tokio::sync::watch;
@@ -277,7 +278,7 @@ where
     let (context, stream, mut stop) = (Arc::clone(context), Arc::clone(stream), stop.clone());
     tokio::spawn(async move {
         // Each pass runs in its own task and may panic. A panic of this loop would end maintenance, so report it.
-        let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a task of the lake"));
+        let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a maintenance task"));
         let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;
@@ -323,10 +324,16 @@ struct FailureBackoff {
 
 impl FailureBackoff {
     fn failed(&mut self, stream: &MaintainedStream, task_name: &'static str, error: &MaintenanceError) -> Duration {
-        stream.counters.lake.record_failure(task_name, error.to_string());
+        stream.counters.lake.record_failure(task_name, error.with_help().to_string());
         // Errors are expected while a stream is being deleted, so do not log them.
         if !stream.counters.is_stopping.load(Relaxed) && self.log_limiter.is_due(Instant::now()) {
-            tracing::warn!(stream = stream.name, %error, times = self.failures + 1, "{task_name} failed and is tried again");
+            tracing::warn!(
+                stream = stream.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                times = self.failures + 1,
+                "{task_name} failed; will retry"
+            );
         }
         self.failures += 1;
         BACKOFF[(self.failures - 1).min(BACKOFF.len() - 1)]
@@ -334,7 +341,7 @@ impl FailureBackoff {
 
     fn succeeded(&mut self, stream: &MaintainedStream, task_name: &'static str) {
         if self.failures > 0 {
-            tracing::info!(stream = stream.name, times = self.failures, "{task_name} works again");
+            tracing::info!(stream = stream.name, times = self.failures, "{task_name} recovered");
             stream.counters.lake.record_success(task_name);
             *self = Self::default();
         }

@@ -136,7 +136,7 @@ fn fixture_with(
     let (journal, record) = journal(root, sort_by);
     let root = journal.root().to_owned();
     let declared = metadata::MetadataInitOptions { published, ..metadata::MetadataInitOptions::default() };
-    let metadata = metadata::ensure_metadata(&root, &record, &declared).expect("documents");
+    let metadata = metadata::ensure_metadata(&root, &record, &declared).expect("metadata");
     let lake = LakeService::open(&root, journal.path(), &LakeSettings::default()).expect("opens");
     register(&lake, &record, &metadata.live_log, replay_published, settings).expect("added");
     LakeFixture { journal, record, lake }
@@ -244,7 +244,7 @@ fn replay_is_contiguous_across_seal_and_compaction() {
         append(dir.path(), sort_by, 1..1_001);
         let mut env = fixture(dir.path(), sort_by, None, false);
         assert_eq!(env.flush(), FlushOutcome { sealed_end: 1_001, published_end: 1_001, rows: 1_000 });
-        assert_eq!(env.lake.view("t").expect("there").files.len(), 10);
+        assert_eq!(env.lake.view("t").expect("present").files.len(), 10);
         assert_eq!(env.replay(1, 777), offsets(1..1_001));
         assert_eq!(env.table_rows(), 1_000);
         drop(env);
@@ -254,7 +254,7 @@ fn replay_is_contiguous_across_seal_and_compaction() {
         assert_eq!(env.resolve(0), ReplayDecision::Serve { start: 1 });
         env.flush();
         env.lake.compact("t").expect("merged");
-        let view = env.lake.view("t").expect("there");
+        let view = env.lake.view("t").expect("present");
         assert!(view.files.len() < 5, "{view:?}");
         assert_eq!((view.rows(), view.sealed_end), (1_100, 1_101));
         assert_eq!(view.files[0].tier, FileOrigin::Compacted);
@@ -312,14 +312,14 @@ fn deleted_table_is_rebuilt_only_from_complete_local_files() {
     std::fs::remove_dir_all(table.join("metadata")).expect("removed");
     drop(env);
     let mut env = fixture(dir.path(), &[], None, false);
-    env.lake.detect_lost_files("t").expect("all are here");
-    let view = env.lake.view("t").expect("there");
+    env.lake.detect_lost_files("t").expect("all files are local");
+    let view = env.lake.view("t").expect("present");
     assert_eq!((view.published_end, view.files.iter().filter(|file| file.published).count()), (1, 0));
     env.flush();
     assert_eq!(env.table_rows(), 300);
     drop(env);
     let file =
-        fixture(dir.path(), &[], None, false).lake.view("t").expect("there").files[0].path.clone().expect("here");
+        fixture(dir.path(), &[], None, false).lake.view("t").expect("present").files[0].path.clone().expect("local");
     std::fs::remove_dir_all(table.join("metadata")).expect("removed");
     std::fs::remove_file(file).expect("removed");
     append(dir.path(), &[], 301..311);
@@ -327,7 +327,7 @@ fn deleted_table_is_rebuilt_only_from_complete_local_files() {
     for _ in 0..2 {
         let error = env.lake.flush("t").expect_err("rows would be missing");
         assert!(matches!(error, MaintenanceError::TableLostRows { from: 1, to: 101, .. }), "{error}");
-        assert!(env.lake.table("t").expect("read").is_none(), "none is begun");
+        assert!(env.lake.table("t").expect("read").is_none(), "no table is created");
     }
 }
 
@@ -363,10 +363,10 @@ fn catalog_ahead_of_journal_is_rejected() {
     append(dir.path(), &[], 1..11);
     let mut env = fixture(dir.path(), &[], None, false);
     env.flush();
-    let log = env.lake.view("t").expect("there").id;
-    env.lake.catalog().skip_to_offset(log, 12).expect("as if the journal were of an earlier day");
+    let log = env.lake.view("t").expect("present").id;
+    env.lake.catalog().skip_to_offset(log, 12).expect("sealed offset moved past the journal");
     let live =
-        metadata::MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("there").metadata.live_log;
+        metadata::MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("present").metadata.live_log;
     let refused = register(&env.lake, &env.record, &live, false, settings()).expect_err("row 11 would be lost");
     assert!(matches!(refused, MaintenanceError::CatalogAhead { sealed_end: 12, end: 11, .. }), "{refused}");
 }
@@ -378,13 +378,13 @@ fn lost_catalog_is_rejected_instead_of_deleting_files() {
     let mut env = fixture(dir.path(), &[], None, false);
     env.flush();
     let (root, record) = (env.lake.root().to_owned(), env.record.clone());
-    let file = env.lake.view("t").expect("there").files[0].path.clone().expect("here");
+    let file = env.lake.view("t").expect("present").files[0].path.clone().expect("local");
     drop(env);
     for name in ["lake.db", "lake.db-wal", "lake.db-shm"] {
         let _ = std::fs::remove_file(root.join(name));
     }
     let lake = LakeService::open(&root, &root.join("journal.db"), &LakeSettings::default()).expect("opens");
-    let live = metadata::MetadataStore::read_local(&root, "t").expect("read").expect("there").metadata.live_log;
+    let live = metadata::MetadataStore::read_local(&root, "t").expect("read").expect("present").metadata.live_log;
     let refused = register(&lake, &record, &live, false, settings()).expect_err("rows 1 to 10 would be lost");
     assert!(
         matches!(&refused, MaintenanceError::CatalogBehind { from: 1, to: 11, file: named, .. } if *named == file),
@@ -398,15 +398,15 @@ fn truncated_file_is_not_published() {
     append(dir.path(), &[], 1..11);
     let env = fixture(dir.path(), &[], None, false);
     let table = env.lake.root().join("t/t/published/t");
-    std::fs::create_dir_all(&table).expect("made");
-    std::fs::write(table.join("metadata"), "").expect("in the way");
+    std::fs::create_dir_all(&table).expect("created");
+    std::fs::write(table.join("metadata"), "").expect("blocker created");
     env.lake.flush("t").expect_err("it is sealed and not published");
-    std::fs::remove_file(table.join("metadata")).expect("out of the way");
-    let file = env.lake.view("t").expect("there").files[0].path.clone().expect("here");
+    std::fs::remove_file(table.join("metadata")).expect("blocker removed");
+    let file = env.lake.view("t").expect("present").files[0].path.clone().expect("local");
     let whole = std::fs::read(&file).expect("read");
-    std::fs::write(&file, &whole[..100]).expect("cut");
+    std::fs::write(&file, &whole[..100]).expect("truncated");
     assert!(matches!(env.lake.publish("t"), Err(MaintenanceError::UnpublishedFileMissing { .. })));
-    std::fs::write(&file, whole).expect("put back");
+    std::fs::write(&file, whole).expect("restored");
     env.lake.publish("t").expect("published");
 }
 
@@ -416,8 +416,8 @@ fn replay_returns_rows_before_corrupt_file() {
     append(dir.path(), &[], 1..251);
     let mut env = fixture(dir.path(), &[], None, false);
     env.flush();
-    let second = Arc::clone(&env.lake.view("t").expect("there").files[1]);
-    std::fs::write(second.path.as_ref().expect("here"), "damaged").expect("written");
+    let second = Arc::clone(&env.lake.view("t").expect("present").files[1]);
+    std::fs::write(second.path.as_ref().expect("local"), "corrupt").expect("written");
     let readers = env.readers();
     let page = env.page(&readers, 1, 1 << 20);
     assert!(matches!(page, ReplayPage::Rows { next, done: false, .. } if next == second.start), "{page:?}");
@@ -431,10 +431,10 @@ fn registration_deletes_crash_leftovers() {
     let mut env = fixture(dir.path(), &[], None, false);
     env.flush();
     // Simulate a crash during a seal: one file has a write intent, another still has its temporary name.
-    let directory = dir.path().canonicalize().expect("there").join("t/t/published/t/data/sealed");
+    let directory = dir.path().canonicalize().expect("present").join("t/t/published/t/data/sealed");
     let orphan = directory.join("801-900-aaaaaaaa.parquet");
-    let log = env.lake.view("t").expect("there").id;
-    env.lake.catalog().record_intent(log, FileOrigin::Sealed, &orphan, (801, 900)).expect("noted");
+    let log = env.lake.view("t").expect("present").id;
+    env.lake.catalog().record_intent(log, FileOrigin::Sealed, &orphan, (801, 900)).expect("recorded");
     let nameless = directory.join("x.parquet.tmp");
     for path in [&orphan, &nameless] {
         std::fs::write(path, "PAR1").expect("written");
@@ -464,7 +464,7 @@ fn seal_is_unthrottled_only_above_backlog_threshold() {
     env.lake.stream_state("t").counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert!(
         sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
-        "what stays in the journal does not count"
+        "unmaintained streams are not backlog"
     );
     drop(env);
     let env =
@@ -472,7 +472,7 @@ fn seal_is_unthrottled_only_above_backlog_threshold() {
     env.lake.stream_state("t").counters.frame_bytes_total.fetch_add(5 << 28, Relaxed);
     assert!(
         sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
-        "nor what is no whole file yet"
+        "less than a full file is not backlog"
     );
 }
 
@@ -539,7 +539,7 @@ fn concurrent_trash_passes_delete_each_file_once() {
     for number in 0..50 {
         let path = dir.path().join(format!("{number}.parquet"));
         std::fs::write(&path, "").expect("written");
-        context.catalog.add_to_trash(&TrashEntry { uri: format!("file://{}", path.display()), log }, 0).expect("noted");
+        context.catalog.add_to_trash(&TrashEntry { uri: format!("file://{}", path.display()), log }, 0).expect("recorded");
     }
     let all = futures_util::future::try_join_all((0..8).map(|_| cleanup::empty_trash(&context)));
     assert_eq!(env.lake.block_on(all).expect("deleted").iter().map(|one| one.deleted).sum::<usize>(), 50);
@@ -554,9 +554,9 @@ fn unpublished_files_are_merged_before_publishing() {
         let mut env = fixture(dir.path(), sort_by, None, false);
         let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
         env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("sealed");
-        assert_eq!(env.lake.view("t").expect("there").files.len(), 10);
-        assert_eq!(env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect("gathered"), 10);
-        let view = env.lake.view("t").expect("there");
+        assert_eq!(env.lake.view("t").expect("present").files.len(), 10);
+        assert_eq!(env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect("merged"), 10);
+        let view = env.lake.view("t").expect("present");
         assert_eq!((view.files.len(), view.files[0].tier, view.rows()), (1, FileOrigin::Compacted, 1_000));
         // The inputs stay in the trash for replays that are about to open them.
         assert_eq!(context.catalog.trash_of(state.log).expect("read").len(), 10);
@@ -579,7 +579,7 @@ fn file_with_commit_in_doubt_is_not_merged() {
         sealing::seal_all(&context, &state, i64::MAX, true).await.expect("sealed");
         let files = context.catalog.data_files(state.log, &[1]).expect("described");
         let mut slot = state.table.lock().await;
-        let table = publishing::open_or_create_table(&context, &state, &mut slot).await.expect("made");
+        let table = publishing::open_or_create_table(&context, &state, &mut slot).await.expect("created");
         table.append(&files, &publishing::commit_options(&context, &state)).await.expect("the table has it");
     });
     // Simulate a crash before the catalog update, followed by a startup that cannot reach the table.
@@ -590,10 +590,10 @@ fn file_with_commit_in_doubt_is_not_merged() {
     state.reachable.store(false, Relaxed);
     env.lake.block_on(async {
         sealing::seal_all(&context, &state, i64::MAX, true).await.expect("sealed");
-        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("gathered"), 7);
+        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("merged"), 7);
         while merge::compact_once(&context, &state).await.expect("merged") {}
     });
-    let starts: Vec<i64> = env.lake.view("t").expect("there").files.iter().map(|file| file.start).collect();
+    let starts: Vec<i64> = env.lake.view("t").expect("present").files.iter().map(|file| file.start).collect();
     assert_eq!(starts, [1, 101]);
     env.flush();
     assert_eq!(env.table_rows(), 800);

@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn failed_write_leaves_no_temp_file() {
         let directory = tempfile::tempdir().expect("a directory");
-        fs::create_dir(directory.path().join("taken")).expect("made");
+        fs::create_dir(directory.path().join("taken")).expect("created");
         write(&directory.path().join("taken"), b"1").expect_err("a directory is in the way");
         assert_eq!(list_names(directory.path()).expect("listed"), ["taken"]);
     }
@@ -280,12 +280,12 @@ mod tests {
         let (begun, waits) = std::sync::mpsc::channel();
         let path = dir.path().to_owned();
         let other = std::thread::spawn(move || {
-            begun.send(()).expect("somebody listens");
+            begun.send(()).expect("the receiver is alive");
             block_on_local(lock(&path)).expect("a thread").map(drop)
         });
         waits.recv().expect("it runs");
         std::thread::sleep(Duration::from_millis(50));
-        assert!(!other.is_finished(), "it has a lock that another has");
+        assert!(!other.is_finished(), "acquired a lock that is already held");
         drop(held);
         other.join().expect("no panic").expect("locked");
     }
@@ -294,8 +294,8 @@ mod tests {
     fn writing_a_copy_does_not_recreate_its_parent() {
         let dir = tempfile::tempdir().expect("a directory");
         let (tables, path) = (dir.path().join("t"), dir.path().join("t/.documents-id/t.metadata/file"));
-        write(&path, b"1").expect_err("its disk is away");
-        fs::create_dir(tables).expect("nobody has made it");
+        write(&path, b"1").expect_err("its volume is unmounted");
+        fs::create_dir(tables).expect("the parent was not recreated");
         write(&path, b"1").expect("written");
     }
 
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(read(&path).expect("nothing there"), None);
         write(&path, b"1").expect("written");
         write(&path, b"2").expect("written again");
-        assert_eq!(read(&path).expect("there"), Some(b"2".to_vec()));
+        assert_eq!(read(&path).expect("present"), Some(b"2".to_vec()));
         assert_eq!(list_names(&dir.path().join("a/b")).expect("listed"), ["c.json"]);
         assert!(list_names(&dir.path().join("x")).expect("listed").is_empty());
         delete(&path).expect("deleted");

@@ -66,12 +66,12 @@ impl HolesFile {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let written: HolesFileJson = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if written.streamcast_holes != FORMAT {
-            return Err(format!("its format is {}, and only {FORMAT} is known", written.streamcast_holes));
+            return Err(format!("unsupported format {}, expected {FORMAT}", written.streamcast_holes));
         }
         let mut end = i64::MIN;
         for (first, next, _) in &written.holes {
             if first >= next || *first < end {
-                return Err(format!("the hole from {first} to {next} does not follow the one before it"));
+                return Err(format!("hole from {first} to {next} is empty or out of order"));
             }
             end = *next;
         }
@@ -175,7 +175,7 @@ mod tests {
         };
         assert_eq!(HolesFile::parse(holes.to_json().as_bytes()), Ok(holes.clone()));
         let newer = holes.to_json().replace("\"streamcast_holes\":1", "\"streamcast_holes\":2");
-        assert!(HolesFile::parse(newer.as_bytes()).expect_err("newer").contains("its format is 2"));
+        assert!(HolesFile::parse(newer.as_bytes()).expect_err("newer").contains("unsupported format 2"));
         let across = holes.to_json().replace("[9,10,9]", "[4,10,9]");
         assert!(HolesFile::parse(across.as_bytes()).expect_err("overlap").contains("from 4 to 10"));
         assert!(HolesFile::parse(b"{}").is_err());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_proto::{StreamRecord, is_s3_uri, json};
+use streamcast_proto::{ErrorExt as _, StreamRecord, is_s3_uri, json};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
 use streamcast_table::{StoreError, local_uri};
 
@@ -84,7 +84,7 @@ fn ensure_with_timeout(
     match options.published.filter(|prefix| local.is_none() && is_s3_uri(prefix)) {
         Some(prefix) => block_on_bucket(root, &join_uri(prefix, &stream.name), time_limit, work),
         None => block_on_local(work).map_err(|source| MetadataError::Io {
-            action: "wait for the documents below",
+            action: "wait for the metadata lock in",
             path: root.to_owned(),
             source,
         })?,
@@ -103,7 +103,7 @@ fn block_on_bucket<T: Send>(
     let unavailable = |reason| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), reason };
     let timed_out = || {
         unavailable(format!(
-            "there was no answer within {} s, and without one nobody knows whether the stream is new",
+            "no response within {} s while checking whether the stream is new",
             time_limit.as_secs()
         ))
     };
@@ -152,8 +152,9 @@ async fn ensure_async(
         } else {
             tracing::warn!(
                 stream = stream.name,
-                "the stream has rows and no document. The new one knows of no retention, retirement or earlier log, and nothing is \
-                 erased from such a log: stop the broker and put the documents back if there were any"
+                help = "Erasures do not reach unlisted logs. If the stream had metadata, stop the broker and put it \
+                        back.",
+                "stream has rows but no metadata; creating new metadata without retention, retirement or earlier logs"
             );
         }
         if let Some(directory) = metadata.external_directory() {
@@ -172,9 +173,14 @@ async fn ensure_async(
     // publishing.
     if let Err(error) = store.claim_directory(&metadata).await {
         if matches!(error, MetadataError::Corrupt { .. }) {
-            tracing::warn!(stream = stream.name, %error, "the documents have no copy beside the tables until the claim is written anew");
+            tracing::warn!(
+                stream = stream.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                "no metadata copy is kept next to the tables until the directory claim is rewritten"
+            );
         } else {
-            tracing::debug!(stream = stream.name, %error, "the directory of its tables is not claimed");
+            tracing::debug!(stream = stream.name, error = %error.coded(), "cannot claim the table directory");
         }
     }
     let location_unchanged = metadata.live_log.published == found.metadata.live_log.published;
@@ -187,7 +193,12 @@ async fn ensure_async(
     match result {
         // Only optional fields and plain copies are missing, so a full disk must not prevent serving reads.
         Err(error) if error.is_disk_full() && found.version.is_some() && location_unchanged => {
-            tracing::warn!(stream = stream.name, %error, "the documents are completed by a later start");
+            tracing::warn!(
+                stream = stream.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                "disk is full; the metadata is updated at a later startup"
+            );
             Ok(found.metadata)
         }
         result => result,
@@ -259,9 +270,9 @@ fn check_copy_adoptable(root: &Path, copy: &MetadataVersion, stream: &StreamReco
     check_matches_journal(copy, stream)?;
     let StreamMetadata { owner, live_log, retirement, .. } = &copy.metadata;
     let reason = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
-        format!("by it the stream belongs to {owner}")
+        format!("the stream belongs to {owner}")
     } else if live_log.name != stream.log || retirement.as_ref().is_some_and(|end| end.end_offset > stream.end_offset) {
-        format!("it knows of an end of the log {:?} that the journal has not come to", stream.log)
+        format!("it records an end of log {:?} that the journal has not reached", stream.log)
     } else {
         return Ok(());
     };
@@ -289,7 +300,7 @@ pub fn default_table_prefix(root: &Path, stream: &str, log: &str) -> Result<Stri
 /// table, whose data root may have moved.
 pub(crate) fn validated_default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, MetadataError> {
     let prefix = default_table_prefix(root, stream, log)?;
-    let reason = "has a `#`, `?`, `\"` or control character in it, with which readers cannot open a table";
+    let reason = "contains `#`, `?`, `\"` or a control character, which table readers cannot handle";
     validate_prefix(&local_uri(root))
         .map(|_| prefix)
         .map_err(|_| MetadataError::InvalidDataRoot { root: root.to_owned(), reason })
@@ -307,7 +318,7 @@ pub fn check_new_stream_location(root: &Path, stream: &str, published: Option<&s
         published.map_or_else(|| default_table_prefix(root, stream, stream), |prefix| Ok(join_uri(prefix, stream)))?;
     validate_prefix(&prefix)?;
     if published.is_some() && is_inside_foreign_log_dir(&prefix, root, stream) {
-        let reason = "lies in the directory of another stream's log, and would be deleted with that; publish elsewhere";
+        let reason = "is inside the directory of another stream's log";
         return Err(MetadataError::InvalidPrefix { prefix, reason });
     }
     let nested = published.map(|published| nested_prefixes(stream, published)).unwrap_or_default();
@@ -422,7 +433,7 @@ fn check_no_table(stream: &str, published: &str) -> Result<(), MetadataError> {
 
 fn create_table_directory(path: &Path) -> Result<(), MetadataError> {
     create_dir_durable(path).map_err(|source| MetadataError::Io {
-        action: "make the directory for tables",
+        action: "create the table directory",
         path: path.to_owned(),
         source,
     })
@@ -438,14 +449,14 @@ fn validate_prefix(prefix: &str) -> Result<String, MetadataError> {
     let local = prefix.strip_prefix("file://");
     let reason = match local {
         Some(path) if !path.starts_with('/') => "has no absolute path after file://",
-        Some(path) if path.contains('%') => "contains a percent sign; write the path as it is, not percent-encoded",
+        Some(path) if path.contains('%') => "contains a percent sign",
         None if !is_s3_uri(prefix) => "is neither file:///path nor s3://bucket/prefix",
         // The following checks apply only to new streams; existing streams keep their prefix.
         _ if prefix.contains(['#', '?']) => {
-            "has a `#` or `?` in it, where readers take the URI to end; call the stream, or the directory, something else"
+            "contains `#` or `?`, which ends the path of a URI"
         }
         _ if prefix.contains(|character: char| character == '"' || character.is_control()) => {
-            "has a `\"` or a control character in it, which readers cannot open; call the directory something else"
+            "contains `\"` or a control character, which table readers cannot handle"
         }
         _ => return Ok(prefix.to_owned()),
     };

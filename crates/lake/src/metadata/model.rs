@@ -196,28 +196,28 @@ impl StreamMetadata {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let metadata: Self = json::deserialize(text).map_err(|error| error.to_string())?;
         if !(1..=FORMAT_RETIRED).contains(&metadata.streamcast_metadata) {
-            return Err(format!("its format is {}, and only 1 to 3 are known", metadata.streamcast_metadata));
+            return Err(format!("unsupported format {}, expected 1 to 3", metadata.streamcast_metadata));
         }
         let mut end = None;
         for log in &metadata.sealed_logs {
             if log.start_offset > log.end_offset || end.is_some_and(|end| end > log.start_offset) {
-                return Err(format!("the offsets of the log {:?} do not follow those before it", log.name));
+                return Err(format!("the offsets of log {:?} are out of order", log.name));
             }
             end = Some(log.end_offset);
         }
         if end.is_some_and(|end| end > metadata.live_log.start_offset) {
-            return Err(format!("the log {:?} starts before the one in front of it ends", metadata.live_log.name));
+            return Err(format!("log {:?} starts before the previous log ends", metadata.live_log.name));
         }
         let starts = metadata.sealed_logs.iter().map(|log| log.start_offset).chain([metadata.live_log.start_offset]);
         let retired_at = metadata.retirement.as_ref().map(|retirement| retirement.end_offset);
         if starts.chain(retired_at).any(i64::is_negative) {
-            return Err("it has a negative offset".to_owned());
+            return Err("negative offset".to_owned());
         }
         // Prevent path traversal: these names are joined to local paths, and the metadata may come from a bucket.
         let dropped = metadata.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| log.name.as_str()));
         let mut names = metadata.schemas().map(|(log, _)| log).chain(dropped).chain(metadata.manifest.as_deref());
         if let Some(name) = names.find(|name| name.contains('/') || matches!(*name, "" | "." | "..")) {
-            return Err(format!("{name:?} is no name of a log or a file"));
+            return Err(format!("invalid log or file name {name:?}"));
         }
         drop(names);
         Ok(metadata)
@@ -229,7 +229,7 @@ impl StreamMetadata {
         let format = if self.retirement.is_some() { FORMAT_RETIRED } else { FORMAT };
         let metadata = Self { streamcast_metadata: format, ..self.clone() };
         // panics: never, all map keys are strings and all values are valid JSON
-        serde_json::to_string_pretty(&metadata).expect("a document is JSON")
+        serde_json::to_string_pretty(&metadata).expect("metadata serializes to JSON")
     }
 
     /// Serializes the plain (unversioned) copy, which references the plain copy of the manifest.
@@ -409,14 +409,14 @@ mod tests {
         metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
         assert!(StreamMetadata::parse(&metadata.to_json()).expect_err("overlap").contains("t-v2"));
         let newer = metadata.to_json().replace("\"streamcast_metadata\": 2", "\"streamcast_metadata\": 4");
-        assert!(StreamMetadata::parse(&newer).expect_err("newer").contains("its format is 4"));
+        assert!(StreamMetadata::parse(&newer).expect_err("newer").contains("unsupported format 4"));
         let without = metadata.to_json().replace("\"stream_id\"", "\"stream_ix\"");
         assert!(StreamMetadata::parse(&without).expect_err("a key").contains("stream_id"));
         let below = StreamMetadata::new("t", "id", live("t", i64::MIN));
         assert!(StreamMetadata::parse(&below.to_json()).expect_err("no offset").contains("negative"));
         for name in ["/etc", "..", "t/../../u"] {
             let escaping = StreamMetadata::new("t", "id", live(name, 1));
-            assert!(StreamMetadata::parse(&escaping.to_json()).expect_err(name).contains("is no name"));
+            assert!(StreamMetadata::parse(&escaping.to_json()).expect_err(name).contains("invalid log or file name"));
         }
     }
 }

@@ -38,11 +38,11 @@ impl MetadataStore {
         for name in names.iter().filter(is_metadata_file).filter(|name| Some(*name) != current.as_ref()) {
             location.delete_file(name).await?;
         }
-        failpoint("remove: older documents are deleted");
+        failpoint("remove: older metadata versions deleted");
         location.delete_plain().await?;
-        failpoint("remove: plain documents are deleted");
+        failpoint("remove: plain metadata copies deleted");
         location.delete_file(files::VERSION_HINT_FILE).await?;
-        failpoint("remove: the hint of documents is deleted");
+        failpoint("remove: metadata hint deleted");
         if let Some(version) = current {
             location.delete_file(&version).await?;
         }

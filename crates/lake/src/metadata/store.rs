@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::FutureExt as _;
-use streamcast_proto::is_s3_uri;
+use streamcast_proto::{ErrorExt as _, is_s3_uri};
 use streamcast_sys::{failpoint, may_exist};
 use streamcast_table::{StreamOwner, read_manifest_parquet};
 
@@ -111,7 +111,7 @@ impl MetadataStore {
     /// Fails if a file is unreadable or corrupt.
     pub fn read_local(root: &Path, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
         // panics: never, the local backend returns ready futures
-        Self::new(root, stream, None).current().now_or_never().expect("the disk does not wait")
+        Self::new(root, stream, None).current().now_or_never().expect("local reads complete immediately")
     }
 
     /// Reads the current version from the data root, falling back to the plain copy if the hint or the version is
@@ -129,7 +129,7 @@ impl MetadataStore {
     /// Fails on an I/O error.
     pub fn read_local_if_valid(root: &Path, stream: &str) -> Result<Option<StreamMetadata>, MetadataError> {
         // panics: never, the local backend returns ready futures
-        let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("the disk does not wait");
+        let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("local reads complete immediately");
         match found {
             Err(error @ MetadataError::Io { .. }) => Err(error),
             found => Ok(found.ok().flatten().map(|current| current.metadata)),
@@ -158,7 +158,12 @@ impl MetadataStore {
         let uri = format!("{directory}/{name}");
         let Some(bytes) = backend.get(&uri).await? else { return Ok(None) };
         if let Err(error) = read_manifest_parquet(&uri, bytes.clone().into()) {
-            tracing::warn!(stream = self.stream, %error, "the statistics of finished logs are passed over");
+            tracing::warn!(
+                stream = self.stream,
+                error = %error.coded(),
+                help = error.help_text(),
+                "ignoring the corrupt statistics manifest of finished logs"
+            );
             return Ok(None);
         }
         Ok(Some(bytes))
@@ -238,7 +243,12 @@ impl MetadataStore {
     ) -> Result<T, MetadataError> {
         match result {
             Err(error @ (MetadataError::Io { .. } | MetadataError::Store(_))) if may_lag => {
-                tracing::warn!(stream = self.stream, %error, "the copy of the documents beside the tables follows later");
+                tracing::warn!(
+                    stream = self.stream,
+                    error = %error.coded(),
+                    help = error.help_text(),
+                    "cannot write the metadata copy next to the tables; will retry"
+                );
                 Ok(T::default())
             }
             result => result,
@@ -515,7 +525,7 @@ impl MetadataLocation<'_> {
     pub(crate) async fn current(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
         let parse = |source: &str, bytes: Vec<u8>| {
             let corrupt = |what| MetadataError::Corrupt { path: PathBuf::from(source), reason: what };
-            let text = String::from_utf8(bytes).map_err(|_| corrupt("it is not UTF-8".to_owned()))?;
+            let text = String::from_utf8(bytes).map_err(|_| corrupt("invalid UTF-8".to_owned()))?;
             let metadata = StreamMetadata::parse(&text).map_err(|what| {
                 StreamMetadata::FORMAT_FIELD
                     .newer_format_error(source, text.as_bytes())
@@ -541,11 +551,11 @@ impl MetadataLocation<'_> {
             let corrupt = |what| MetadataError::Corrupt { path: PathBuf::from(&self.paths.hint), reason: what };
             let version = String::from_utf8_lossy(&hint).trim().to_owned();
             if version.is_empty() || version.contains('/') {
-                return Err(corrupt("it names no version".to_owned()));
+                return Err(corrupt("invalid version name".to_owned()));
             }
             let source = self.paths.in_versions_dir(&version);
             let Some(bytes) = self.backend.get(&source).await? else {
-                return Err(corrupt(format!("the version {version:?} that it names is missing")));
+                return Err(corrupt(format!("version {version:?} is missing")));
             };
             return Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: Some(version), source }));
         }
@@ -564,15 +574,15 @@ impl MetadataLocation<'_> {
             let uri = self.paths.in_versions_dir(name);
             if self.backend.get(&uri).await?.is_none() {
                 self.backend.put(&uri, bytes.to_vec()).await?;
-                failpoint("document: manifest written");
+                failpoint("metadata: manifest written");
             }
         }
         self.backend.put(&self.paths.in_versions_dir(version), metadata.to_json().into_bytes()).await?;
-        failpoint("document: version written");
+        failpoint("metadata: version written");
         self.write_hint(version, metadata).await?;
-        failpoint("document: hint written");
+        failpoint("metadata: hint written");
         self.write_plain_copies(metadata, manifest).await?;
-        failpoint("document: plain copies written");
+        failpoint("metadata: plain copies written");
         self.prune(version).await
     }
 
@@ -603,7 +613,7 @@ impl MetadataLocation<'_> {
             && self.backend.get(&self.paths.plain_manifest).await?.as_deref() != Some(bytes)
         {
             self.backend.put(&self.paths.plain_manifest, bytes.to_vec()).await?;
-            failpoint("document: plain manifest written");
+            failpoint("metadata: plain manifest written");
         }
         let text = metadata.to_plain_json().into_bytes();
         if self.backend.get(&self.paths.plain).await?.as_deref() != Some(&text) {

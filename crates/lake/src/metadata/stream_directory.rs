@@ -78,7 +78,11 @@ pub fn vacate_stream_directory(root: &Path, stream: &str, trash: &Path) -> io::R
         made => made?,
     }
     if let Some(other) = all(StreamDirEntryKind::Foreign).next() {
-        tracing::warn!(stream, first = %other.display(), "the directory of a deleted stream stays, with what is not the stream's");
+        tracing::warn!(
+            stream,
+            first = %other.display(),
+            "keeping the directory of a deleted stream because it contains unrelated files"
+        );
     } else if !stream_dir.is_symlink() && !complete.exists() {
         match fs::rename(&stream_dir, &target) {
             // A mount point or a directory in a lower overlayfs layer cannot be renamed; copy instead.
@@ -129,7 +133,7 @@ fn ignore_inaccessible<T>(path: &Path, found: io::Result<T>) -> Result<Option<T>
     match found {
         Err(error) if is_absent_or_inaccessible(&error) => Ok(None),
         found => {
-            found.map(Some).map_err(|source| MetadataError::Io { action: "look at", path: path.to_owned(), source })
+            found.map(Some).map_err(|source| MetadataError::Io { action: "stat", path: path.to_owned(), source })
         }
     }
 }
@@ -214,7 +218,7 @@ mod tests {
         assert!(root.path().join("notes").is_file());
         fs::remove_dir_all(&trash).unwrap();
         vacate_stream_directory(root.path(), "t", &trash).unwrap();
-        assert!(!trash.exists(), "nobody would remove it once more");
+        assert!(!trash.exists(), "a repeated call must not recreate the trash directory");
     }
 
     #[test]
@@ -222,7 +226,7 @@ mod tests {
         let (root, disk, trash) = root_with("away");
         let mounted = root.path().join("disk");
         std::os::unix::fs::symlink(&mounted, root.path().join("t")).unwrap();
-        vacate_stream_directory(root.path(), "t", &trash).expect_err("it leads nowhere");
+        vacate_stream_directory(root.path(), "t", &trash).expect_err("the symlink dangles");
         fs::rename(disk, &mounted).unwrap();
         vacate_stream_directory(root.path(), "t", &trash).unwrap();
         assert!(streamcast_sys::is_empty_directory(&root.path().join("t")));

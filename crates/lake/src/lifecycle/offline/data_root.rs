@@ -9,7 +9,7 @@ use std::{fs, io};
 use streamcast_journal::{
     JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE,
 };
-use streamcast_proto::{Schema, StreamRecord, check_durable_name};
+use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::TableLayout;
 
@@ -131,7 +131,12 @@ impl OfflineDataRoot {
             if current.metadata.retirement.is_none()
                 && let Err(error) = self.publish_through(&lost.name, loss.next_offset)
             {
-                tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served");
+                tracing::warn!(
+                    error = %error.coded(),
+                    help = error.help_text(),
+                    stream = lost.name,
+                    "cannot publish now; rows are published when the stream is served"
+                );
             }
         }
         Ok(())
@@ -277,7 +282,7 @@ impl OfflineDataRoot {
         if journal.streams().is_empty() && entries.iter().all(|entry| ours(&entry.file_name())) {
             let deleted = entries.iter().try_for_each(|entry| fs::remove_file(entry.path()));
             if let Err(error) = deleted.and_then(|()| fs::remove_dir(&root)) {
-                tracing::debug!(%error, root = %root.display(), "an empty data root stays");
+                tracing::debug!(%error, root = %root.display(), "cannot remove the empty data root");
             }
         }
     }

@@ -153,15 +153,15 @@ impl OfflineDataRoot {
             let outcome = self.preview_retention(stream, None)?;
             messages.extend(describe_outcome(&outcome, "would be"));
             if matches!(outcome, RetentionOutcome::Deleted { .. }) && current.metadata.retention.is_some() && !retired {
-                messages.push("rows that have become too old since would be cut off".to_owned());
+                messages.push("rows that have exceeded the retention period since then would be expired".to_owned());
             }
             let (swept, local_orphans) = self.lake.sweep(stream, true)?;
             let orphans = swept.orphans.iter().map(|object| object.uri.clone());
             let local_orphans = local_orphans.into_iter().map(|path| path.display().to_string());
             messages.extend(
-                orphans.chain(local_orphans).map(|file| format!("{file} belongs to nothing and would be deleted")),
+                orphans.chain(local_orphans).map(|file| format!("orphan file {file} would be deleted")),
             );
-            messages.extend(swept.is_truncated.then(|| "so would more files of that kind".to_owned()));
+            messages.extend(swept.is_truncated.then(|| "more orphan files would be deleted".to_owned()));
             return Ok(messages);
         }
         if !retired {
@@ -184,7 +184,7 @@ impl OfflineDataRoot {
         }
         self.lake.clean(stream)?;
         if self.lake.purge(stream)? {
-            messages.push("files with erased rows wait until nobody reads them any more".to_owned());
+            messages.push("files with erased rows are kept until their snapshots expire".to_owned());
         }
         let (mut orphans, mut more) = (0, true);
         while more {
@@ -192,7 +192,7 @@ impl OfflineDataRoot {
             (orphans, more) = (orphans + swept.orphans.len() + local_orphans.len(), swept.is_truncated);
         }
         if orphans > 0 {
-            messages.push(format!("{orphans} files belonged to nothing and are deleted"));
+            messages.push(format!("{orphans} orphan files are deleted"));
         }
         Ok(messages)
     }
@@ -210,7 +210,7 @@ impl OfflineDataRoot {
 fn describe_outcome(outcome: &RetentionOutcome, verb: &str) -> Option<String> {
     match outcome {
         RetentionOutcome::Unchanged => None,
-        RetentionOutcome::Expired { floor, .. } => Some(format!("rows below offset {floor} {verb} cut off")),
+        RetentionOutcome::Expired { floor, .. } => Some(format!("rows below offset {floor} {verb} expired")),
         RetentionOutcome::Deleted { floor, .. } => {
             Some(format!("files below offset {floor} {verb} deleted from the table"))
         }

@@ -2,7 +2,7 @@
 //! metadata still record.
 
 use streamcast_journal::{LossRepair, LostOffsets};
-use streamcast_proto::{OffsetHole, StreamRecord};
+use streamcast_proto::{ErrorExt as _, OffsetHole, StreamRecord};
 use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
 
 use super::hole_scan::{scan_holes, unknown_holes};
@@ -115,7 +115,12 @@ pub(crate) async fn plan_repair(
         all_holes.sort_unstable_by_key(|hole| hole.first);
         match unknown_holes(storage.store, &layout, &all_holes, &sealed, (first.start, from.min(sealed_end))).await {
             Ok(earlier) => holes.extend(earlier),
-            Err(error) => tracing::warn!(stream = record.name, %error, "the holes of its older files are not known"),
+            Err(error) => tracing::warn!(
+                stream = record.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                "cannot determine the holes in older files"
+            ),
         }
     }
     let last_ts_us = last_timestamp(&current.metadata, &files, &known.erasures);

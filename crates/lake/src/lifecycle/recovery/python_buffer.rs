@@ -27,8 +27,8 @@ pub(crate) fn check_python_buffer(
     }
     let reason = match last_offset(&path) {
         Ok(last) if last < Some(published_end) => return Ok(()),
-        Ok(_) => format!("has had rows from offset {published_end} on, which are not published"),
-        Err(error) => format!("cannot be asked for rows that are not published ({error})"),
+        Ok(_) => format!("has unpublished rows from offset {published_end} on"),
+        Err(error) => format!("cannot be checked for unpublished rows: {error}"),
     };
     Err(LifecycleError::UnpublishedBuffer { stream, path, reason })
 }

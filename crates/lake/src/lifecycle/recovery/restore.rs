@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::{AdoptedStream, DataRootLock};
-use streamcast_proto::{ErasureRecord, Schema};
+use streamcast_proto::{ErrorExt as _, ErasureRecord, Schema};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
     CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, StreamOwner, TableLayout,
@@ -234,14 +234,14 @@ pub(crate) async fn restore_stream(
     let rows = files.iter().map(|file| file.rows).sum();
     files.retain(|file| file.start >= log.sealed_end);
     let new = warm_local_tier(context.storage, stream, live, &live.table(), files).await;
-    failpoint("files copied back");
+    failpoint("files downloaded");
     context.storage.catalog.append(log.id, &new)?;
-    failpoint("files in the catalog");
+    failpoint("catalog updated");
     let manifest = manifest(&metadata_store, (&found, &metadata), &counted, finished).await?;
     let written = metadata_store.commit_local(metadata.clone(), manifest, Some(&found)).await?;
-    failpoint("document written");
+    failpoint("metadata written");
     take_over_metadata_copy(context.storage, &written).await?;
-    failpoint("document taken over");
+    failpoint("metadata copy taken over");
     if !metadata.has_copy(context.storage.root) {
         metadata.release_claim(|_| true)?;
     }
@@ -267,12 +267,17 @@ pub(crate) async fn restore_stream(
         end_offset: next_offset,
         last_ts_us,
     })?;
-    failpoint("journal has the stream");
+    failpoint("stream recorded in journal");
     // Advance the sealed offset last. Rows below it are deleted from the journal, and until now a broker started
     // instead of a repeated restore could have assigned lower offsets.
     if let Err(error) = context.storage.catalog.skip_to_offset(log.id, next_offset) {
         // The restore is committed and cannot be repeated, so do not fail. The next startup or seal records the gap.
-        tracing::warn!(%error, stream, "the catalog does not know yet of the offsets that are left out");
+        tracing::warn!(
+            error = %error.coded(),
+            help = error.help_text(),
+            stream,
+            "cannot record the skipped offsets in the catalog yet"
+        );
     }
     let tables_in_former_root =
         former_root.as_ref().is_some_and(|root| metadata.tables().any(|(prefix, _)| is_inside(prefix, root, "")));
@@ -315,7 +320,7 @@ async fn manifest(
     let before = finish_log::manifest_rows(metadata_store, found).await?;
     if before.is_empty() && found.metadata.manifest.is_some() {
         // The manifest is missing or corrupt; rebuild it from the tables.
-        tracing::warn!(stream = metadata.stream, "the statistics of finished logs are made anew");
+        tracing::warn!(stream = metadata.stream, "rebuilding the statistics of finished logs");
         let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
         return finish_log::manifest_update(metadata, earlier.chain(&finished).cloned().collect());
     }
@@ -397,8 +402,9 @@ fn warn_if_rolled_back(table: &IcebergTable) {
         tracing::warn!(
             table = table.location(),
             snapshot,
-            "the table was rolled back, and the rows of its later snapshots are not restored. To keep them, start no broker: make \
-             this snapshot the current one (docs/storage.md, \"Other programs\"), and `restore` into another data root"
+            help = "To keep them, do not start a broker: make this snapshot current, then `restore` into another \
+                    data root.",
+            "table was rolled back; the rows of its later snapshots are not restored"
         );
     }
 }
@@ -419,13 +425,13 @@ fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLog) -> Re
         }
     };
     if !same {
-        return Err(mismatch("its columns are not those of the document".to_owned()));
+        return Err(mismatch("the columns differ".to_owned()));
     }
     let sorted = table.sort_by().unwrap_or_else(|| table.sort_order());
     if let Some(declared) = &live.sort_by
         && sorted != *declared
     {
-        return Err(mismatch(format!("it is sorted by {sorted:?}, and the document says {declared:?}")));
+        return Err(mismatch(format!("it is sorted by {sorted:?}, expected {declared:?}")));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use streamcast_proto::{OffsetHole, json};
+use streamcast_proto::{ErrorExt as _, OffsetHole, json};
 use streamcast_table::{IcebergTable, LogStatistics, ObjectStoreClient, TableLayout, log_statistics};
 
 use super::hole_scan::unknown_holes;
@@ -86,7 +86,12 @@ pub(crate) async fn discover_purged_holes(
     for log in &metadata.sealed_logs {
         match discover_log_holes(store, log, known).await {
             Ok(statistics) => counted.extend(statistics),
-            Err(error) => tracing::warn!(log = log.name, %error, "the holes of a finished log are not known"),
+            Err(error) => tracing::warn!(
+                log = log.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                "cannot determine the holes of a finished log"
+            ),
         }
     }
     counted

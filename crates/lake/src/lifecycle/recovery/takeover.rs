@@ -3,6 +3,7 @@
 //! The owner of the live log's table owns the stream. Every other table, and the metadata copy, is taken over in three
 //! steps: read it, verify that this restore still owns the live table, then write it conditionally.
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_table::{
     CommitOptions, IcebergTable, ObjectStoreClient, StoreLock, StreamOwner, TableError, TableSpec,
     finish_table_deletion,
@@ -75,7 +76,12 @@ pub(crate) async fn take_over_live_table(
         && table.snapshot_count() == 0
         && let Err(error) = delete_if_no_data(storage.store, table.location(), commit.owner.as_ref()).await
     {
-        tracing::warn!(table = table.location(), %error, "the empty table of a deleted stream is left; delete it by hand");
+        tracing::warn!(
+            table = table.location(),
+            error = %error.coded(),
+            help = error.help_text(),
+            "cannot delete the empty table of a deleted stream; delete it by hand"
+        );
     }
     check_unchanged(found, &now?)
 }

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use streamcast_proto::ErrorExt as _;
 use futures_util::future::ready;
 use futures_util::stream::{self, StreamExt as _};
 use streamcast_table::{DataFile, StoreError};
@@ -41,7 +42,13 @@ pub(crate) async fn warm_local_tier(
         let to = data.join(origin.as_str()).join(name);
         async move {
             fetch_file(storage, file, to).await.unwrap_or_else(|error| {
-                tracing::warn!(stream, uri = file.uri, %error, "a published file is not copied back");
+                tracing::warn!(
+                    stream,
+                    uri = file.uri,
+                    error = %error.coded(),
+                    help = error.help_text(),
+                    "cannot download a published file to the local tier"
+                );
                 None
             })
         }
@@ -99,7 +106,8 @@ async fn fetch_file(storage: LakeStorage<'_>, file: &DataFile, to: PathBuf) -> R
         if !is_intact {
             tracing::warn!(
                 uri = file.uri,
-                "a file of the table is missing or damaged: put it back; replays of rows up to its last need replay_published"
+                help = "Restore the file from a backup. Replays of its rows and earlier ones need `replay_published`.",
+                "table file is missing or corrupt"
             );
         }
         return Ok(is_intact.then_some(path));
@@ -143,7 +151,7 @@ mod tests {
         let count = |location: &str, sizes: &[u64]| selected(location, &sealed(location, sizes.iter().copied())).len();
         assert_eq!(count(s3, &[10; 1_000]), MAX_COPIED_FILES);
         assert_eq!(count(s3, &[MAX_COPIED_BYTES / 8; 20]), 8);
-        assert_eq!(count(s3, &[10, FULL_FILE_BYTES, 10, 10]), 2, "a full file stays where it is");
+        assert_eq!(count(s3, &[10, FULL_FILE_BYTES, 10, 10]), 2, "a full file is not downloaded");
         assert_eq!(
             selected(s3, &sealed(s3, [10; 3]))[0],
             (FileOrigin::Sealed, "2.parquet".to_owned()),
@@ -153,7 +161,7 @@ mod tests {
         assert_eq!(count(here, &[FULL_FILE_BYTES; 1_000]), 1_000, "nothing is copied");
         let mut mixed = sealed(s3, [10; 3]);
         mixed[1].uri = "s3://b/p/r/r/data/1.parquet".to_owned();
-        assert_eq!(selected(s3, &mixed).len(), 1, "what lies elsewhere ends it");
+        assert_eq!(selected(s3, &mixed).len(), 1, "a file outside the log's directories ends the selection");
     }
 
     #[test]

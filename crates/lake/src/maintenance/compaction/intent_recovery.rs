@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{may_exist, now_us};
 use streamcast_table::{DataFile, IcebergTable};
 
@@ -142,7 +143,7 @@ async fn resolve_intent(
                 (file.clone(), intent.tier, &intent.path),
                 LOCAL_DELETE_DELAY,
             )?;
-            tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
+            tracing::info!(stream = stream.name, file = file.uri, "completed an interrupted compaction");
             return Ok(true);
         }
         if !stream.is_local() {
@@ -150,7 +151,12 @@ async fn resolve_intent(
                 // Tolerate credentials without delete permission. Failing would block all merges and purges, and each
                 // retry would add a table version.
                 Err(error) if table.is_some() => {
-                    tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
+                    tracing::warn!(
+                        stream = stream.name,
+                        error = %error.coded(),
+                        help = error.help_text(),
+                        "cannot delete an uncommitted file; leaving it to orphan removal"
+                    );
                 }
                 deleted => deleted?,
             }
@@ -166,7 +172,7 @@ async fn resolve_intent(
     // A file kept to recover missing rows is deleted later, as an orphan.
     if !recorded && !is_kept_for_recovery(context, stream, &intent.path).await? {
         remove_file_durably(&intent.path)?;
-        tracing::info!(stream = stream.name, path = %intent.path.display(), "a file that was left over is deleted");
+        tracing::info!(stream = stream.name, path = %intent.path.display(), "deleted a leftover file");
     }
     context.catalog.remove_intent(&intent.path)?;
     Ok(true)

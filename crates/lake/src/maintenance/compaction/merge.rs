@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{DataFile, FileNameFormat, ParquetCodecError, ParquetSource, StagedFile, merge_files};
 
@@ -113,7 +114,7 @@ fn record_unreadable(stream: &MaintainedStream, inputs: &[Arc<CatalogFile>], err
         let mut unreadable = stream.unreadable();
         unreadable.uris.extend(uris);
         unreadable.until = Some(Instant::now() + UNREADABLE_RETRY_DELAY);
-        stream.counters.lake.record_failure(READ_TASK, error.to_string());
+        stream.counters.lake.record_failure(READ_TASK, error.with_help().to_string());
     }
 }
 
@@ -148,7 +149,7 @@ async fn merge_published(
     let Some(path) = new.path.as_deref() else { return Ok(()) };
     if let Some(bucket) = stream.bucket() {
         context.upload_merged(bucket, path, &new.file.uri).await?;
-        failpoint("compact: the file is uploaded");
+        failpoint("compact: file uploaded");
     }
     let mut slot = stream.table.lock().await;
     let table = open_or_create_table(context, stream, &mut slot).await?;
@@ -158,11 +159,11 @@ async fn merge_published(
         *slot = None;
         return Err(error.into());
     }
-    failpoint("compact: the table has the file");
+    failpoint("compact: table committed");
     let range = (new.file.start, new.file.end);
     let new = NewCatalogFile { published: true, ..new };
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
-    failpoint("compact: the catalog has the file");
+    failpoint("compact: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }
@@ -186,7 +187,7 @@ async fn merge_unpublished(
     let new = context.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
     let range = (new.file.start, new.file.end);
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
-    failpoint("compact: the catalog has the file");
+    failpoint("compact: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }
@@ -207,7 +208,7 @@ pub(crate) async fn write_merged(
         Ok(merge_files(&sources, &worker.layout, &directory, u64::MAX, &worker.options)?)
     })
     .await?;
-    failpoint("compact: the file is written");
+    failpoint("compact: file written");
     let staged = verify_output(view, inputs, merged)?;
     let range = (staged.file().start, staged.file().end);
     let (file, path) = install_output(context, stream, staged, range, "compact").await?;
@@ -227,14 +228,14 @@ pub(crate) async fn install_output(
     let file_name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
     let path = stream.directory(FileOrigin::Compacted).join(&file_name);
     context.catalog.record_intent(stream.log, FileOrigin::Compacted, &path, range)?;
-    failpoint(&format!("{operation}: the file is noted"));
+    failpoint(&format!("{operation}: intent recorded"));
     let mut file = run_blocking(move || Ok(staged.persist(&file_name)?)).await?;
-    failpoint(&format!("{operation}: the file has its name"));
+    failpoint(&format!("{operation}: file renamed"));
     // The inputs will be deleted, so verify that the output was not written to an empty mount point.
     context.store.check_available(&stream.location)?;
     file.uri = stream.uri(FileOrigin::Compacted, &path);
     context.catalog.describe_intent(&path, &file)?;
-    failpoint(&format!("{operation}: the file is described"));
+    failpoint(&format!("{operation}: intent described"));
     Ok((file, path))
 }
 

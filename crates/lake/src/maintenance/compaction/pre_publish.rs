@@ -42,7 +42,7 @@ pub(crate) async fn compact_unpublished(
         let new = write_merged(context, stream, &view, inputs).await?;
         let range = (new.file.start, new.file.end);
         let after = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
-        failpoint("gather: the catalog has the file");
+        failpoint("pre-publish: catalog updated");
         stream.counters.lake.update(&view_metrics(&after));
         stream.counters.lake.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
         merged += inputs.len();

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::StreamRecord;
+use streamcast_proto::{ErrorExt as _, StreamRecord};
 use streamcast_sys::{is_missing_or_empty, may_exist};
 use streamcast_table::{IcebergTable, StoreError, TableError, is_missing_path, put_file_if_absent};
 use tokio::runtime::Handle;
@@ -100,8 +100,8 @@ pub(crate) fn warn_missing_files(context: &MaintenanceContext, stream: &Maintain
             stream = stream.name,
             first = %first.display(),
             files = 1 + missing.count(),
-            "files that lake.db names are missing, and their rows cannot be replayed: put them back, or the lake.db of their time; \
-             or `restore` the stream into a new data root"
+            help = "Put back the files or the matching lake.db, or `restore` the stream into a new data root.",
+            "files listed in lake.db are missing; their rows cannot be replayed"
         );
     }
 }
@@ -141,7 +141,12 @@ fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, t
         && !is_missing_or_empty(&context.root.join(&stream.name))
         && let Err(error) = put_file_if_absent(&marker, text.as_bytes())
     {
-        tracing::warn!(%error, stream = stream.name, "the next start may not know that the data root is an older copy");
+        tracing::warn!(
+            error = %error.coded(),
+            help = error.help_text(),
+            stream = stream.name,
+            "cannot write the stale marker; the next startup may not detect the stale data root"
+        );
     }
 }
 
@@ -256,7 +261,7 @@ async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedSt
                 stream = stream.name,
                 was_us,
                 is_us,
-                "its retention was changed since this data root was copied; the change holds"
+                "retention was changed after this data root was copied; adopting the newer value"
             );
         }
         MetadataStaleness::RetentionChanged(_) | MetadataStaleness::UpToDate => {}
@@ -378,7 +383,8 @@ pub(crate) async fn check_before_serving(
             tracing::warn!(
                 stream = stream.name,
                 table = stream.location,
-                "the table cannot be asked whether it is ahead; if this data root is an older copy, offsets are given out again"
+                "cannot check whether the table is ahead; if this data root is an outdated backup, offsets will be \
+                 reused"
             );
         }
         result
@@ -409,7 +415,12 @@ pub(crate) async fn check_before_serving(
         }
         result if is_marked_stale && stream.has_tasks() => {
             if let Some(Err(error)) = result {
-                tracing::warn!(stream = stream.name, %error, "the table cannot be asked whether it is ahead");
+                tracing::warn!(
+                    stream = stream.name,
+                    error = %error.coded(),
+                    help = error.help_text(),
+                    "cannot check whether the table is ahead"
+                );
             }
             return Err(MaintenanceError::MarkedStale { location: stream.location.clone(), marker });
         }

@@ -86,7 +86,8 @@ pub(crate) async fn purge(
         if !run_blocking(move || Ok(worker.catalog.truncate_wal()?)).await? {
             if should_log_blocker("reader", "lake.db") {
                 tracing::warn!(
-                    "no erasure counts as purged while another process has a transaction open on lake.db; end that"
+                    help = "End that transaction.",
+                    "purging is blocked by another process's open transaction on lake.db"
                 );
             }
             return Ok(true);
@@ -244,7 +245,7 @@ pub(crate) async fn rewrite_file(
     };
     if let Some(((data, path), bucket)) = survivors.as_ref().zip(stream.bucket()) {
         context.upload_merged(bucket, path, &data.uri).await?;
-        failpoint("purge: the rest is uploaded");
+        failpoint("purge: file uploaded");
     }
     let range = (file.start, file.end);
     let mut slot = stream.table.lock().await;
@@ -255,7 +256,7 @@ pub(crate) async fn rewrite_file(
         *slot = None;
         return Err(error.into());
     }
-    failpoint("purge: the table has the rest");
+    failpoint("purge: table committed");
     let view = match survivors {
         Some((data, path)) => {
             record_replacement(context, stream, range, (data, FileOrigin::Compacted, &path), Duration::ZERO)?
@@ -267,7 +268,7 @@ pub(crate) async fn rewrite_file(
             crate::maintenance::gc::eviction::deadline_us(Duration::ZERO),
         )?,
     };
-    failpoint("purge: the catalog has the rest");
+    failpoint("purge: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }
@@ -315,7 +316,7 @@ async fn write_survivors(
     })
     .await?;
     if survivors.omitted == 0 {
-        return Err(MaintenanceError::Aborted(format!("{} has more rows than the stream has offsets there", file.uri)));
+        return Err(MaintenanceError::Aborted(format!("{} has more rows than its offset range allows", file.uri)));
     }
     let found = survivors.omitted + survivors.file.as_ref().map_or(0, |survivors| survivors.file().rows);
     if found != file.rows {
@@ -324,7 +325,7 @@ async fn write_survivors(
             file.uri, file.rows
         )));
     }
-    failpoint("purge: the rest is written");
+    failpoint("purge: file written");
     let Some(staged) = survivors.file else { return Ok(None) };
     merge::install_output(context, stream, staged, (file.start, file.end), "purge").await.map(Some)
 }
@@ -355,7 +356,7 @@ async fn condemn_obsolete_files(
     needed.extend(view.files.iter().map(|file| file.uri.clone()));
     found.retain(|uri| !needed.contains(uri));
     context.catalog.record_condemned(stream.log, newest, &found)?;
-    failpoint("purge: what may hold erased rows is noted");
+    failpoint("purge: obsolete files recorded");
     Ok(())
 }
 
@@ -424,8 +425,8 @@ fn warn_stray_files(context: &MaintenanceContext, stream: &MaintainedStream) -> 
             stream = stream.name,
             first = first.as_str(),
             files = strays.len(),
-            "files that somebody has put below the table may have erased rows, and no erasure counts as purged while they are \
-             there; take them away"
+            help = "Remove these files.",
+            "purging is blocked by foreign files under the table that may contain erased rows"
         );
     }
     Ok(())

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{now_us, remove_durable, should_log_blocker};
 use streamcast_table::{
     ExpiryOptions, FileNameFormat, IcebergTable, OrphanScanOptions, OrphanScanResult, ParquetCodecError, ParquetSource,
@@ -78,8 +79,12 @@ pub(crate) async fn empty_trash(context: &Arc<MaintenanceContext>) -> Result<Tra
             continue;
         }
         if *stuck.entry(trash.log).or_insert_with(|| trash.uri.clone()) == trash.uri {
-            tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
-            owner().inspect(|stream| stream.counters.lake.record_failure(DELETE_TASK, error.to_string()));
+            tracing::warn!(
+                error = %error.coded(),
+                help = error.help_text(),
+                "cannot delete obsolete files; retrying in a minute"
+            );
+            owner().inspect(|stream| stream.counters.lake.record_failure(DELETE_TASK, error.with_help().to_string()));
         }
         summary.first_error.get_or_insert(error);
     }
@@ -116,7 +121,8 @@ async fn is_input_of_missing_file(context: &MaintenanceContext, trash: &TrashEnt
                 stream = view.stream,
                 kept = %part.display(),
                 missing = %path.display(),
-                "a file is missing, and its parts are kept for its rows; no erasure counts as purged meanwhile: put it back"
+                help = "Put the missing file back.",
+                "compacted file is missing; keeping its input files, which blocks purging"
             );
         }
         Ok(is_needed)
@@ -164,7 +170,7 @@ pub(crate) async fn expire_snapshots(
     match &result {
         Err(error @ TableError::CleanupFailed(_)) if began.elapsed() >= SLOW_EXPIRY_THRESHOLD => {
             *stream.expiry_paused_until() = Some(Instant::now() + EXPIRY_BACKOFF_FACTOR * began.elapsed());
-            stream.counters.lake.record_failure(EXPIRY_TASK, error.to_string());
+            stream.counters.lake.record_failure(EXPIRY_TASK, error.with_help().to_string());
         }
         _ => stream.counters.lake.record_success(EXPIRY_TASK),
     }
@@ -173,7 +179,7 @@ pub(crate) async fn expire_snapshots(
     }
     let expired = result?;
     if expired.snapshots > 0 {
-        tracing::debug!(stream = stream.name, ?expired, "old states of the table are gone");
+        tracing::debug!(stream = stream.name, ?expired, "expired table snapshots");
     }
     Ok(true)
 }
@@ -216,7 +222,7 @@ pub(crate) async fn is_kept_for_recovery(
 
 /// Task names under which failures of the two retention passes appear in the stream's status.
 pub(crate) const RETENTION_TASK: &str = "retention";
-const RETENTION_DELETE_TASK: &str = "deleting what retention has cut off";
+const RETENTION_DELETE_TASK: &str = "deleting expired rows";
 
 /// Maximum wait for a permit to run retention against a bucket. On timeout the next cleanup pass retries.
 const RETENTION_PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -263,22 +269,27 @@ pub(crate) async fn delete_expired(context: &Arc<MaintenanceContext>, stream: &A
 fn report_retention(stream: &MaintainedStream, task: &'static str, result: Result<RetentionOutcome, LifecycleError>) {
     match &result {
         Ok(_) => stream.counters.lake.record_success(task),
-        Err(error) => stream.counters.lake.record_failure(task, error.to_string()),
+        Err(error) => stream.counters.lake.record_failure(task, error.with_help().to_string()),
     }
     match result {
         Ok(RetentionOutcome::Unchanged) => {}
         Ok(RetentionOutcome::Expired { floor, dropped }) => {
-            tracing::info!(stream = stream.name, floor, ?dropped, "older rows are cut off; their files go in an hour");
+            tracing::info!(stream = stream.name, floor, ?dropped, "rows expired; their files are deleted in an hour");
         }
         Ok(RetentionOutcome::Deleted { floor, dropped }) => {
-            tracing::info!(stream = stream.name, floor, ?dropped, "files of rows that were cut off are deleted");
+            tracing::info!(stream = stream.name, floor, ?dropped, "deleted the files of expired rows");
             stream.collected_logs().clear();
             // More rows may have expired while the deletion was pending.
             stream.retention_due.store(true, Relaxed);
         }
         Err(error) => {
             stream.mark_metadata_dirty();
-            tracing::warn!(stream = stream.name, %error, "retention failed and is tried again later");
+            tracing::warn!(
+                stream = stream.name,
+                error = %error.coded(),
+                help = error.help_text(),
+                "retention failed; will retry"
+            );
         }
     }
 }
@@ -445,8 +456,8 @@ pub(crate) fn may_hold_missing_rows(stream: &MaintainedStream, missing: &[(Range
             stream = stream.name,
             kept = %path.display(),
             missing = %missing.display(),
-            "a file that lake.db does not know is kept for the rows of one that is missing, and no erasure counts as purged \
-             meanwhile: put the missing files back, or the right lake.db; or `restore` the stream into a new data root"
+            help = "Put back the missing files or the matching lake.db, or `restore` the stream into a new data root.",
+            "keeping a file unknown to lake.db because it may hold the rows of a missing file; this blocks purging"
         );
     }
     true
@@ -489,7 +500,7 @@ fn list_directory(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, Maintena
             Ok(metadata) => metadata,
             // The file was deleted after the directory was read.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(source) => return Err(MaintenanceError::Io { action: "look at", path: entry.path(), source }),
+            Err(source) => return Err(MaintenanceError::Io { action: "stat", path: entry.path(), source }),
         };
         if metadata.is_file() {
             let age = metadata.modified().ok().and_then(|changed| now.duration_since(changed).ok());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::failpoint;
 use streamcast_table::IcebergTable;
 
@@ -23,7 +24,12 @@ use crate::metadata::{MetadataStore, SealedLog};
 /// retried on the next pass.
 pub(crate) async fn collect_garbage(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
     if let Err(error) = collect_all(context, stream, ORPHAN_MIN_AGE).await {
-        tracing::warn!(stream = stream.name, %error, "files of finished logs are not deleted yet");
+        tracing::warn!(
+            stream = stream.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "garbage collection of finished logs failed; will retry"
+        );
     }
 }
 
@@ -104,7 +110,7 @@ async fn collect_log(
         if table.is_expiry_blocked()? || !files_kept_for_recovery(context, &log).await?.is_empty() {
             return Ok(true);
         }
-        failpoint("remains: nothing of a finished log is left");
+        failpoint("gc: finished log collected");
         table.set_cleared(stream.owner.as_ref()).await?;
     }
     Ok(is_last)

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use streamcast_proto::ErrorExt as _;
 use futures_util::future::OptionFuture;
 use streamcast_sys::now_us;
 use streamcast_table::TableError;
@@ -94,7 +95,12 @@ pub(crate) async fn publish_holes(
     *published = last;
     stream.holes_dirty.complete(&ticket);
     if let Err(error) = sync_local_copy(context, stream).await {
-        tracing::warn!(stream = stream.name, %error, "the copy of the documents beside the tables gets the holes later");
+        tracing::warn!(
+            stream = stream.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "cannot write holes to the metadata copy; will retry"
+        );
     }
     Ok(())
 }

@@ -93,7 +93,7 @@ async fn publish_next(
             || may_be_uploaded && context.store.size(&file.uri).await? == Some(file.size_bytes))
         {
             context.store.upload_with_priority(path, &file.uri, stream.awaited_flush_lock.try_lock().is_err()).await?;
-            failpoint("publish: a file is uploaded");
+            failpoint("publish: file uploaded");
         }
     }
     let mut files = context.catalog.data_files(stream.log, &starts)?;
@@ -102,7 +102,7 @@ async fn publish_next(
     }
     if files.len() != batch.len() {
         return Err(MaintenanceError::Aborted(format!(
-            "the catalog describes {} of {} files of log {:?}",
+            "the catalog has statistics for only {} of {} files of log {:?}",
             files.len(),
             batch.len(),
             stream.log_name
@@ -111,9 +111,9 @@ async fn publish_next(
     let table = open_or_create_table(context, stream, slot).await?;
     stream.commit_attempted_end.fetch_max(published_end, Relaxed);
     table.append(&files, &commit_options(context, stream)).await?;
-    failpoint("publish: the table has the files");
+    failpoint("publish: table committed");
     let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
-    failpoint("publish: the catalog knows");
+    failpoint("publish: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
     Ok(())
 }

@@ -74,15 +74,11 @@ pub(crate) async fn verify_uploaded(
                 continue;
             }
             if table_file.uri != file.uri || !path.metadata().is_ok_and(|found| found.len() == table_file.size_bytes) {
-                let reason = format!("it is missing or cut, and {} is kept for that", path.display());
+                let reason = format!("the object is missing or truncated, so the local file {} is kept", path.display());
                 return Err(TableError::Corrupt { uri: table_file.uri.clone(), reason }.into());
             }
             context.store.upload(path, &file.uri).await?;
-            tracing::warn!(
-                stream = stream.name,
-                file = file.uri,
-                "a file of the table was missing or cut; it is there again"
-            );
+            tracing::warn!(stream = stream.name, file = file.uri, "uploaded a missing or truncated table file again");
         }
     }
     Ok(())
@@ -132,18 +128,13 @@ async fn unpublish_lost_files(
     .await?;
     if !recoverable.is_empty() {
         let view = context.catalog.mark_unpublished(stream.log, &recoverable)?;
-        failpoint("recall: the catalog knows what the table lacks");
+        failpoint("republish: files marked unpublished");
         stream.counters.lake.update(&view_metrics(&view));
         // Whatever deleted the table's files may have deleted the metadata copy too.
         stream.holes_dirty.set();
         stream.mark_metadata_dirty();
         let (table, files) = (&stream.location, recoverable.len());
-        tracing::warn!(
-            stream = stream.name,
-            table,
-            files,
-            "the table lacks files that it had; they are published again"
-        );
+        tracing::warn!(stream = stream.name, table, files, "table has lost published files; publishing them again");
     }
     match lost {
         Some((from, to)) => Err(MaintenanceError::TableLostRows { location: stream.location.clone(), from, to }),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use streamcast_journal::WRITE_BURST_GRACE;
-use streamcast_proto::row_frame_bytes;
+use streamcast_proto::{ErrorExt as _, row_frame_bytes};
 use streamcast_sys::{BrokerTelemetry, Priority, failpoint, with_priority};
 use streamcast_table::{FileNameFormat, IcebergTable, SealWriter};
 
@@ -118,7 +118,7 @@ async fn seal_one(
     let _background_permit =
         if awaited_from.is_some() { context.background_seal_permits.acquire().await.ok() } else { None };
     // panics: never, the semaphore is never closed
-    let _permit = context.seal_permits.acquire().await.expect("the semaphore is open");
+    let _permit = context.seal_permits.acquire().await.expect("the semaphore is never closed");
     if awaited_from.is_some() && stream.stopped.load(Relaxed) {
         // Thousands of background seals may be queued, and would use up the shutdown timeout before any row is
         // published.
@@ -221,7 +221,12 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     // Read the counter before the journal: every row counted so far is already committed.
     let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
     if let Err(error) = delete_failed_seals(context, stream, &guard) {
-        tracing::warn!(stream = stream.name, %error, "what a seal has left that failed is deleted later");
+        tracing::warn!(
+            stream = stream.name,
+            error = %error.coded(),
+            help = error.help_text(),
+            "cannot delete the file of a failed seal; will retry"
+        );
     }
     let view = stream.view(&context.catalog)?;
     let mut first = None;
@@ -250,14 +255,14 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     let name = FileNameFormat::StartAndEnd.new_name(start, end);
     let path = directory.join(&name);
     context.catalog.record_intent(stream.log, FileOrigin::Sealed, &path, (start, end))?;
-    failpoint("seal: the file is noted");
+    failpoint("seal: intent recorded");
     let mut file = staged.persist(&name)?;
-    failpoint("seal: the file has its name");
+    failpoint("seal: file renamed");
     file.uri = stream.uri(FileOrigin::Sealed, &path);
     let rows = file.rows;
     let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Sealed, local: true, published: false };
     let view = context.catalog.append(stream.log, &[new])?;
-    failpoint("seal: the file is recorded");
+    failpoint("seal: catalog updated");
     if read.full {
         stream.sealed_frame_bytes.fetch_add(read.frame_bytes as i64, Relaxed);
     } else {

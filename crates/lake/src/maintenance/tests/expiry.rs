@@ -28,7 +28,7 @@ fn pass(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
 }
 
 fn previewed(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
-    root.lake().block_on(preview_retention(root.lake().context().storage(), "t", None, now_us)).expect("looked")
+    root.lake().block_on(preview_retention(root.lake().context().storage(), "t", None, now_us)).expect("checked")
 }
 
 fn expired_to(floor: i64) -> RetentionOutcome {
@@ -85,7 +85,7 @@ fn rolled_back_table_does_not_expire_its_whole_log() {
     let (metadata, earlier) = (dir.path().join("t/t/published/t/metadata"), dir.path().join("earlier"));
     append(dir.path(), &[], 1..101);
     fixture(dir.path(), &[], None, true).flush();
-    std::fs::create_dir(&earlier).expect("made");
+    std::fs::create_dir(&earlier).expect("created");
     for entry in metadata.read_dir().expect("listed").flatten() {
         std::fs::copy(entry.path(), earlier.join(entry.file_name())).expect("copied");
     }
@@ -94,7 +94,7 @@ fn rolled_back_table_does_not_expire_its_whole_log() {
     let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
-    std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("set back");
+    std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("rolled back");
     assert_eq!(pass(&root, FIRST_FRAME_US + 3), expired_to(101));
 }
 
@@ -138,10 +138,10 @@ fn stream_status_reports_failing_retention() {
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
     let hint = dir.path().join("t/t.metadata/version-hint.text");
     let kept = std::fs::read(&hint).expect("read");
-    std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("damaged");
+    std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("corrupt");
     env.lake.block_on(cleanup::apply_retention(&context, &stream));
     assert!(stream.counters.lake.last_error().is_some_and(|(_, error)| error.starts_with("retention: ")));
-    std::fs::remove_dir(&hint).and_then(|()| std::fs::write(&hint, kept)).expect("mended");
+    std::fs::remove_dir(&hint).and_then(|()| std::fs::write(&hint, kept)).expect("repaired");
     env.lake.block_on(cleanup::apply_retention(&context, &stream));
     assert_eq!(stream.counters.lake.last_error(), None);
 }

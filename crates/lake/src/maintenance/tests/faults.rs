@@ -1,7 +1,8 @@
 //! Fault injection tests for failed maintenance steps.
 
 use futures_util::FutureExt as _;
-use streamcast_faults::FaultyCall;
+use streamcast_faults::{FaultyCall, inject_fault, inject_fault_after};
+use streamcast_proto::ErrorExt as _;
 
 use super::purges::{data_files, erase, no_snapshot_retention};
 use super::*;
@@ -18,8 +19,8 @@ fn merge_output_is_deleted_if_intent_write_fails() {
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("sealed");
     let _fault =
-        streamcast_faults::inject_fault(FaultyCall::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
-    env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect_err("the catalog refuses");
+        inject_fault(FaultyCall::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
+    env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect_err("the catalog write fails");
     assert_eq!(data_files(dir.path()).len(), 3);
 }
 
@@ -34,8 +35,8 @@ fn failed_seal_output_is_deleted_by_next_seal_or_purge() {
         let seal = || env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true));
         // Let the write intent commit, then fail the transaction that records the file.
         let _fault =
-            streamcast_faults::inject_fault_after(1, FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
-        seal().expect_err("the catalog refuses");
+            inject_fault_after(1, FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
+        seal().expect_err("the catalog write fails");
         let [left] = &data_files(dir.path())[..] else { panic!("no file is left") };
         match purges {
             true => drop(env.lake.purge("t").expect("purged")),
@@ -55,11 +56,11 @@ fn retention_skips_files_with_commit_in_doubt() {
     let env = fixture(dir.path(), &[], None, true);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("sealed");
-    let _fault = streamcast_faults::inject_fault(FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
-    env.lake.publish("t").expect_err("the catalog refuses");
+    let _fault = inject_fault(FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
+    env.lake.publish("t").expect_err("the catalog write fails");
     assert_eq!(env.table_rows(), 310);
-    let last_us = env.lake.view("t").expect("there").files[3].ts_us.1;
-    let outcome = env.lake.block_on(expire_rows(context.storage(), "t", last_us)).expect("cut off");
+    let last_us = env.lake.view("t").expect("present").files[3].ts_us.1;
+    let outcome = env.lake.block_on(expire_rows(context.storage(), "t", last_us)).expect("expired");
     assert_eq!(outcome, RetentionOutcome::Expired { floor: 11, dropped: vec![] });
 }
 
@@ -98,11 +99,11 @@ fn running_seal_survives_intent_recovery_after_clock_step() {
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     // Recreate the state of a seal just before it records its file.
     let path = state.directory(FileOrigin::Sealed).join("11-21-aaaaaaaa.parquet");
-    context.catalog.record_intent(state.log, FileOrigin::Sealed, &path, (11, 21)).expect("noted");
+    context.catalog.record_intent(state.log, FileOrigin::Sealed, &path, (11, 21)).expect("recorded");
     std::fs::write(&path, "PAR1").expect("written");
     let catalog = rusqlite::Connection::open(dir.path().join("lake.db")).expect("opens");
     assert_eq!(catalog.execute("UPDATE intents SET created_us = 1", []), Ok(1));
-    env.lake.block_on(merge::compact_once(&context, &state)).expect("looked");
+    env.lake.block_on(merge::compact_once(&context, &state)).expect("checked");
     assert!(path.exists());
 }
 
@@ -115,9 +116,9 @@ fn corrupt_file_is_not_published() {
     let env = fixture(dir.path(), &[], None, true);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("sealed");
-    let file = Arc::clone(&env.lake.view("t").expect("there").files[1]);
-    std::fs::write(file.path.as_ref().expect("here"), vec![0; file.size_bytes as usize]).expect("overwritten");
-    let refused = env.lake.block_on(publishing::publish(&context, &state)).expect_err("nobody could read the table");
+    let file = Arc::clone(&env.lake.view("t").expect("present").files[1]);
+    std::fs::write(file.path.as_ref().expect("local"), vec![0; file.size_bytes as usize]).expect("overwritten");
+    let refused = env.lake.block_on(publishing::publish(&context, &state)).expect_err("the file is corrupt");
     assert!(refused.to_string().contains("11-21-"), "{refused}");
     assert_eq!(env.table_rows(), 10);
 }
@@ -129,12 +130,12 @@ fn compaction_skips_corrupt_or_missing_file() {
         append(dir.path(), &[], 1..1_001);
         let mut env = fixture(dir.path(), &[], None, true);
         env.flush();
-        let files = || env.lake.view("t").expect("there").files.clone();
-        damage(files()[4].path.as_ref().expect("here")).expect("damaged");
+        let files = || env.lake.view("t").expect("present").files.clone();
+        damage(files()[4].path.as_ref().expect("local")).expect("corrupt");
         env.lake.compact("t").expect_err("it cannot be read");
         env.lake.compact("t").expect("the others can");
         assert_eq!(files().iter().map(|file| file.start).collect::<Vec<_>>(), [1, 401, 501]);
-        let (_, message) = env.lake.stream_state("t").counters.lake.last_error().expect("it is still told");
+        let (_, message) = env.lake.stream_state("t").counters.lake.last_error().expect("the error is still reported");
         assert!(message.contains("401-501-"), "{message}");
     }
 }
@@ -145,13 +146,13 @@ fn missing_files_are_excluded_together_and_retried_later() {
     append(dir.path(), &[], 1..701);
     let mut env = fixture(dir.path(), &[], None, true);
     env.flush();
-    let (files, state) = (|| env.lake.view("t").expect("there").files.clone(), env.lake.stream_state("t"));
+    let (files, state) = (|| env.lake.view("t").expect("present").files.clone(), env.lake.stream_state("t"));
     let gone: Vec<_> = files()[..3].iter().filter_map(|file| file.path.clone()).collect();
     gone.iter().try_for_each(|path| std::fs::rename(path, path.with_extension("away"))).expect("moved");
     env.lake.compact("t").expect_err("they are gone");
     env.lake.compact("t").expect("the others are there");
     assert_eq!(files().len(), 4);
-    gone.iter().try_for_each(|path| std::fs::rename(path.with_extension("away"), path)).expect("put back");
+    gone.iter().try_for_each(|path| std::fs::rename(path.with_extension("away"), path)).expect("restored");
     state.unreadable().until = Some(std::time::Instant::now());
     env.lake.compact("t").expect("merged");
     assert_eq!((files().len(), state.counters.lake.last_error()), (1, None));
@@ -166,10 +167,10 @@ fn merge_in_doubt_on_corrupt_table_does_not_block_serving() {
     for entry in std::fs::read_dir(dir.path().join("t/t/published/t/metadata")).expect("listed") {
         let path = entry.expect("listed").path();
         if path.extension().is_some_and(|extension| extension == "avro") {
-            std::fs::write(path, "damaged").expect("written");
+            std::fs::write(path, "corrupt").expect("written");
         }
     }
-    env.lake.compact("t").expect_err("the table cannot be told");
+    env.lake.compact("t").expect_err("the table commit fails");
     drop(env);
     let env = fixture(dir.path(), &[], None, true);
     assert_eq!(env.lake.catalog().intents().expect("read").len(), 1);
@@ -184,7 +185,7 @@ fn shutdown_returns_although_runtime_hangs() {
     let ((_go_on, held), (hangs, hanging)) = (bounded::<()>(0), bounded(0));
     let hang = async move { hangs.send(()).map(|()| held.recv()) };
     env.lake.block_on(async { drop(tokio::spawn(hang)) });
-    hanging.recv().expect("it has begun");
+    hanging.recv().expect("the task started");
     let state = env.lake.stream_state("t");
     let _as_if_it_had = state.table.try_lock().expect("free");
     let left = env.lake.stop(std::time::Instant::now());
@@ -199,8 +200,8 @@ fn unreadable_unknown_file_is_kept_while_a_cataloged_one_is_missing() {
     // Permissions do not stop root. Instead, a symlink loop fails to open, and a non-empty directory opens but fails to
     // read.
     std::os::unix::fs::symlink("unopenable", at("unopenable")).expect("linked");
-    std::fs::create_dir_all(at("unreadable/longer-than-the-end-of-a-footer")).expect("made");
-    std::fs::write(at("rubbish"), "it can be read, and has no rows").expect("written");
+    std::fs::create_dir_all(at("unreadable/longer-than-the-end-of-a-footer")).expect("created");
+    std::fs::write(at("rubbish"), "readable, but not a Parquet file").expect("written");
     let missing = [(1..11, Path::new("missing"))];
     for (name, is_kept) in [("unopenable", true), ("unreadable", true), ("rubbish", false), ("gone", false)] {
         assert_eq!(cleanup::may_hold_missing_rows(&state, &missing, &at(name)), is_kept, "{name}");
@@ -218,8 +219,8 @@ fn no_table_is_created_on_unmounted_volume() {
     let (mount, disk) = (dir.path().join("t"), dir.path().join("disk"));
     std::fs::rename(&mount, &disk).and_then(|()| std::fs::create_dir(&mount)).expect("unmounted");
     for refused in [env.lake.purge("t").map(drop), env.lake.ensure_table("t")] {
-        let error = refused.expect_err("it is away");
-        assert!(error.to_string().contains("mount its disk"), "{error}");
+        let error = refused.expect_err("the volume is unmounted");
+        assert!(error.coded().to_string().contains("[stream_directory_missing]"), "{error}");
     }
     std::fs::remove_dir(&mount).and_then(|()| std::fs::rename(&disk, &mount)).expect("it is still empty");
     super::purges::purge_fully(&env.lake);

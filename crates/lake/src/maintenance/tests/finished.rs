@@ -30,7 +30,7 @@ fn run_purge_task_until(env: &LakeFixture, mut done: impl FnMut() -> bool) {
     let [task] = env.lake.block_on(start);
     let until = std::time::Instant::now() + Duration::from_secs(60);
     while !done() {
-        assert!(std::time::Instant::now() < until, "it does not come about");
+        assert!(std::time::Instant::now() < until, "timed out waiting for the condition");
         std::thread::sleep(Duration::from_millis(5));
     }
     stop.send_replace(true);
@@ -49,17 +49,17 @@ fn rows_expired_before_retirement_are_deleted() {
     drop(root);
     let env = fixture(dir.path(), &[], None, true);
     let context = env.lake.context();
-    let outcome = env.lake.block_on(expire_rows(context.storage(), "t", THIRD_FRAME_US)).expect("cut off");
+    let outcome = env.lake.block_on(expire_rows(context.storage(), "t", THIRD_FRAME_US)).expect("expired");
     assert_eq!(outcome, RetentionOutcome::Expired { floor: 101, dropped: vec![] });
     let early = env.lake.block_on(delete_expired_files(context.storage(), "t", THIRD_FRAME_US + 1)).expect("too early");
     assert_eq!(early, RetentionOutcome::Unchanged);
-    let later = env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("not its work");
+    let later = env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("expiry skips a pending deletion");
     assert_eq!(later, RetentionOutcome::Unchanged);
     drop((env, context));
     OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
     let env = fixture_with(dir.path(), &[], None, true, retired_settings());
     assert_eq!(env.table_rows(), 300);
-    let metadata = || MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("there").metadata;
+    let metadata = || MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("present").metadata;
     run_purge_task_until(&env, || metadata().pending.is_none());
     assert_eq!(env.table_rows(), 200);
 }
@@ -76,10 +76,10 @@ fn future_dated_finished_log_is_collected() {
         || env.lake.block_on(IcebergTable::open(env.lake.store(), &stream.location)).expect("read").expect("a table");
     let year = Duration::from_secs(365 * 86_400);
     let ahead = ExpiryOptions { now_ms: Some(eviction::deadline_us(year) / 1000), ..ExpiryOptions::default() };
-    env.lake.block_on(open().options(&ahead)).expect("a version of that time");
-    let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("there");
+    env.lake.block_on(open().options(&ahead)).expect("a future-dated version");
+    let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("present");
     version.set_modified(std::time::SystemTime::now() + year).expect("dated");
-    assert!(env.lake.block_on(open().has_future_timestamp()).expect("looked"));
+    assert!(env.lake.block_on(open().has_future_timestamp()).expect("checked"));
     for _ in 0..2 {
         env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("cleared");
         std::thread::sleep(Duration::from_millis(20));
@@ -109,7 +109,7 @@ fn finished_log_keeps_only_its_last_snapshot() {
         let part = table_dir.join("data/sealed/part.parquet");
         std::fs::write(&part, "PAR1").expect("written");
         let part = TrashEntry { uri: format!("file://{}", part.display()), log: env.lake.stream_state("t").log };
-        env.lake.catalog().add_to_trash(&part, 0).expect("noted");
+        env.lake.catalog().add_to_trash(&part, 0).expect("recorded");
         let open =
             || env.lake.block_on(IcebergTable::open(env.lake.store(), &location)).expect("read").expect("a table");
         let live = env.lake.block_on(open().files()).expect("read").len();
@@ -182,7 +182,7 @@ fn cancelled_merge_leaves_no_file() {
         tokio::task::spawn_blocking(move || held.recv());
         assert!(merge::write_merged(&context, &stream, &view, &view.files).now_or_never().is_none());
         drop(go_on);
-        tokio::task::spawn_blocking(|| ()).await.expect("the thread is through with the merge");
+        tokio::task::spawn_blocking(|| ()).await.expect("the merge has finished");
         assert_eq!(merged(), 0);
         merge::write_merged(&context, &stream, &view, &view.files).await.expect("merged");
         assert_eq!(merged(), 1);
@@ -227,11 +227,11 @@ fn tagged_finished_log_is_swept_once_per_process() {
     std::fs::write(&version, tagged.to_string()).expect("written");
     let orphan = Path::new(&version).with_file_name("left.avro");
     let sweeps = |env: &LakeFixture| {
-        std::fs::File::create(&orphan).expect("made").set_modified(std::time::UNIX_EPOCH).expect("dated");
+        std::fs::File::create(&orphan).expect("created").set_modified(std::time::UNIX_EPOCH).expect("dated");
         // The table's age must exceed the minimum age of zero.
         std::thread::sleep(Duration::from_millis(20));
         let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
-        env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("looked");
+        env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("checked");
         !orphan.exists()
     };
     for _ in 0..2 {
@@ -252,19 +252,19 @@ fn compaction_inputs_are_kept_while_their_output_is_missing() {
     let (data, away) = (dir.path().join("t/t/published/t/data"), dir.path().join("away"));
     let parts = data_files(&data.join("sealed"));
     for part in &parts {
-        std::fs::File::open(part).expect("there").set_modified(std::time::UNIX_EPOCH).expect("dated");
+        std::fs::File::open(part).expect("present").set_modified(std::time::UNIX_EPOCH).expect("dated");
     }
     let all_outlast_a_start = || {
         let env = fixture_with(dir.path(), &[], None, true, retired_settings());
         // The table's age must exceed the minimum age of zero.
         std::thread::sleep(Duration::from_millis(20));
         let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
-        env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("looked");
+        env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("checked");
         parts.iter().all(|part| part.exists())
     };
-    std::fs::rename(data.join("compacted"), &away).expect("taken away");
+    std::fs::rename(data.join("compacted"), &away).expect("moved away");
     assert!(all_outlast_a_start());
-    std::fs::rename(&away, data.join("compacted")).expect("put back");
+    std::fs::rename(&away, data.join("compacted")).expect("restored");
     assert!(!all_outlast_a_start());
 }
 
@@ -312,7 +312,7 @@ fn restore_completes_interrupted_table_deletion() {
     let mut root = restore_at(&dir.path().join("former"), &published);
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
-    assert!(matches!(root.retention_pass("t").expect("cut off"), RetentionOutcome::Expired { .. }));
+    assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { .. }));
     let opened = root.lake().block_on(IcebergTable::open(root.lake().store(), &format!("{published}/t/t")));
     let last = std::path::PathBuf::from(&opened.expect("read").expect("a table").metadata_uri()["file://".len()..]);
     drop(root);

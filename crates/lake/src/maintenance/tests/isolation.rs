@@ -19,7 +19,7 @@ use crate::metadata;
 fn add_second_stream(env: &mut LakeFixture, published: Option<&str>) {
     let record = env.journal.declare(&spec("u", &[])).expect("declared");
     let metadata = metadata::ensure_metadata(env.journal.root(), &record, &metadata::MetadataInitOptions::default())
-        .expect("documents");
+        .expect("metadata");
     let mut live = metadata.live_log;
     live.published = published.map(str::to_owned).or(live.published);
     register(&env.lake, &record, &live, false, settings()).expect("added");
@@ -31,26 +31,26 @@ fn undeletable_file_does_not_block_the_trash() {
     let env = fixture(dir.path(), &[], None, false);
     let (context, log) = (env.lake.context(), env.lake.stream_state("t").log);
     let (stuck, other) = (dir.path().join("stuck.parquet"), dir.path().join("other.parquet"));
-    std::fs::create_dir(&stuck).and_then(|()| std::fs::write(&other, "")).expect("made");
+    std::fs::create_dir(&stuck).and_then(|()| std::fs::write(&other, "")).expect("created");
     let trash = |path: &Path| TrashEntry { uri: format!("file://{}", path.display()), log };
     for (due_us, path) in [(1, &stuck), (2, &other)] {
-        context.catalog.add_to_trash(&trash(path), due_us).expect("noted");
+        context.catalog.add_to_trash(&trash(path), due_us).expect("recorded");
     }
     let summary = env.lake.block_on(cleanup::empty_trash(&context)).expect("no failure of this stream");
     assert!(summary.deleted == 1 && summary.first_error.is_some() && !other.exists());
-    assert_eq!(context.catalog.trash_of(log).expect("read").len(), 1, "it is not forgotten");
+    assert_eq!(context.catalog.trash_of(log).expect("read").len(), 1, "the undeletable file stays in the trash");
     assert!(context.catalog.due_trash(10).expect("read").is_empty());
     // An explicit `clean` returns the deletion error.
-    context.catalog.add_to_trash(&trash(&stuck), 1).expect("noted");
-    assert!(env.lake.clean("t").expect_err("it stays").to_string().contains("stuck.parquet"));
+    context.catalog.add_to_trash(&trash(&stuck), 1).expect("recorded");
+    assert!(env.lake.clean("t").expect_err("the deletion fails").to_string().contains("stuck.parquet"));
     // The stream's status reports the error until the file is deleted.
     let reported =
         || env.lake.stream_state("t").counters.lake.last_error().map(|(_, error)| error.contains("stuck.parquet"));
-    context.catalog.add_to_trash(&trash(&other), 1).expect("noted");
+    context.catalog.add_to_trash(&trash(&other), 1).expect("recorded");
     env.lake.clean("t").expect("cleaned");
     assert_eq!(reported(), Some(true));
     std::fs::remove_dir(&stuck).expect("removed");
-    context.catalog.add_to_trash(&trash(&stuck), 1).expect("noted");
+    context.catalog.add_to_trash(&trash(&stuck), 1).expect("recorded");
     env.lake.clean("t").expect("cleaned");
     assert_eq!(reported(), None);
 }
@@ -64,7 +64,7 @@ fn a_command_empties_more_trash_than_a_pass_takes() {
         context
             .catalog
             .add_to_trash(&TrashEntry { uri: format!("file://{}/{number}", dir.path().display()), log }, 1)
-            .expect("noted");
+            .expect("recorded");
     }
     env.lake.clean("t").expect("cleaned");
     assert_eq!(context.catalog.trash_of(log).expect("read").len(), 0);
@@ -122,13 +122,13 @@ fn bucket_purges_do_not_block_local_merges_or_purges() {
     let remote = Arc::new(CatalogFile { uri: "s3://silent/t/data/1.parquet".to_owned(), ..CatalogFile::clone(&local) });
     env.lake.block_on(async {
         // Open the table first, so that any later wait is for a permit.
-        publishing::check_owner(&context, &stream).await.expect("its own");
+        publishing::check_owner(&context, &stream).await.expect("owned");
         let _another = context.bucket_purge_permits.acquire().await;
         let mut waiting = std::pin::pin!(rewrite_file(&context, &stream, &remote));
         assert!(tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err());
         assert!(context.with_merge_permit(async {}).now_or_never().is_some());
         let purged = tokio::time::timeout(Duration::from_secs(60), rewrite_file(&context, &stream, &local)).await;
-        purged.expect("it waits for no bucket").expect("purged");
+        purged.expect("does not wait for the bucket permit").expect("purged");
     });
     assert_eq!(env.table_rows(), 9);
 }
@@ -143,7 +143,7 @@ fn backlog_excludes_other_streams_with_failing_seals() {
     let is_overdue = || streams.each_ref().map(|sealed| sealing::backlog_bytes(&context, sealed) > 0);
     streams[0].counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(is_overdue(), [true, true]);
-    streams[0].counters.lake.record_failure(tasks::SEAL_TASK, "its disk is away".to_owned());
+    streams[0].counters.lake.record_failure(tasks::SEAL_TASK, "its volume is unmounted".to_owned());
     assert_eq!(is_overdue(), [true, false], "its own next seal has to catch up");
 }
 
@@ -192,9 +192,9 @@ fn pre_publish_compaction_is_skipped_without_a_permit() {
         let others = context.pre_publish_permits.acquire().await.expect("free");
         let merged =
             tokio::time::timeout(Duration::from_secs(60), pre_publish::compact_unpublished(&context, &state)).await;
-        assert_eq!(merged.expect("it does not wait for its turn").expect("no failure"), 0);
+        assert_eq!(merged.expect("gives up waiting for the permit").expect("no failure"), 0);
         drop(others);
-        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("gathered"), 3);
+        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("merged"), 3);
     });
 }
 
@@ -208,7 +208,7 @@ fn pre_publish_compaction_yields_to_awaited_flush() {
     env.lake.block_on(async {
         sealing::seal_all(&context, &state, i64::MAX, true).await.expect("sealed");
         let _sender = state.awaited_flush_lock.lock().await;
-        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("gathered"), plan::MAX_INPUTS);
+        assert_eq!(pre_publish::compact_unpublished(&context, &state).await.expect("merged"), plan::MAX_INPUTS);
     });
 }
 
@@ -221,7 +221,7 @@ fn awaited_flush_excludes_later_rows() {
     state.counters.end_offset.store(151, Relaxed);
     let until = tokio::time::Instant::now() + Duration::from_secs(60);
     env.lake.block_on(publish_wait::wait_until_published(context, state, 251, until)).expect("in the table");
-    assert_eq!(env.lake.view("t").expect("there").published_end, 301);
+    assert_eq!(env.lake.view("t").expect("present").published_end, 301);
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn publish_finishes_despite_concurrent_seals() {
             publishing.await.expect("published");
         }
     });
-    let view = env.lake.view("t").expect("there");
+    let view = env.lake.view("t").expect("present");
     assert_eq!((view.published_end, view.sealed_end), (101, 301));
 }
 
@@ -273,7 +273,7 @@ fn awaited_seal_overtakes_queued_background_seals() {
         let [first, second, _third, _fourth, awaited] = seals;
         tokio::select! {
             sealed = awaited => assert!(sealed.is_ok(), "{sealed:?}"),
-            _ = async { tokio::join!(first, second, tokio::time::sleep(Duration::from_secs(60))) } => panic!("others are before it"),
+            _ = async { tokio::join!(first, second, tokio::time::sleep(Duration::from_secs(60))) } => panic!("background seals ran first"),
         }
     });
 }

@@ -205,7 +205,7 @@ fn file_with_missing_rows_fails_replay_and_purge() {
         append(dir.path(), &[], 1..end);
         let mut env = fixture(dir.path(), &[], None, true);
         env.flush();
-        env.lake.view("t").expect("there").files[0].path.clone().expect("here")
+        env.lake.view("t").expect("present").files[0].path.clone().expect("local")
     });
     erase(dir.path(), &[], vec![7]);
     let env = fixture(dir.path(), &[], None, true);
@@ -232,7 +232,7 @@ fn restore_before_purge_hides_and_purges_erased_rows() {
             &env.lake.context(),
             &env.lake.stream_state("t"),
         ))
-        .expect("told");
+        .expect("published");
     let data_root = env.lake.root().to_owned();
     drop(env);
     let copy = restore_from(&data_root);
@@ -250,11 +250,11 @@ fn fenced_data_root_does_not_purge() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     fixture(dir.path(), &[], None, true).flush();
-    let _copy = restore_from(&dir.path().canonicalize().expect("there"));
+    let _copy = restore_from(&dir.path().canonicalize().expect("present"));
     let before = data_files(dir.path());
     erase(dir.path(), &[], vec![3]);
     let env = fixture(dir.path(), &[], None, true);
-    let refused = env.lake.purge("t").expect_err("it is not its table");
+    let refused = env.lake.purge("t").expect_err("the table has another owner");
     assert!(matches!(refused, MaintenanceError::Table(TableError::OwnerMismatch { .. })), "{refused}");
     assert_eq!(data_files(dir.path()), before);
 }
@@ -281,7 +281,7 @@ fn erased_rows_do_not_count_as_unsealed() {
     let env = fixture(dir.path(), &[], None, true);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     assert!(state.sealed_frame_bytes.load(Relaxed) < 0);
-    assert_eq!(env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("looked"), 0);
+    assert_eq!(env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("checked"), 0);
     assert_eq!(state.sealed_frame_bytes.load(Relaxed), 0);
 }
 
@@ -301,7 +301,7 @@ fn purge_waits_for_snapshot_retention() {
     assert_eq!(env.table_rows(), 298);
     let files = data_files(dir.path());
     assert!(files.iter().any(|path| rows_of(path).contains(&7)), "a reader may be using it");
-    let through = env.lake.purged_through(env.record.id).expect("looked");
+    let through = env.lake.purged_through(env.record.id).expect("checked");
     assert!(through < 301, "{through}");
     drop(env);
     let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
@@ -325,7 +325,7 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
     let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
-    assert!(matches!(root.retention_pass("t").expect("cut off"), RetentionOutcome::Expired { floor: 301, .. }));
+    assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { floor: 301, .. }));
     drop(root);
     append(dir.path(), &[], 301..311);
     fixture(dir.path(), &[], None, true).flush();
@@ -336,7 +336,7 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
         assert!(env.lake.purge("t").expect("purged"), "the dropped log has row 7");
         std::thread::sleep(Duration::from_millis(3));
     }
-    assert_eq!(env.lake.purged_through(env.record.id), None, "a filter of the first may match a row there, too");
+    assert_eq!(env.lake.purged_through(env.record.id), None, "the first erasure may also match a row in the dropped log");
     let context = env.lake.context();
     let in_two_hours_us = now_us() + 7_200_000_000;
     let outcome = env.lake.block_on(run_retention(context.storage(), "t", in_two_hours_us)).expect("deleted");
@@ -356,8 +356,8 @@ fn corrupt_log_does_not_block_purging_of_others() {
     fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], vec![7, 17]);
     let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
-    let corrupt = env.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
-    std::fs::write(&corrupt, "no Parquet").expect("damaged");
+    let corrupt = env.lake.view("t").expect("a log").files[0].path.clone().expect("present");
+    std::fs::write(&corrupt, "no Parquet").expect("corrupt");
     let has_row = || data_files(dir.path()).iter().any(|path| *path != corrupt && rows_of(path).contains(&7));
     for _ in (0..MAX_PURGE_PASSES).take_while(|_| has_row()) {
         env.lake.purge("t").expect_err("one file cannot be read");

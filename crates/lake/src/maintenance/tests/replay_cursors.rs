@@ -10,7 +10,7 @@ fn five_files(root: &Path) -> (LakeFixture, String) {
     append(root, &[], 1..501);
     let mut env = fixture(root, &[], None, false);
     env.flush();
-    let first = env.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
+    let first = env.lake.view("t").expect("a log").files[0].path.clone().expect("present");
     (env, first.to_string_lossy().into_owned())
 }
 
@@ -36,7 +36,7 @@ fn cursor_closes_file_replaced_by_compaction() {
     let dir = tempfile::tempdir().expect("a directory");
     let (env, first) = five_files(dir.path());
     read_page(&env, 1..11);
-    assert!(is_open(&first), "its place is kept");
+    assert!(is_open(&first), "the cursor is cached");
     env.lake.compact("t").expect("merged");
     read_page(&env, 11..21);
     assert!(!is_open(&first));
@@ -50,7 +50,7 @@ fn oldest_cursor_is_evicted_and_its_replay_continues() {
     read_page(&env, 11..21);
     // Read backwards, so that no page starts where another one ended.
     for from in (101..499).rev().take(MAX_CURSORS) {
-        assert!(is_open(&first), "its place is kept before the page from {from}");
+        assert!(is_open(&first), "the cursor is cached before the page from {from}");
         read_page(&env, from..from + 1);
     }
     assert!(!is_open(&first));

@@ -66,7 +66,7 @@ fn hint_is_not_guessed_between_two_tables() {
     publish_commits(other.path(), 3);
     publish_commits(dir.path(), 1);
     for copy in copy_metadata(other.path(), dir.path()) {
-        File::open(copy).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).expect("made older");
+        File::open(copy).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).expect("backdated");
     }
     lose_hint(dir.path());
     append(dir.path(), &[], 101..311);
@@ -81,7 +81,7 @@ fn leftover_version_of_deleted_table_is_ignored() {
     let version = first_table(&fixture(other.path(), &[], None, true)).metadata_uri();
     let version = Path::new(version.strip_prefix("file://").expect("a file"));
     drop(fixture(dir.path(), &[], None, true));
-    std::fs::create_dir_all(metadata_dir(dir.path())).expect("made");
+    std::fs::create_dir_all(metadata_dir(dir.path())).expect("created");
     std::fs::copy(version, metadata_dir(dir.path()).join(version.file_name().expect("a name"))).expect("copied");
     drop(other);
     assert_ne!(publish_commits(dir.path(), 1), deleted);
@@ -123,9 +123,9 @@ fn purge_stays_pending_while_a_file_has_erased_rows() {
     let waits = || fixture(dir.path(), &[], None, true).lake.purge("t");
     assert!(waits().expect("purged"), "its file waits to be deleted");
     lose_hint(dir.path());
-    assert!(waits().expect("purged"), "it still does");
+    assert!(waits().expect("purged"), "the file still awaits deletion");
     lose_metadata(dir.path());
-    let message = waits().expect_err("nobody would delete it").to_string();
+    let message = waits().expect_err("data files remain without a table").to_string();
     let [file] = &data_files(dir.path())[..] else { panic!("one file has the rows") };
     assert!(message.contains(file.to_str().expect("UTF-8")), "{message}");
     std::fs::remove_file(file).expect("removed");
@@ -153,8 +153,8 @@ fn retention_expires_nothing_early_without_hint() {
             .expect("set");
         lose(dir.path());
         let env = fixture(dir.path(), &[], None, true);
-        let now_us = env.lake.view("t").expect("there").files[1].ts_us.1;
-        let outcome = env.lake.block_on(expire_rows(env.lake.context().storage(), "t", now_us)).expect("looked");
+        let now_us = env.lake.view("t").expect("present").files[1].ts_us.1;
+        let outcome = env.lake.block_on(expire_rows(env.lake.context().storage(), "t", now_us)).expect("checked");
         assert_eq!(outcome, RetentionOutcome::Unchanged);
     }
 }
@@ -165,12 +165,12 @@ fn stale_journal_is_detected_without_hint() {
     publish_commits(dir.path(), 1);
     publish_commits(later.path(), 2);
     lose_metadata(dir.path());
-    std::fs::create_dir(metadata_dir(dir.path())).expect("made");
+    std::fs::create_dir(metadata_dir(dir.path())).expect("created");
     copy_metadata(later.path(), dir.path());
     lose_hint(dir.path());
     let (journal, record) = journal(dir.path(), &[]);
     let document = metadata::ensure_metadata(journal.root(), &record, &metadata::MetadataInitOptions::default())
-        .expect("documents");
+        .expect("metadata");
     let lake = LakeService::open(journal.root(), journal.path(), &LakeSettings::default()).expect("opens");
     let added = register(&lake, &record, &document.live_log, true, settings());
     assert!(matches!(added, Err(MaintenanceError::TableAhead { .. })), "{added:?}");

@@ -129,7 +129,7 @@ fn hint(root: &Path) -> String {
 fn read_current(root: &Path) -> (String, String) {
     let version = hint(root);
     let text = fs::read_to_string(versions(root).join(&version)).expect("the version");
-    let metadata = StreamMetadata::parse(&text).expect("a document");
+    let metadata = StreamMetadata::parse(&text).expect("valid metadata");
     let plain = fs::read_to_string(root.join("trades/trades.metadata.json")).expect("a plain copy");
     assert_eq!(plain, metadata.to_plain_json());
     (version, text)
@@ -147,7 +147,7 @@ fn new_stream_gets_one_initial_version() {
     assert_eq!(metadata.live_log.published, Some(published));
     assert_eq!((metadata.live_log.start_offset, metadata.live_log.start_ts), (1, None));
     assert_eq!(metadata.live_log.schema.to_string(), record("trades").schema_canonical);
-    assert_eq!(ensure_local(dir.path()).expect("still there"), metadata);
+    assert_eq!(ensure_local(dir.path()).expect("still present"), metadata);
     assert_eq!(read_current(dir.path()).0, version);
 }
 
@@ -166,7 +166,7 @@ fn first_timestamp_is_recorded_once() {
 fn interrupted_commit_is_repaired() {
     let dir = tempfile::tempdir().expect("a directory");
     // Crash between writing the version and the hint: the version is ignored.
-    files::make_directory(&versions(dir.path())).expect("made");
+    files::make_directory(&versions(dir.path())).expect("created");
     let orphan = versions(dir.path()).join("00001-064c4fa9037e4d19bba4e06189ccb04a.metadata.json");
     fs::write(&orphan, "{}").expect("written");
     ensure_local(dir.path()).expect("written");
@@ -197,11 +197,11 @@ fn data_root_can_move_only_before_it_has_tables() {
     files::write(&new.join("trades/trades/published/trades/metadata/version-hint.text"), b"1").expect("written");
     fs::rename(&new, &old).expect("moved back");
     let error = ensure_local(&old).expect_err("it has tables").to_string();
-    assert!(error.contains(&new.display().to_string()) && error.contains("absolute"), "{error}");
+    assert!(error.contains(&new.display().to_string()) && error.contains("was moved from"), "{error}");
     // Tables that still exist under the old data root keep their location.
     let table = new.join("trades/trades/published/trades/metadata");
     files::write(&table.join("version-hint.text"), b"1").expect("written");
-    assert!(matches!(ensure_local(&old), Err(MetadataError::DataRootCopied { .. })), "unless they are here as well");
+    assert!(matches!(ensure_local(&old), Err(MetadataError::DataRootCopied { .. })), "tables in both data roots mean a copy");
     fs::remove_dir_all(old.join("trades/trades")).expect("removed");
     let kept = ensure_local(&old).expect("they are there").live_log.published;
     assert_eq!(kept, Some(format!("file://{}/trades/trades/published", new.display())));
@@ -215,9 +215,9 @@ fn foreign_and_corrupt_metadata_is_rejected() {
     let error =
         ensure_metadata(dir.path(), &other, &MetadataInitOptions::default()).expect_err("another stream").to_string();
     assert!(error.contains("stream_id \"79c6ab49") && error.contains("00000000-0000"), "{error}");
-    for (text, expected) in [("", "names no version"), ("../x", "names no version"), ("gone.json", "is missing")] {
+    for (text, expected) in [("", "invalid version name"), ("../x", "invalid version name"), ("gone.json", "is missing")] {
         fs::write(versions(dir.path()).join(files::VERSION_HINT_FILE), text).expect("written");
-        let error = ensure_local(dir.path()).expect_err("damaged").to_string();
+        let error = ensure_local(dir.path()).expect_err("corrupt").to_string();
         assert!(error.contains(expected), "{error}");
     }
     let error = ensure_local(Path::new("/srv/100%")).expect_err("a percent sign").to_string();
@@ -250,9 +250,9 @@ fn a_new_stream_does_not_publish_into_the_table_of_another() {
     files::write(&dir.path().join("pub/trades/trades/metadata/version-hint.text"), b"1").expect("written");
     let other = StreamRecord { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
     let error = ensure_metadata(&new, &other, &declared).expect_err("refused").to_string();
-    assert!(error.contains(&format!("{prefix}/trades")) && error.contains("new in this data root"), "{error}");
+    assert!(error.contains(&format!("{prefix}/trades")) && error.contains("cannot create stream"), "{error}");
     assert!(!new.exists(), "nothing is written");
-    assert_eq!(ensure_metadata(&lost, &record("trades"), &declared).expect("its own"), metadata);
+    assert_eq!(ensure_metadata(&lost, &record("trades"), &declared).expect("owned"), metadata);
     // A stream with rows is not new, so its metadata may be recreated next to an existing table.
     let known = StreamRecord { end_offset: 9, ..record("trades") };
     ensure_metadata(&new, &known, &declared).expect("written");
@@ -292,7 +292,7 @@ fn bucket_is_skipped_for_known_stream_and_times_out_for_new_one() {
     let (there, gone): (Arc<dyn MetadataBackend>, Arc<dyn MetadataBackend>) =
         (Arc::clone(&bucket) as _, Arc::new(UnreachableBucket));
     let error =
-        ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&gone), None)).expect_err("it is not known");
+        ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&gone), None)).expect_err("a new stream needs the bucket");
     assert!(error.is_transient(), "{error}");
     let metadata = ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&there), None)).expect("written");
     bucket.0.lock().expect("unlocked").clear();
@@ -310,15 +310,15 @@ fn bucket_is_skipped_for_known_stream_and_times_out_for_new_one() {
         &to(Arc::new(UnresponsiveBucket), None),
         time_limit,
     )
-    .expect_err("nobody knows it")
+    .expect_err("the bucket times out")
     .to_string();
-    assert!(error.contains("cannot reach s3://b/pre/trades: there was no answer"), "{error}");
+    assert!(error.contains("cannot reach s3://b/pre/trades: no response within"), "{error}");
     let stamped =
         ensure_metadata(dir.path(), &record("trades"), &to(Arc::new(UnresponsiveBucket), Some(7))).expect("served");
     assert_eq!(stamped.live_log.start_ts, Some(7));
     // The copy catches up once the bucket is reachable again.
     let store = MetadataStore::new(dir.path(), "trades", Some(Arc::clone(&there)));
-    store.sync_copies().now_or_never().expect("no waiting").expect("written");
+    store.sync_copies().now_or_never().expect("ready").expect("written");
     let hinted = bucket.text("s3://b/pre/trades/trades.metadata/version-hint.text");
     assert_eq!(hinted, Some(hint(dir.path())));
 }
@@ -330,15 +330,15 @@ fn new_stream_name_must_be_valid_in_a_uri() {
         let bucket = Some(Arc::new(InMemoryBucket::default()) as Arc<dyn MetadataBackend>);
         let declared = MetadataInitOptions { published: Some("s3://b/pre"), bucket, ..MetadataInitOptions::default() };
         let error =
-            ensure_metadata(dir.path(), &record(name), &declared).expect_err("nobody could read it").to_string();
-        assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("call the stream"), "{error}");
+            ensure_metadata(dir.path(), &record(name), &declared).expect_err("readers cannot open this URI").to_string();
+        assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("contains `#` or `?`"), "{error}");
         for published in [None, Some("file:///pub")] {
             check_new_stream_location(dir.path(), name, published)
                 .expect_err("the official client would find an empty table");
         }
-        check_new_stream_location(&dir.path().join(name), "t", None).expect_err("the same for the data root");
+        check_new_stream_location(&dir.path().join(name), "t", None).expect_err("the data root path is checked too");
         check_new_stream_location(&dir.path().join(name), "t", Some("file:///pub"))
-            .expect("which its tables are not in");
+            .expect("the tables are outside the data root");
         // A stream that is already in the journal keeps its name.
         ensure_metadata(dir.path(), &record(name), &MetadataInitOptions::default()).expect("written");
     }
@@ -348,7 +348,7 @@ fn new_stream_name_must_be_valid_in_a_uri() {
 fn commit_creates_nothing_on_unmounted_volume() {
     let dir = tempfile::tempdir().expect("a directory");
     ensure_local(dir.path()).expect("written");
-    let read = MetadataStore::read_local(dir.path(), "trades").expect("read").expect("there");
+    let read = MetadataStore::read_local(dir.path(), "trades").expect("read").expect("present");
     let mount = dir.path().join("trades");
     fs::rename(&mount, dir.path().join("disk")).and_then(|()| fs::create_dir(&mount)).expect("unmounted");
     let store = MetadataStore::new(dir.path(), "trades", None);
@@ -363,8 +363,8 @@ fn commits_are_compared_numbered_and_pruned() {
     let dir = tempfile::tempdir().expect("a directory");
     ensure_local(dir.path()).expect("written");
     let store = MetadataStore::new(dir.path(), "trades", None);
-    let run = |work: BoxFuture<'_, Result<MetadataVersion, MetadataError>>| work.now_or_never().expect("no waiting");
-    let first = store.current().now_or_never().expect("no waiting").expect("read").expect("there");
+    let run = |work: BoxFuture<'_, Result<MetadataVersion, MetadataError>>| work.now_or_never().expect("ready");
+    let first = store.current().now_or_never().expect("ready").expect("read").expect("present");
     let mut current = first.clone();
     let bytes = write_manifest_parquet(&[]).expect("a manifest");
     for number in 0..14_i64 {
@@ -375,7 +375,7 @@ fn commits_are_compared_numbered_and_pruned() {
     }
     assert!(current.version.as_deref().expect("a version").starts_with("00015-"));
     assert!(current.metadata.manifest.as_deref().expect("a manifest").starts_with("00005-"));
-    let manifest = store.manifest(&current).now_or_never().expect("no waiting").expect("read");
+    let manifest = store.manifest(&current).now_or_never().expect("ready").expect("read");
     assert_eq!(manifest, Some(bytes.clone()));
     assert_eq!(fs::read(dir.path().join("trades/trades.manifest.parquet")).expect("a copy"), bytes);
     let names = files::list_names(&versions(dir.path())).expect("listed");
@@ -414,7 +414,7 @@ fn the_newest_versions_are_kept_when_their_numbers_get_a_sixth_digit() {
     for number in 1..=12_i64 {
         let metadata = StreamMetadata { retention: Some(number), ..metadata.clone() };
         let commit = store.commit(metadata, ManifestUpdate::Keep, None, CommitOrder::DataRootFirst).boxed();
-        commit.now_or_never().expect("no waiting").expect("written");
+        commit.now_or_never().expect("ready").expect("written");
     }
     let names = files::list_names(&folder).expect("listed");
     let mut kept: Vec<u64> = names.iter().filter_map(|name| files::version_number(name)).collect();
@@ -437,10 +437,10 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let owner = StreamOwner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     let metadata = StreamMetadata { owner: Some(owner), ..first.clone() };
     let written =
-        new.commit_local(metadata, ManifestUpdate::Clear, None).now_or_never().expect("no waiting").expect("written");
+        new.commit_local(metadata, ManifestUpdate::Clear, None).now_or_never().expect("ready").expect("written");
     new.take_over_copy(&written, ready(Ok::<_, MetadataError>(())))
         .now_or_never()
-        .expect("no waiting")
+        .expect("ready")
         .expect("taken over");
     let holes = HolesFile { stream_id: first.stream_id.clone(), ..HolesFile::default() };
     for result in [
@@ -450,13 +450,13 @@ fn restore_fences_previous_owner_of_bucket_copy() {
             .now_or_never(),
         lost.write_holes(&first, &holes).now_or_never(),
     ] {
-        let error = result.expect("no waiting").expect_err("it has another owner");
+        let error = result.expect("ready").expect_err("it has another owner");
         assert!(matches!(error, MetadataError::Fenced { .. }), "{error}");
     }
     let prefix = "s3://b/pre/trades";
-    assert!(!lost.owns_prefix(prefix, &first).now_or_never().expect("no waiting").expect("read"));
-    new.sync_copies().now_or_never().expect("no waiting").expect("its own");
-    let there = new.current_at_prefix(prefix).now_or_never().expect("no waiting").expect("read").expect("there");
+    assert!(!lost.owns_prefix(prefix, &first).now_or_never().expect("ready").expect("read"));
+    new.sync_copies().now_or_never().expect("ready").expect("owned");
+    let there = new.current_at_prefix(prefix).now_or_never().expect("ready").expect("read").expect("present");
     assert_eq!(there.metadata, written.metadata);
 }
 

@@ -34,7 +34,7 @@ struct DirectoryClaim {
 fn read_claim(path: &Path) -> Result<Option<DirectoryClaim>, MetadataError> {
     let corrupt = |error| MetadataError::Corrupt {
         path: path.to_owned(),
-        reason: format!("it names no stream, and can be deleted if none publishes here ({error})"),
+        reason: format!("invalid directory claim: {error}"),
     };
     files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(corrupt)).transpose()
 }

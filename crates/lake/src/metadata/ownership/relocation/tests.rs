@@ -19,7 +19,7 @@ fn create_stream(root: &Path, published: &str) -> StreamMetadata {
     };
     let mut metadata = StreamMetadata::new("t", "79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14", live);
     metadata.data_root = root.to_str().map(str::to_owned);
-    fs::create_dir_all(root).expect("made");
+    fs::create_dir_all(root).expect("created");
     fs::write(root.join(JOURNAL_FILE), "").expect("written");
     files::write(&root.join("t/t.metadata.json"), metadata.to_json().as_bytes()).expect("written");
     metadata
@@ -38,7 +38,7 @@ fn make_table(published: &str) {
 fn copy_is_rejected_while_original_exists() {
     let dir = tempfile::tempdir().expect("a directory");
     let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
-    fs::create_dir(&copy).expect("made");
+    fs::create_dir(&copy).expect("created");
     let elsewhere = format!("file://{}/pub/t", dir.path().display());
     for published in [default_prefix_of(&original), elsewhere, "s3://bucket/pre/t".to_owned()] {
         let metadata = create_stream(&original, &published);
@@ -83,7 +83,7 @@ fn restored_stream_without_data_root_field_is_accepted() {
     let mut metadata = create_stream(&other, &default_prefix_of(&other));
     make_table(&default_prefix_of(&other));
     metadata.data_root = None;
-    fs::create_dir(&here).expect("made");
+    fs::create_dir(&here).expect("created");
     assert!(relocate(&mut metadata, &here).expect("served"));
     assert_eq!(
         (metadata.data_root.as_deref(), metadata.live_log.published),
@@ -117,11 +117,11 @@ fn restored_tables_keep_their_location() {
     make_table(&default_prefix_of(&lost));
     // Metadata as a restore writes it: a new data root with the old table prefix.
     let metadata = create_stream(&here, &default_prefix_of(&lost));
-    assert!(!relocate(&mut metadata.clone(), &here).expect("its own"));
+    assert!(!relocate(&mut metadata.clone(), &here).expect("owned"));
     assert!(!metadata.is_in_other_data_root(&default_prefix_of(&lost), &here));
     // A copy of the restored data root is rejected too.
     let copy = dir.path().join("copy");
-    fs::create_dir(&copy).expect("made");
+    fs::create_dir(&copy).expect("created");
     assert!(
         matches!(relocate(&mut metadata.clone(), &copy), Err(MetadataError::DataRootCopied { original: was, .. }) if was == here)
     );
