@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_journal::{
@@ -14,7 +14,7 @@ use streamcast_proto::{
     CompiledFilter, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, RowBatch, Schema, StreamRecord,
     StreamSpec,
 };
-use streamcast_sys::{BrokerTelemetry, Priority, StreamCounters};
+use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
 use super::service::FlushOutcome;
 use super::*;
@@ -30,6 +30,7 @@ mod finished;
 mod isolation;
 mod purges;
 mod replay_cursors;
+mod throttle;
 mod version_hint;
 
 const SCHEMA: &str =
@@ -444,65 +445,6 @@ fn registration_deletes_crash_leftovers() {
     assert!(!orphan.exists() && !nameless.exists());
     assert_eq!(env.lake.catalog().intents().expect("read"), []);
     assert_eq!(env.replay(1, 1 << 20), offsets(1..801));
-}
-
-#[test]
-fn seal_is_unthrottled_only_above_backlog_threshold() {
-    let dir = tempfile::tempdir().expect("a directory");
-    append(dir.path(), &[], 1..11);
-    let env = fixture(dir.path(), &[], None, false);
-    let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
-    let priorities =
-        || [false, true].map(|awaited| sealing::seal_priority(sealing::backlog_bytes(&context, &stream), awaited));
-    assert_eq!(priorities(), [Priority::Low, Priority::Normal]);
-    stream.counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
-    assert_eq!(priorities(), [Priority::Unthrottled; 2]);
-    stream.counters.frame_bytes_total.fetch_sub(2 << 30, Relaxed);
-    assert_eq!(priorities(), [Priority::Low, Priority::Normal]);
-    drop(env);
-    let env = fixture_with(dir.path(), &[], None, false, MaintenanceSettings { maintain: false, ..settings() });
-    env.lake.stream_state("t").counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
-    assert!(
-        sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
-        "unmaintained streams are not backlog"
-    );
-    drop(env);
-    let env =
-        fixture_with(dir.path(), &[], None, false, MaintenanceSettings { target_seal_bytes: 1 << 30, ..settings() });
-    env.lake.stream_state("t").counters.frame_bytes_total.fetch_add(5 << 28, Relaxed);
-    assert!(
-        sealing::backlog_bytes(&env.lake.context(), &env.lake.stream_state("t")) < 0,
-        "less than a full file is not backlog"
-    );
-}
-
-#[test]
-fn writer_is_throttled_until_last_guard_drops() {
-    let (telemetry, count) = (BrokerTelemetry::new(1), Mutex::new(0));
-    let overdue_bytes = || telemetry.writer.seal_backlog_bytes.load(Relaxed);
-    let one = sealing::WriterThrottleGuard::begin(&telemetry, &count, 5);
-    let other = sealing::WriterThrottleGuard::begin(&telemetry, &count, 7);
-    drop(one);
-    assert_eq!(overdue_bytes(), 7);
-    drop(other);
-    assert_eq!(overdue_bytes(), 0);
-    drop(sealing::WriterThrottleGuard::begin(&telemetry, &count, -3));
-    assert_eq!(overdue_bytes(), 0);
-}
-
-#[test]
-fn dropping_a_guard_does_not_reset_a_concurrent_one() {
-    let (telemetry, count) = (BrokerTelemetry::new(1), Mutex::new(0));
-    let seals = || {
-        for _ in 0..200_000 {
-            let _slowed = sealing::WriterThrottleGuard::begin(&telemetry, &count, 5);
-            assert_eq!(telemetry.writer.seal_backlog_bytes.load(Relaxed), 5);
-        }
-    };
-    std::thread::scope(|scope| {
-        scope.spawn(seals);
-        seals();
-    });
 }
 
 #[test]

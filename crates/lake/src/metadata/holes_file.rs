@@ -10,7 +10,8 @@ use streamcast_sys::failpoint;
 use super::error::MetadataError;
 use super::format_version::FormatVersionField;
 use super::model::StreamMetadata;
-use super::store::{MetadataLocation, MetadataStore, MetadataVersion};
+use super::location::MetadataLocation;
+use super::store::{MetadataStore, MetadataVersion};
 
 /// File name within the versions directory.
 pub(crate) const HOLES_FILE: &str = "holes.json";

@@ -12,6 +12,7 @@ pub(crate) mod files;
 pub(crate) mod format_version;
 pub(crate) mod holes_file;
 pub(crate) mod init;
+pub(crate) mod location;
 pub(crate) mod model;
 pub(crate) mod ownership;
 pub(crate) mod remove;

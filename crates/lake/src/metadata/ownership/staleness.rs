@@ -8,7 +8,8 @@ use super::relocation::has_table;
 use crate::metadata::error::MetadataError;
 use crate::metadata::files;
 use crate::metadata::model::StreamMetadata;
-use crate::metadata::store::{MetadataStore, MetadataVersion, check_owner};
+use crate::metadata::location::check_owner;
+use crate::metadata::store::{MetadataStore, MetadataVersion};
 
 /// Result of comparing a data root's stream metadata with the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,227 @@
+//! [`MetadataLocation`]: reads, writes and prunes the metadata versions in one directory or bucket prefix.
+
+use std::path::PathBuf;
+
+use streamcast_sys::failpoint;
+use streamcast_table::StreamOwner;
+
+use super::backend::MetadataBackend;
+use super::error::MetadataError;
+use super::files::{self, MetadataPaths};
+use super::model::StreamMetadata;
+use super::store::MetadataVersion;
+
+/// Number of metadata versions kept in each location.
+const RETAINED_VERSIONS: usize = 10;
+
+/// Contents that the version hint must still have for a commit to succeed (compare-and-swap).
+#[derive(Debug, Clone)]
+pub(super) enum ExpectedVersionHint {
+    /// Unconditional write, for locations that no other data root writes.
+    Any,
+    /// The hint must not exist. Creating the first hint claims the bucket prefix for the stream.
+    Missing,
+    Bytes(Vec<u8>),
+}
+
+/// A directory or bucket prefix that holds a stream's metadata versions.
+#[derive(Debug, Clone)]
+pub(crate) struct MetadataLocation<'a> {
+    pub(crate) backend: &'a dyn MetadataBackend,
+    pub(crate) paths: MetadataPaths,
+    /// Precondition for replacing the version hint.
+    pub(super) hint: ExpectedVersionHint,
+}
+
+/// Checks that `ours` may overwrite the copy: the copy has no newer owner, the same UUID, and no later log or
+/// retirement. Such changes reach the data root first, so finding one only in the copy means the data root is stale.
+pub(super) fn check_may_replace(existing: Option<&MetadataVersion>, ours: &StreamMetadata) -> Result<(), MetadataError> {
+    let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
+    check_owner(existing, ours)?;
+    if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {
+        return Err(MetadataError::StaleDataRoot { stream: ours.stream.clone(), log: ours.live_log.name.clone() });
+    }
+    Ok(())
+}
+
+/// Fencing check: fails if another data root has restored the stream since `ours` was written.
+pub(crate) fn check_owner(existing: &StreamMetadata, ours: &StreamMetadata) -> Result<(), MetadataError> {
+    if let Some(owner) =
+        existing.owner.as_ref().filter(|owner| !StreamOwner::permits_write(Some(owner), ours.owner.as_ref()))
+    {
+        return Err(MetadataError::Fenced { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
+    }
+    Ok(())
+}
+
+impl MetadataLocation<'_> {
+    /// Checks that the stream described by `metadata` may write to this location.
+    pub(crate) async fn check_owner(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        check_may_replace(self.current(&metadata.stream).await?.as_ref(), metadata)
+    }
+
+    /// Reads a file from the versions directory.
+    pub(crate) async fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.backend.get(&self.paths.in_versions_dir(name)).await
+    }
+
+    /// Lists the file names in the versions directory.
+    pub(crate) async fn list_files(&self) -> Result<Vec<String>, MetadataError> {
+        self.backend.list_names(&self.paths.versions).await
+    }
+
+    /// Deletes a file from the versions directory.
+    pub(crate) async fn delete_file(&self, name: &str) -> Result<(), MetadataError> {
+        self.backend.delete(&self.paths.in_versions_dir(name)).await
+    }
+
+    /// Deletes the plain (unversioned) copies of the metadata and the manifest.
+    pub(crate) async fn delete_plain(&self) -> Result<(), MetadataError> {
+        self.backend.delete(&self.paths.plain_manifest).await?;
+        self.backend.delete(&self.paths.plain).await
+    }
+
+    /// Reads the current version, falling back to the plain copy if the hint or the version is corrupt.
+    pub(crate) async fn current_or_plain(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        match self.current(stream).await {
+            Err(error @ MetadataError::Corrupt { .. }) => {
+                let plain = Self { hint: ExpectedVersionHint::Missing, ..self.clone() };
+                plain.current(stream).await?.ok_or(error).map(Some)
+            }
+            found => found,
+        }
+    }
+
+    pub(crate) async fn current(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
+        let parse = |source: &str, bytes: Vec<u8>| {
+            let corrupt = |reason| MetadataError::Corrupt { path: PathBuf::from(source), reason };
+            let text = String::from_utf8(bytes).map_err(|_| corrupt("invalid UTF-8".to_owned()))?;
+            let metadata = StreamMetadata::parse(&text).map_err(|reason| {
+                StreamMetadata::FORMAT_FIELD
+                    .newer_format_error(source, text.as_bytes())
+                    .unwrap_or_else(|| corrupt(reason))
+            })?;
+            if metadata.stream != stream {
+                let (found, recorded) = (format!("{:?}", metadata.stream), format!("{stream:?}"));
+                return Err(MetadataError::StreamMismatch {
+                    path: PathBuf::from(source),
+                    field: "stream",
+                    found,
+                    recorded,
+                });
+            }
+            Ok(metadata)
+        };
+        let hint = match &self.hint {
+            ExpectedVersionHint::Any => self.backend.get(&self.paths.hint).await?,
+            ExpectedVersionHint::Missing => None,
+            ExpectedVersionHint::Bytes(bytes) => Some(bytes.clone()),
+        };
+        if let Some(hint) = hint {
+            let corrupt = |reason| MetadataError::Corrupt { path: PathBuf::from(&self.paths.hint), reason };
+            let version = String::from_utf8_lossy(&hint).trim().to_owned();
+            if version.is_empty() || version.contains('/') {
+                return Err(corrupt("invalid version name".to_owned()));
+            }
+            let source = self.paths.in_versions_dir(&version);
+            let Some(bytes) = self.backend.get(&source).await? else {
+                return Err(corrupt(format!("version {version:?} is missing")));
+            };
+            return Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: Some(version), source }));
+        }
+        let Some(bytes) = self.backend.get(&self.paths.plain).await? else { return Ok(None) };
+        let source = self.paths.plain.clone();
+        Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: None, source }))
+    }
+
+    /// Commits a version here: the manifest, the version, the hint (the commit point), then the plain copies.
+    pub(super) async fn write(
+        &self,
+        version: &str,
+        metadata: &StreamMetadata,
+        manifest: Option<&[u8]>,
+    ) -> Result<(), MetadataError> {
+        if let (Some(name), Some(bytes)) = (&metadata.manifest, manifest) {
+            let uri = self.paths.in_versions_dir(name);
+            if self.backend.get(&uri).await?.is_none() {
+                self.backend.put(&uri, bytes.to_vec()).await?;
+                failpoint("metadata: manifest written");
+            }
+        }
+        self.backend.put(&self.paths.in_versions_dir(version), metadata.to_json().into_bytes()).await?;
+        failpoint("metadata: version written");
+        self.write_hint(version, metadata).await?;
+        failpoint("metadata: hint written");
+        self.write_plain_copies(metadata, manifest).await?;
+        failpoint("metadata: plain copies written");
+        self.prune(version).await
+    }
+
+    async fn write_hint(&self, version: &str, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        let (previous, conflict) = match &self.hint {
+            ExpectedVersionHint::Any => return self.backend.put(&self.paths.hint, version.into()).await,
+            ExpectedVersionHint::Missing => {
+                (None, MetadataError::StreamReplaced { location: metadata.live_log.table() })
+            }
+            ExpectedVersionHint::Bytes(previous) => {
+                (Some(&previous[..]), MetadataError::Conflict { stream: metadata.stream.clone() })
+            }
+        };
+        if self.backend.compare_and_swap(&self.paths.hint, previous, version.into()).await? {
+            return Ok(());
+        }
+        self.delete_file(version).await?;
+        Err(conflict)
+    }
+
+    /// Writes the plain (unversioned) copies of the metadata and the manifest if they are out of date.
+    pub(super) async fn write_plain_copies(
+        &self,
+        metadata: &StreamMetadata,
+        manifest: Option<&[u8]>,
+    ) -> Result<(), MetadataError> {
+        if let (Some(_), Some(bytes)) = (&metadata.manifest, manifest)
+            && self.backend.get(&self.paths.plain_manifest).await?.as_deref() != Some(bytes)
+        {
+            self.backend.put(&self.paths.plain_manifest, bytes.to_vec()).await?;
+            failpoint("metadata: plain manifest written");
+        }
+        let text = metadata.to_plain_json().into_bytes();
+        if self.backend.get(&self.paths.plain).await?.as_deref() != Some(&text) {
+            self.backend.put(&self.paths.plain, text).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes old versions other than `current`, unreferenced manifests and temporary files left by a crash.
+    async fn prune(&self, current: &str) -> Result<(), MetadataError> {
+        let names = self.backend.list_names(&self.paths.versions).await?;
+        for name in names.iter().filter(|name| files::is_temp_file(name)) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        let mut versions: Vec<(u64, &str)> =
+            names.iter().filter_map(|name| Some((files::version_number(name)?, name.as_str()))).collect();
+        versions.sort_unstable();
+        let surplus = versions.len().saturating_sub(RETAINED_VERSIONS);
+        let (old, kept) = versions.split_at(surplus);
+        for (_, name) in old.iter().filter(|(_, name)| *name != current) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        let manifests: Vec<&String> = names.iter().filter(|name| files::manifest_number(name).is_some()).collect();
+        if manifests.is_empty() {
+            return Ok(());
+        }
+        let mut named = Vec::new();
+        for name in kept.iter().map(|(_, name)| *name).chain([current]) {
+            let Some(bytes) = self.backend.get(&self.paths.in_versions_dir(name)).await? else { continue };
+            // A corrupt version may reference any manifest, so keep all of them.
+            let Ok(text) = String::from_utf8(bytes) else { return Ok(()) };
+            let Ok(metadata) = StreamMetadata::parse(&text) else { return Ok(()) };
+            named.extend(metadata.manifest);
+        }
+        for name in manifests.into_iter().filter(|name| !named.contains(name)) {
+            self.backend.delete(&self.paths.in_versions_dir(name)).await?;
+        }
+        Ok(())
+    }
+}
