@@ -1,4 +1,65 @@
-//! Stream metadata, table maintenance and stream lifecycle operations.
+//! Stream metadata, table maintenance and stream lifecycle for streamcast-uring.
+//!
+//! The *lake* is the storage behind the journal. Rows are *sealed* from the journal into Parquet files, and the files
+//! are *published* to an Iceberg table on a local disk or in a bucket. A stream consists of one or more *logs*; each has
+//! one schema and its own table.
+//!
+//! # Main types
+//!
+//! - [`LakeService`] seals, publishes, compacts, purges and collects garbage for the registered streams, and serves
+//!   replays of rows that have left the journal.
+//! - [`FileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
+//! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
+//! - [`migrate_stream`], [`retire_stream`] and [`set_retention`] are lifecycle operations for a running broker.
+//!   [`OfflineDataRoot`] offers them, plus restore and bulk load, on a data root that no broker is serving.
+//!
+//! # Invariants
+//!
+//! - A stream has metadata before it accepts a row.
+//! - A row leaves the journal only after the catalog has durably recorded the file that contains it.
+//! - A write intent is recorded before a Parquet file gets its final name, so recovery can complete or delete the file.
+//! - Each lifecycle operation has one commit point and can be repeated after a crash.
+//! - Offsets are never reused. A restore skips 2^40 offsets and fences the previous owner, and a data root that is found
+//!   to be older than its tables is rejected.
+//!
+//! The crate depends on `streamcast-table`, `streamcast-journal`, `streamcast-proto` and `streamcast-sys`. It knows
+//! nothing of connections, HTTP or the configuration file.
+//!
+//! # Example
+//!
+//! Bulk-load a file into a new stream, then migrate the stream to a wider schema:
+//!
+//! ```
+//! use streamcast_journal::{JournalSettings, open_journal};
+//! use streamcast_lake::{BulkLoadRequest, LakeSettings, OfflineDataRoot};
+//! use streamcast_proto::{Schema, StreamSpec};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let dir = tempfile::tempdir()?;
+//! let path = dir.path().join("data");
+//! let v1 = serde_json::json!({"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]});
+//! open_journal(&path, JournalSettings::default())?.declare(&StreamSpec {
+//!     name: "trades".to_owned(),
+//!     schema_canonical: Schema::compile(&v1, true)?.canonical().to_owned(),
+//!     sort_by: Vec::new(),
+//!     exactly_once: false,
+//!     group_commit: true,
+//! })?;
+//!
+//! let sources = [dir.path().join("rows.ndjson")];
+//! std::fs::write(&sources[0], "{\"id\":1}\n{\"id\":2}\n")?;
+//! let mut root = OfflineDataRoot::open(&path, &LakeSettings::default())?;
+//! let request = BulkLoadRequest { stream: "trades", sources: &sources, format: None, skip_rows: 0 };
+//! let loaded = root.ingest(&request, &mut |_progress| {})?;
+//! assert_eq!((loaded.start, loaded.end), (1, 3));
+//!
+//! let mut v2 = v1.clone();
+//! v2["properties"]["price"] = serde_json::json!({"type": ["number", "null"]});
+//! let migrated = root.migrate("trades", &Schema::compile(&v2, true)?, None)?;
+//! assert_eq!((migrated.log.as_str(), migrated.start_offset), ("trades-v2", 3));
+//! # Ok(())
+//! # }
+//! ```
 
 mod boxed;
 mod catalog;
@@ -7,30 +68,22 @@ mod maintenance;
 mod metadata;
 mod object_reader;
 
-pub use catalog::log_view::{CatalogFile, FileOrigin, LogId, LogView};
-pub use catalog::{CATALOG_FILE, CatalogError, FileCatalog};
-pub use lifecycle::bulk_load::BulkLoadError;
-pub use lifecycle::context::{LakeStorage, StreamFlusher};
-pub use lifecycle::offline::data_root::PublishedTableSummary;
-pub use lifecycle::offline::report::LogFilesReport;
-pub use lifecycle::recovery::restore::RestoreOutcome;
+pub use catalog::{CATALOG_FILE, CatalogError, CatalogFile, FileCatalog, FileOrigin, LogId, LogView};
 pub use lifecycle::{
-    BulkLoadProgress, BulkLoadRequest, CommittedLoadRange, DataLossReport, DeclaredLayout, DeletionTarget,
-    JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError, LogReport, MigrationOutcome, OfflineDataRoot,
-    OfflineStreamSettings, PendingMigration, RestoreOptions, RetentionOutcome, StreamReport, check_migration,
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedLoadRange, DataLossReport, DeclaredLayout,
+    DeletionTarget, JournalAdmin, LakeFlusher, LakeStorage, LifecycleContext, LifecycleError, LogFilesReport,
+    LogReport, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary,
+    RestoreOptions, RestoreOutcome, RetentionOutcome, StreamFlusher, StreamReport, check_migration,
     check_stream_deletable, check_stream_directory_owner, delete_published_data, evict_finished_logs,
     is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
     register_unserved_stream, retire_stream, set_retention,
 };
-pub use maintenance::service::FlushOutcome;
 pub use maintenance::{
-    LakeService, LakeSettings, MaintenanceError, MaintenanceSettings, StreamRegistration, UnflushedStream,
+    FlushOutcome, LakeService, LakeSettings, MaintenanceError, MaintenanceSettings, StreamRegistration, UnflushedStream,
 };
-pub use metadata::error::MetadataError;
-pub use metadata::model::{DroppedLog, PendingDeletion, SealedLog, StreamRetirement};
 pub use metadata::{
-    LiveLog, MetadataBackend, MetadataInitOptions, MetadataStore, MetadataVersion, StreamMetadata, TABLE_SUBDIRS,
-    check_directory_unused, check_new_stream_location, check_published_prefix, default_table_prefix, ensure_metadata,
-    file_uri_to_path, join_uri, may_own_directory_claim, metadata_uris, prepare_new_stream_location,
-    vacate_stream_directory,
+    DroppedLog, LiveLog, MetadataBackend, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
+    PendingDeletion, SealedLog, StreamMetadata, StreamRetirement, TABLE_SUBDIRS, check_directory_unused,
+    check_new_stream_location, check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path,
+    join_uri, may_own_directory_claim, metadata_uris, prepare_new_stream_location, vacate_stream_directory,
 };

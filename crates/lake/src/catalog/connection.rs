@@ -68,9 +68,8 @@ impl CatalogConnection {
 
     /// Checkpoints and truncates the WAL. Returns false if another process blocks the checkpoint.
     pub(super) fn truncate_wal(&mut self) -> Result<bool, CatalogError> {
-        let emptied = self.read("truncate the WAL", |connection| {
-            checkpoint_with_timeout(connection, "TRUNCATE", Duration::ZERO)
-        });
+        let emptied =
+            self.read("truncate the WAL", |connection| checkpoint_with_timeout(connection, "TRUNCATE", Duration::ZERO));
         self.reserve_wal_space();
         let is_empty = emptied?;
         sync_wal(&self.path)?;

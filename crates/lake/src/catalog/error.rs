@@ -23,8 +23,10 @@ pub enum CatalogError {
     #[error("cannot {action} in catalog {}: {source}", .path.display())]
     #[diagnostic(
         code(catalog_corrupt),
-        help("Restore the data root from a backup, or move lake.db and lake.db-wal away; the next startup then \
-              reports what is missing.")
+        help(
+            "Restore the data root from a backup, or move lake.db and lake.db-wal away; the next startup then \
+              reports what is missing."
+        )
     )]
     Corrupt {
         /// Operation that failed, as a verb phrase.

@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
-use streamcast_proto::ErrorExt as _;
 use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::now_us;
 use streamcast_table::{DataFile, local_uri};
 

@@ -17,7 +17,7 @@ pub(crate) mod trash;
 pub use error::CatalogError;
 pub use file_catalog::FileCatalog;
 pub(crate) use file_catalog::{NewCatalogFile, WriteIntent};
-pub(crate) use log_view::{CatalogFile, FileOrigin, LogId, LogView};
+pub use log_view::{CatalogFile, FileOrigin, LogId, LogView};
 pub(crate) use logs::LogRegistration;
 pub use schema::CATALOG_FILE;
 pub(crate) use trash::TrashEntry;

@@ -27,9 +27,8 @@ impl FileCatalog {
     /// Fails if the SQLite query fails.
     pub(crate) fn rewritten_through(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT through FROM purges WHERE log = ?1";
-        self.lock().read("read purge progress", |connection| {
-            connection.query_row(sql, [log.0], |row| row.get(0)).optional()
-        })
+        self.lock()
+            .read("read purge progress", |connection| connection.query_row(sql, [log.0], |row| row.get(0)).optional())
     }
 
     /// Records that the log's live files are free of rows erased up to offset `through`.

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    FileNameFormat, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, ObjectStoreClient, ParquetCodecError,
-    ParquetWriteOptions, TableLayout,
+    FileNameFormat, IngestChunk, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, ObjectStoreClient,
+    ParquetCodecError, ParquetWriteOptions, TableLayout,
 };
 
 use super::error::LifecycleError;
@@ -122,13 +122,9 @@ pub(crate) fn run_load(
 
 fn options(target: &BulkLoadTarget<'_>, directory: &Path) -> ParquetWriteOptions {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let required = target.store.required_ancestor(directory);
+    let required_directory = target.store.required_ancestor(directory);
     let defaults = ParquetWriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
-    ParquetWriteOptions {
-        threads,
-        required_directory: required,
-        ..defaults.with_max_row_group_bytes(target.max_row_group_bytes)
-    }
+    ParquetWriteOptions { threads, required_directory, ..defaults.with_max_row_group_bytes(target.max_row_group_bytes) }
 }
 
 struct BulkLoader<'a> {
@@ -152,11 +148,11 @@ impl BulkLoader<'_> {
         committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
         progress: &mut dyn FnMut(BulkLoadProgress),
     ) -> Result<(), LifecycleError> {
-        let mut loading = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
+        let mut report = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
         let mut skip = load.skip_rows;
         for (index, path) in load.sources.iter().enumerate() {
             let source = IngestSource::open(path, load.format, self.target.layout)?;
-            let (before, size, read) = (loading.bytes, source.bytes_total(), source.bytes_read());
+            let (before, size, read) = (report.bytes, source.bytes_total(), source.bytes_read());
             let mut rows = 0;
             let reader = IngestReadAhead::start(source).map_err(|error| LifecycleError::TaskFailed {
                 stream: load.stream.to_owned(),
@@ -173,17 +169,17 @@ impl BulkLoader<'_> {
                     }
                     chunk.rows -= skipped;
                     self.append_chunk(&chunk)?;
-                    loading.rows += chunk.rows as u64;
+                    report.rows += chunk.rows as u64;
                 }
-                loading.bytes = before + read.load(Relaxed).min(size);
-                progress(loading);
+                report.bytes = before + read.load(Relaxed).min(size);
+                progress(report);
                 if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= self.target.file_bytes) {
                     self.commit((index, rows), committed)?;
-                    loading.loaded = Some(self.loaded);
+                    report.loaded = Some(self.loaded);
                 }
             }
-            loading.bytes = before + size;
-            progress(loading);
+            report.bytes = before + size;
+            progress(report);
         }
         if skip > 0 {
             return Err(LifecycleError::SkipExceedsInput { skipped: load.skip_rows, rows: load.skip_rows - skip });
@@ -191,7 +187,7 @@ impl BulkLoader<'_> {
         self.commit((load.sources.len(), 0), committed)
     }
 
-    fn append_chunk(&mut self, chunk: &streamcast_table::IngestChunk) -> Result<(), LifecycleError> {
+    fn append_chunk(&mut self, chunk: &IngestChunk) -> Result<(), LifecycleError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,
             None => {

@@ -157,8 +157,10 @@ pub enum LifecycleError {
     #[error("stale data root: the metadata copy of stream {stream:?} is newer")]
     #[diagnostic(
         code(accept_loss_stale_data_root),
-        help("This data root was restored from an outdated backup, which `accept-loss` cannot repair. Move it \
-              away and `restore` the stream.")
+        help(
+            "This data root was restored from an outdated backup, which `accept-loss` cannot repair. Move it \
+              away and `restore` the stream."
+        )
     )]
     StaleDataRoot {
         /// Name of the stream.
@@ -168,8 +170,10 @@ pub enum LifecycleError {
     #[error("stream {stream:?} is declared with other columns or another sort order than its tables have")]
     #[diagnostic(
         code(restore_declaration_mismatch),
-        help("Nothing was restored. Restore the stream where neither the configuration nor the control API \
-              declares it, and declare it afterwards.")
+        help(
+            "Nothing was restored. Restore the stream where neither the configuration nor the control API \
+              declares it, and declare it afterwards."
+        )
     )]
     DeclarationMismatch {
         /// Name of the stream.
@@ -191,8 +195,10 @@ pub enum LifecycleError {
     #[error("no metadata of stream {stream:?} found at or under {published}")]
     #[diagnostic(
         code(restore_metadata_not_found),
-        help("Pass the stream's `published` location or the data root that wrote it. A local table without \
-              metadata can be restored with `--table-only` if its stream was never migrated or retired.")
+        help(
+            "Pass the stream's `published` location or the data root that wrote it. A local table without \
+              metadata can be restored with `--table-only` if its stream was never migrated or retired."
+        )
     )]
     MetadataNotFound {
         /// Name of the stream.
@@ -216,8 +222,10 @@ pub enum LifecycleError {
     #[error("metadata at {published} references table {table}, which does not exist")]
     #[diagnostic(
         code(restore_table_not_found),
-        help("A table references its files by absolute path: move it back or create a symlink there, and restore \
-              from that path. If the stream never had a table, restore from its own data root.")
+        help(
+            "A table references its files by absolute path: move it back or create a symlink there, and restore \
+              from that path. If the stream never had a table, restore from its own data root."
+        )
     )]
     TableNotAtRecordedPath {
         /// Prefix at which the metadata was found.
@@ -236,8 +244,10 @@ pub enum LifecycleError {
     #[error("stream {stream:?} has a pending deletion in this data root")]
     #[diagnostic(
         code(restore_deletion_pending),
-        help("A broker resumes deleting its tables at startup. Restore the stream into another data root before \
-              that.")
+        help(
+            "A broker resumes deleting its tables at startup. Restore the stream into another data root before \
+              that."
+        )
     )]
     DeletionPending {
         /// Name of the stream.
@@ -254,8 +264,10 @@ pub enum LifecycleError {
     #[error("table {location} has rows of a log that the stream does not list")]
     #[diagnostic(
         code(next_log_table_exists),
-        help("If this data root was restored from a backup, `restore` the stream into a new one (`restore \
-              --revive` if it is retired). Otherwise move the table away and repeat the command.")
+        help(
+            "If this data root was restored from a backup, `restore` the stream into a new one (`restore \
+              --revive` if it is retired). Otherwise move the table away and repeat the command."
+        )
     )]
     NextTableExists {
         /// URI of the table.
@@ -265,8 +277,10 @@ pub enum LifecycleError {
     #[error("table {location} is marked as finished, but the metadata lists its log as live")]
     #[diagnostic(
         code(restore_log_half_finished),
-        help("The server that wrote it stopped during a migration or retirement. Complete that operation there \
-              first.")
+        help(
+            "The server that wrote it stopped during a migration or retirement. Complete that operation there \
+              first."
+        )
     )]
     LogHalfFinished {
         /// URI of the table.
@@ -285,8 +299,10 @@ pub enum LifecycleError {
     #[error("stream {stream:?} has a buffer replica at {uri}, which may hold unpublished rows")]
     #[diagnostic(
         code(restore_buffer_replica),
-        help("This broker cannot read the replica. Restore it with the program that wrote it, or discard its rows \
-              with `--ignore-replica`.")
+        help(
+            "This broker cannot read the replica. Restore it with the program that wrote it, or discard its rows \
+              with `--ignore-replica`."
+        )
     )]
     BufferReplicaFound {
         /// Name of the stream.
@@ -315,8 +331,10 @@ pub enum LifecycleError {
     )]
     #[diagnostic(
         code(accept_loss_catalog_behind),
-        help("The catalog has lost commits too. Leave the data root in place and `restore` its streams into a new \
-              one.")
+        help(
+            "The catalog has lost commits too. Leave the data root in place and `restore` its streams into a new \
+              one."
+        )
     )]
     CatalogBehind {
         /// Name of the stream.
@@ -330,8 +348,10 @@ pub enum LifecycleError {
     #[error("{} has rows of stream {stream:?} up to offset {last}, but is not in lake.db", .file.display())]
     #[diagnostic(
         code(accept_loss_uncataloged_file),
-        help("The catalog has lost commits too. Move the file out of the data root so it is not deleted, run \
-              `accept-loss` again, then load its lost rows.")
+        help(
+            "The catalog has lost commits too. Move the file out of the data root so it is not deleted, run \
+              `accept-loss` again, then load its lost rows."
+        )
     )]
     UncatalogedFile {
         /// Name of the stream.

@@ -124,7 +124,8 @@ mod tests {
             .filter(|(_, property)| property["type"].is_string())
             .map(|(name, _)| name)
             .collect();
-        Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true).expect("valid")
+        Schema::compile(&json!({"type": "object", "properties": properties, "required": required}), true)
+            .expect("valid")
     }
 
     fn metadata_with(properties: Value) -> StreamMetadata {

@@ -2,7 +2,7 @@
 //! (docs/internals/storage-format.md#lifecycle-operations).
 //!
 //! Each operation has a single commit point: the metadata commit or, for a restore, the journal record. A crash before
-//! that point has no visible effect. Steps after it are completed by [`reconcile_journal`] when the data root is
+//! that point has no visible effect. Steps after it are completed by [`reconciliation`] when the data root is
 //! opened, or by repeating the operation.
 
 pub(crate) mod bulk_load;
@@ -25,22 +25,21 @@ pub(crate) mod retirement;
 pub(crate) mod statistics;
 pub(crate) mod timestamp;
 
-pub use bulk_load::{BulkLoadProgress, BulkLoadRequest, CommittedLoadRange};
-pub(crate) use context::LakeStorage;
-pub use context::LifecycleContext;
+pub use bulk_load::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedLoadRange};
+pub use context::{LakeStorage, LifecycleContext, StreamFlusher};
 pub use delete::{DeletionTarget, check_stream_deletable, check_stream_directory_owner, delete_published_data};
 pub use error::LifecycleError;
 pub(crate) use finish_log::mark_finished_table;
 pub use flusher::{LakeFlusher, register_unserved_stream};
 pub use journal_admin::JournalAdmin;
 pub use migration::{MigrationOutcome, check_migration, migrate_stream};
-pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PendingMigration};
-pub use offline::report::{LogReport, StreamReport};
+pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary};
+pub use offline::report::{LogFilesReport, LogReport, StreamReport};
 pub use reconciliation::{
     evict_finished_logs, is_journal_behind, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
 };
 pub use recovery::data_loss::DataLossReport;
-pub use recovery::restore::{DeclaredLayout, RestoreOptions};
+pub use recovery::restore::{DeclaredLayout, RestoreOptions, RestoreOutcome};
 pub use retention::{RetentionOutcome, set_retention};
 pub(crate) use retention::{delete_expired_files, expire_rows, read_retention};
 pub use retirement::retire_stream;

@@ -16,6 +16,7 @@ use super::delete::belongs_to_successor_stream;
 use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
 use super::retention_floor::{first_offset_newer_than, live_log_floor};
+use super::timestamp::format_iso8601;
 use crate::MetadataError;
 use crate::metadata::{
     CommitOrder, DroppedLog, ManifestUpdate, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
@@ -180,7 +181,7 @@ async fn run_pass(
         if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("future expiry", stream) {
             tracing::warn!(
                 stream,
-                until = super::timestamp::format_iso8601(pending.at),
+                until = format_iso8601(pending.at),
                 help = "Set a retention period; the files are deleted when it has elapsed.",
                 "rows were expired by a clock that ran ahead; their files stay until then, which may delay purges"
             );
@@ -233,15 +234,15 @@ async fn advance_floor(
     }
     *start = floor.max(*start);
     let floor = *start;
-    let names: Vec<String> = dropped.iter().map(|log| log.name.clone()).collect();
+    let dropped_names: Vec<String> = dropped.iter().map(|log| log.name.clone()).collect();
     if dry_run {
-        return Ok(RetentionOutcome::Expired { floor, dropped: names });
+        return Ok(RetentionOutcome::Expired { floor, dropped: dropped_names });
     }
     metadata.pending = Some(PendingDeletion { floor, at: now_us, dropped });
     let manifest = manifest_update(&metadata, rows)?;
     metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
     failpoint("floor committed");
-    Ok(RetentionOutcome::Expired { floor, dropped: names })
+    Ok(RetentionOutcome::Expired { floor, dropped: dropped_names })
 }
 
 /// Returns the first unexpired offset of a finished log, or `None` if the whole log has expired.
@@ -281,10 +282,10 @@ async fn delete_pending(
     pending: PendingDeletion,
     dry_run: bool,
 ) -> Result<RetentionOutcome, LifecycleError> {
-    let names: Vec<String> = pending.dropped.iter().map(|log| log.name.clone()).collect();
+    let dropped_names: Vec<String> = pending.dropped.iter().map(|log| log.name.clone()).collect();
     let floor = pending.floor;
     if dry_run {
-        return Ok(RetentionOutcome::Deleted { floor, dropped: names });
+        return Ok(RetentionOutcome::Deleted { floor, dropped: dropped_names });
     }
     // Another data root may have restored and deleted the stream during the grace period.
     metadata_store.check_location_owner(&current.metadata).await?;
@@ -302,7 +303,7 @@ async fn delete_pending(
     metadata.pending = None;
     let manifest = manifest_update(&metadata, rows)?;
     metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
-    Ok(RetentionOutcome::Deleted { floor, dropped: names })
+    Ok(RetentionOutcome::Deleted { floor, dropped: dropped_names })
 }
 
 /// Deletes a fully expired log: its table, its directory and its catalog entries.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
-use streamcast_journal::JournalSettings;
+use streamcast_journal::{JournalError, JournalSettings, open_journal};
 use streamcast_proto::{Schema, StreamRecord, StreamSpec};
 use streamcast_sys::now_us;
 use streamcast_table::{IcebergTable, UNKNOWN_TIMESTAMPS};
@@ -55,8 +55,7 @@ fn root_with_metadata() -> (tempfile::TempDir, PathBuf) {
 /// Creates a data root with a stream that is in the journal but has no metadata yet.
 fn root_without_metadata() -> (tempfile::TempDir, PathBuf, StreamRecord) {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut journal =
-        streamcast_journal::open_journal(&dir.path().join("root"), JournalSettings::default()).expect("opened");
+    let mut journal = open_journal(&dir.path().join("root"), JournalSettings::default()).expect("opened");
     let spec = StreamSpec {
         name: "r".to_owned(),
         schema_canonical: first_schema().canonical().to_owned(),
@@ -162,7 +161,7 @@ fn journal_is_reconciled_with_metadata_after_crash() {
         .commit(metadata, ManifestUpdate::Clear, Some(&current), CommitOrder::DataRootFirst)
         .now_or_never();
     committed.expect("ready").expect("committed");
-    let mut journal = streamcast_journal::open_journal(&path, JournalSettings::default()).expect("opened");
+    let mut journal = open_journal(&path, JournalSettings::default()).expect("opened");
     reconcile_journal(&path, &mut journal).expect("followed");
     let record = journal.streams().remove(0);
     assert_eq!((record.log.as_str(), record.floor), ("r-v2", Some(1)));
@@ -233,8 +232,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
     let recorded_counts = || {
         let metadata_store = MetadataStore::new(&path, "r", None);
         let current = metadata_store.current().now_or_never().expect("ready").expect("read").expect("present");
-        let rows =
-            finish_log::manifest_rows(&metadata_store, &current).now_or_never().expect("ready").expect("read");
+        let rows = finish_log::manifest_rows(&metadata_store, &current).now_or_never().expect("ready").expect("read");
         rows.iter().map(|row| (row.log.clone(), row.record_count)).collect::<Vec<_>>()
     };
     root.migrate("r", &second_schema(), None).expect("migrated");
@@ -291,8 +289,7 @@ fn outdated_metadata_is_rejected_and_recreated_metadata_finds_table() {
     fs::remove_dir_all(path.join("r/r.metadata"))
         .and(fs::remove_file(path.join("r/r.metadata.json")))
         .expect("deleted");
-    let record =
-        streamcast_journal::open_journal(&path, JournalSettings::default()).expect("opened").streams().remove(0);
+    let record = open_journal(&path, JournalSettings::default()).expect("opened").streams().remove(0);
     assert_eq!(
         ensure_metadata(&path, &record, &MetadataInitOptions::default()).expect("recreated").live_log.table(),
         table
@@ -328,7 +325,8 @@ fn retention_floor_is_found_without_timestamp_bounds() {
     let live = root.read_metadata("r").expect("read").expect("present").metadata.live_log;
     let layout = finish_log::layout("r", &live).expect("columns");
     let (lake, store) = (Arc::clone(&root.lake), root.lake.store());
-    let files = lake.block_on(async { IcebergTable::open(store, &live.table()).await?.expect("present").files().await });
+    let files =
+        lake.block_on(async { IcebergTable::open(store, &live.table()).await?.expect("present").files().await });
     let mut files = files.expect("read");
     let newest_us: Vec<i64> = files.iter().map(|file| file.ts_us.1).collect();
     assert_eq!(finish_log::timestamp_range(&files), Some((files[0].ts_us.0, newest_us[2])));
@@ -382,10 +380,7 @@ fn timestamps_stay_monotonic_after_restore_with_slow_clock() {
     for (is_migrated, revive) in [(false, false), (true, false), (false, true)] {
         let (dir, path) = root_with_metadata();
         let (file, ahead_us) = (dir.path().join("rows.ndjson"), now_us() + 3_600_000_000);
-        streamcast_journal::open_journal(&path, JournalSettings::default())
-            .expect("opened")
-            .advance_end(1, 1, ahead_us)
-            .expect("recorded");
+        open_journal(&path, JournalSettings::default()).expect("opened").advance_end(1, 1, ahead_us).expect("recorded");
         let mut root = open(&path);
         load(&mut root, &file, 1..3).expect("loaded");
         if is_migrated {
@@ -479,10 +474,7 @@ fn restore_rejects_reserved_name_first() {
     let (dir, path) = root_with_metadata();
     let published = format!("file://{}", path.display());
     let refused = open(&dir.path().join("other")).restore(&RestoreOptions::with_defaults("_console", &published));
-    assert!(
-        matches!(refused, Err(LifecycleError::Journal(streamcast_journal::JournalError::InvalidName(_)))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(LifecycleError::Journal(JournalError::InvalidName(_)))), "{refused:?}");
 }
 
 #[test]

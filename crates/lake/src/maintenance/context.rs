@@ -38,6 +38,7 @@ pub(crate) struct BucketConcurrencyLimits {
     pub metadata_syncs: Semaphore,
 }
 
+/// Catalog, object store, registered streams and concurrency limits shared by all maintenance tasks.
 pub(crate) struct MaintenanceContext {
     pub root: PathBuf,
     pub journal: PathBuf,
@@ -71,7 +72,7 @@ pub(crate) struct MaintenanceContext {
     pub max_row_group_bytes: u64,
     guarded_streams: Vec<String>,
     readers: Mutex<Vec<JournalRowReader>>,
-    seal_lock: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
+    seal_locks: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
 }
 
 impl MaintenanceContext {
@@ -98,14 +99,14 @@ impl MaintenanceContext {
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
             guarded_streams: settings.guarded_streams.clone(),
             readers: Mutex::default(),
-            seal_lock: Mutex::default(),
+            seal_locks: Mutex::default(),
         })
     }
 
     /// Returns the lock held while a log is sealed. It is keyed by log, because a seal blocked on I/O can outlive the
     /// stream's registration and overlap the next one.
     pub(crate) fn seal_lock(&self, log: LogId) -> Arc<Mutex<()>> {
-        Arc::clone(self.seal_lock.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
+        Arc::clone(self.seal_locks.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
     }
 
     pub(crate) fn bucket_limits(&self, bucket: &str) -> Arc<BucketConcurrencyLimits> {

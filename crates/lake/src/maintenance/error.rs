@@ -66,9 +66,11 @@ pub enum MaintenanceError {
     #[error("table {location} has lost the rows from offset {from} to {to}, and no local file has them")]
     #[diagnostic(
         code(table_lost_rows),
-        help("Publishing is suspended and new rows stay local. Restore the table from a backup or from object \
+        help(
+            "Publishing is suspended and new rows stay local. Restore the table from a backup or from object \
               versions; if another program rewound metadata/version-hint.text, delete that file, and if it rolled \
-              the table back, make the newest snapshot current again.")
+              the table back, make the newest snapshot current again."
+        )
     )]
     TableLostRows {
         /// URI of the table.
@@ -82,8 +84,10 @@ pub enum MaintenanceError {
     #[error("unpublished file {uri} is missing or truncated")]
     #[diagnostic(
         code(unpublished_file_missing),
-        help("No other file has its rows, so publishing is suspended. Restore it from a backup, or from under a \
-              mount that hides it.")
+        help(
+            "No other file has its rows, so publishing is suspended. Restore it from a backup, or from under a \
+              mount that hides it."
+        )
     )]
     UnpublishedFileMissing {
         /// URI of the file.
@@ -99,11 +103,13 @@ pub enum MaintenanceError {
         uri: String,
     },
     /// The table has erased rows in a file that the catalog does not know, so they cannot be purged.
-    #[error("{uri} contains erased rows, but is not in lake.db")]
+    #[error("{uri} contains erased rows, but is not in lake.db (possibly a stale data root)")]
     #[diagnostic(
         code(unpurgeable_file),
-        help("This data root is an outdated backup, or another program wrote or rolled back the table. Stop the \
-              broker, leave the data root in place, and `restore` each of its streams into a new one.")
+        help(
+            "This data root is an outdated backup, or another program wrote or rolled back the table. Stop the \
+              broker, leave the data root in place, and `restore` each of its streams into a new one."
+        )
     )]
     UnpurgeableFile {
         /// URI of the unknown file.
@@ -125,9 +131,11 @@ pub enum MaintenanceError {
     #[error("stale data root: table {location} has offsets up to {issued}, but the next offset here is {end}")]
     #[diagnostic(
         code(stale_journal),
-        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+        help(
+            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
               `restore` each of its streams into a new data root, and publish the newer rows again. If a newer \
-              backup has since been copied over it, delete `<stream>/<log>.behind`.")
+              backup has since been copied over it, delete `<stream>/<log>.behind`."
+        )
     )]
     TableAhead {
         /// URI of the table.
@@ -141,9 +149,11 @@ pub enum MaintenanceError {
     #[error("stale data root: {} has offsets up to {issued}, but the next offset here is {end}", .file.display())]
     #[diagnostic(
         code(stale_newer_file),
-        help("This data root was restored from an outdated backup, and the newer files may have the only copy of \
+        help(
+            "This data root was restored from an outdated backup, and the newer files may have the only copy of \
               their rows. Copy them, leave the data root in place, `restore` each of its streams into a new one, \
-              and publish the missing rows again.")
+              and publish the missing rows again."
+        )
     )]
     FileAhead {
         /// Path of the uncataloged file.
@@ -167,8 +177,10 @@ pub enum MaintenanceError {
     #[error("stale data root: the log of table {location} was already migrated or retired")]
     #[diagnostic(
         code(stale_log_ended),
-        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
-              `restore` each of its streams into a new data root, and publish the newer rows again.")
+        help(
+            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+              `restore` each of its streams into a new data root, and publish the newer rows again."
+        )
     )]
     LogEnded {
         /// URI of the log's table.
@@ -178,8 +190,10 @@ pub enum MaintenanceError {
     #[error("stale data root: table {location} was restored at {at} into another data root at this path")]
     #[diagnostic(
         code(stale_after_restore),
-        help("An outdated backup was copied over the restored data root. Stop the broker and put the restored \
-              data root back, or `restore` each stream into a new one.")
+        help(
+            "An outdated backup was copied over the restored data root. Stop the broker and put the restored \
+              data root back, or `restore` each stream into a new one."
+        )
     )]
     RestoredOverDataRoot {
         /// URI of the table.
@@ -199,8 +213,10 @@ pub enum MaintenanceError {
     )]
     #[diagnostic(
         code(staleness_unverifiable),
-        help("Mount the table's disk, then start or serve the stream again. Only if the directory is lost, create \
-              it with any file in it.")
+        help(
+            "Mount the table's disk, then start or serve the stream again. Only if the directory is lost, create \
+              it with any file in it."
+        )
     )]
     StalenessUnverifiable {
         /// Directory that is missing or empty.
@@ -212,8 +228,10 @@ pub enum MaintenanceError {
     #[error("stale data root: marked by {}, and table {location} cannot be checked again", .marker.display())]
     #[diagnostic(
         code(stale_marker_present),
-        help("Start or serve the stream again when the table is reachable. Delete the marker only if a newer \
-              backup has since been copied over the data root.")
+        help(
+            "Start or serve the stream again when the table is reachable. Delete the marker only if a newer \
+              backup has since been copied over the data root."
+        )
     )]
     MarkedStale {
         /// URI of the table.
@@ -227,8 +245,10 @@ pub enum MaintenanceError {
     )]
     #[diagnostic(
         code(catalog_ahead_of_journal),
-        help("Stop the broker and restore both files from the same backup. Without a backup, `accept-loss` \
-              continues with the rows in the Parquet files.")
+        help(
+            "Stop the broker and restore both files from the same backup. Without a backup, `accept-loss` \
+              continues with the rows in the Parquet files."
+        )
     )]
     CatalogAhead {
         /// Name of the stream.
@@ -245,8 +265,10 @@ pub enum MaintenanceError {
     )]
     #[diagnostic(
         code(catalog_behind_journal),
-        help("lake.db is outdated or was deleted. Restore the whole data root from one backup, or copy it to keep \
-              its unpublished rows, leave it in place, and `restore` its streams into a new one.")
+        help(
+            "lake.db is outdated or was deleted. Restore the whole data root from one backup, or copy it to keep \
+              its unpublished rows, leave it in place, and `restore` its streams into a new one."
+        )
     )]
     CatalogBehind {
         /// Name of the stream.

@@ -20,7 +20,7 @@ pub(crate) mod tasks;
 
 pub(crate) use consistency::newer_files::find_newer_file;
 pub use error::MaintenanceError;
-pub use service::LakeService;
+pub use service::{FlushOutcome, LakeService};
 pub use settings::{LakeSettings, MaintenanceSettings};
 pub use shutdown::UnflushedStream;
 pub use stream_state::StreamRegistration;

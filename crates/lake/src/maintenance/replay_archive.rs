@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::ErrorExt as _;
 use streamcast_journal::RowArchive;
+use streamcast_proto::ErrorExt as _;
 use streamcast_table::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
 
@@ -274,9 +274,7 @@ impl RowArchive for ParquetArchive {
                 let offset = row.offset;
                 if offset >= cursor.end {
                     let (name, end) = (cursor.rows.name(), cursor.end);
-                    return Err(format!(
-                        "{name} contains offset {offset}, but the catalog says it ends before {end}"
-                    ));
+                    return Err(format!("{name} contains offset {offset}, but the catalog says it ends before {end}"));
                 }
                 if offset >= until {
                     return Ok(());

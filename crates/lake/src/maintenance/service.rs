@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{JobSender, JournalRowReader, RowArchive};
-use streamcast_proto::{ErrorExt as _, CompiledFilter, StreamRecord};
+use streamcast_proto::{CompiledFilter, ErrorExt as _, StreamRecord};
 use streamcast_sys::BrokerTelemetry;
-use streamcast_table::{IcebergTable, ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
+use streamcast_table::{ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -308,15 +308,6 @@ impl LakeService {
         self.context.stream_by_name(stream)?.view(&self.context.catalog)
     }
 
-    /// Opens the Iceberg table of a stream's live log. Returns `None` if it does not exist yet.
-    ///
-    /// # Errors
-    /// Fails if the stream is not registered or the table cannot be read.
-    pub(crate) fn table(&self, stream: &str) -> Result<Option<IcebergTable>, MaintenanceError> {
-        let stream = self.context.stream_by_name(stream)?;
-        self.block_on(async { Ok(IcebergTable::open_for_read(&self.context.store, &stream.location).await?) })
-    }
-
     /// Seals all journal rows, then publishes all sealed files and `holes.json`. Without a running writer, the caller
     /// evicts the journal rows below [`FlushOutcome::sealed_end`].
     ///
@@ -360,7 +351,7 @@ impl LakeService {
     pub(crate) fn verify_published(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
-            let _rewriting = stream.rewrite_lock.lock().await;
+            let _rewrite_guard = stream.rewrite_lock.lock().await;
             purging::remove_emptied_files(&self.context, &stream).await?;
             republish::verify_uploaded(&self.context, &stream, i64::MAX).await
         })
@@ -501,10 +492,8 @@ impl LakeService {
         filter: Arc<CompiledFilter>,
         limit: usize,
     ) -> Result<Vec<i64>, MaintenanceError> {
-        let stream = self
-            .context
-            .stream(stream)
-            .ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("id {stream}")))?;
+        let stream =
+            self.context.stream(stream).ok_or_else(|| MaintenanceError::StreamNotRegistered(format!("id {stream}")))?;
         self.block_on(search::find_unreplayable(&self.context, &stream, filter, limit))
     }
 

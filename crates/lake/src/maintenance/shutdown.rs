@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
-use streamcast_proto::ErrorExt as _;
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, join_all};
+use streamcast_proto::ErrorExt as _;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
@@ -189,7 +189,12 @@ fn unflushed_report(
     let view = stream.view(&context.catalog).ok()?;
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
-    Some(UnflushedStream { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.with_help().to_string() })
+    Some(UnflushedStream {
+        stream: stream.name.clone(),
+        unsealed_rows,
+        unpublished_rows,
+        error: error.with_help().to_string(),
+    })
 }
 
 /// Whether all rows of the stream are published and all erasures are purged.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use streamcast_journal::may_be_stale_copy;
 use streamcast_proto::{Schema, StreamRecord, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{IcebergTable, ParquetWriteOptions, StreamOwner, TableLayout, TableSpec};
@@ -123,7 +124,7 @@ impl MaintainedStream {
             let reason = "is neither a file:// nor an s3:// URI";
             return Err(MaintenanceError::InvalidLocation { stream: record.name.clone(), location, reason });
         }
-        let data = data_directory(root, &record.name, log_name, &location);
+        let data_dir = data_directory(root, &record.name, log_name, &location);
         let view = catalog.ensure_log(&LogRegistration {
             stream: &record.name,
             stream_id: &record.stream_id,
@@ -153,12 +154,12 @@ impl MaintainedStream {
             log_name: log_name.clone(),
             owner: metadata.and_then(|current| current.metadata.owner),
             options: ParquetWriteOptions {
-                required_directory: context.store.required_ancestor(&data),
+                required_directory: context.store.required_ancestor(&data_dir),
                 ..ParquetWriteOptions::new(&record.sort_by).with_max_row_group_bytes(context.max_row_group_bytes)
             },
             layout,
             settings: stream.settings.clone(),
-            data_dir: data,
+            data_dir,
             seals_in_data_root,
             location,
             replay_published: AtomicBool::new(stream.replay_published),
@@ -183,7 +184,7 @@ impl MaintainedStream {
             purge_wakeup: tokio::sync::Notify::new(),
             has_copy,
             is_copy_verified: AtomicBool::new(!has_copy),
-            may_be_copied: streamcast_journal::may_be_stale_copy(root, record),
+            may_be_copied: may_be_stale_copy(root, record),
             metadata_dirty: DirtyFlag::new(has_copy || is_retired),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_dirty: DirtyFlag::new(false),

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use streamcast_proto::ErrorExt as _;
 use futures_util::FutureExt as _;
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -84,7 +84,7 @@ pub(crate) fn start(
             publishing::publish(&context, &stream).await?;
             merged.map(|_| ())
         });
-    let merging =
+    let compacting =
         spawn_periodic(context, stream, stop, "merging", every.compact_every, |context, stream, _| async move {
             let mut more = true;
             while more && !stream.stopped.load(Relaxed) {
@@ -96,7 +96,7 @@ pub(crate) fn start(
     let mut expired = None;
     let mut swept = None;
     let mut retained = None;
-    let ending = stop.clone();
+    let stop_signal = stop.clone();
     let cleaning =
         spawn_periodic(context, stream, stop, "cleaning", every.clean_every, move |context, stream, is_retry| {
             let expire = is_due(&mut expired, expire_every) || is_retry;
@@ -109,7 +109,7 @@ pub(crate) fn start(
             // Failed retention has its own retry interval.
             let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
             let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
-            let ending = ending.clone();
+            let stop_signal = stop_signal.clone();
             async move {
                 context.evict_journal(&stream, stream.view(&context.catalog)?.sealed_end);
                 cleanup::empty_trash(&context).await?;
@@ -120,7 +120,7 @@ pub(crate) fn start(
                 tokio::select! {
                     evicted = boxed(eviction::evict_by_policy(&context, &stream)) => evicted.map(drop)?,
                     // Eviction can wait for the bucket and is not urgent, so cancel it on shutdown.
-                    () = wait_for_stop(&stream, ending) => return Ok(()),
+                    () = wait_for_stop(&stream, stop_signal) => return Ok(()),
                 }
                 if expire {
                     cleanup::expire_snapshots(&context, &stream).await?;
@@ -131,7 +131,7 @@ pub(crate) fn start(
                 Ok(())
             }
         });
-    vec![sealing, publishing, merging, cleaning, start_purging(context, stream, stop)]
+    vec![sealing, publishing, compacting, cleaning, start_purging(context, stream, stop)]
 }
 
 /// Spawns the task that purges erased rows, syncs metadata and collects garbage in finished logs. It also runs for

@@ -2,8 +2,8 @@
 //! table.
 
 use std::path::Path;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_journal::{
@@ -15,8 +15,8 @@ use streamcast_proto::{
     StreamSpec,
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
+use streamcast_table::{IcebergTable, TableError};
 
-use super::service::FlushOutcome;
 use super::*;
 use crate::catalog::{FileOrigin, TrashEntry};
 use crate::maintenance::compaction::{merge, pre_publish};
@@ -159,6 +159,13 @@ fn register(
         settings,
         counters: Arc::new(StreamCounters::new("t", true, Some(record.end_offset))),
     })
+}
+
+impl LakeService {
+    /// Opens the Iceberg table of a stream's live log. Returns `None` if it does not exist yet.
+    fn table(&self, stream: &str) -> Result<Option<IcebergTable>, TableError> {
+        self.block_on(IcebergTable::open_for_read(self.store(), &self.stream_state(stream).location))
+    }
 }
 
 impl LakeFixture {
@@ -481,7 +488,10 @@ fn concurrent_trash_passes_delete_each_file_once() {
     for number in 0..50 {
         let path = dir.path().join(format!("{number}.parquet"));
         std::fs::write(&path, "").expect("written");
-        context.catalog.add_to_trash(&TrashEntry { uri: format!("file://{}", path.display()), log }, 0).expect("recorded");
+        context
+            .catalog
+            .add_to_trash(&TrashEntry { uri: format!("file://{}", path.display()), log }, 0)
+            .expect("recorded");
     }
     let all = futures_util::future::try_join_all((0..8).map(|_| cleanup::empty_trash(&context)));
     assert_eq!(env.lake.block_on(all).expect("deleted").iter().map(|one| one.deleted).sum::<usize>(), 50);

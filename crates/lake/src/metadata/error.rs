@@ -35,8 +35,10 @@ pub enum MetadataError {
     #[error("metadata file {} is corrupt: {reason}", .path.display())]
     #[diagnostic(
         code(metadata_corrupt),
-        help("Restore the file from a backup. A corrupt `.claim` file can instead be deleted if no stream \
-              publishes to its directory.")
+        help(
+            "Restore the file from a backup. A corrupt `.claim` file can instead be deleted if no stream \
+              publishes to its directory."
+        )
     )]
     Corrupt {
         /// Path or URI of the corrupt file.
@@ -46,10 +48,7 @@ pub enum MetadataError {
     },
     /// A metadata file has a format version newer than this build supports. Such a file is never overwritten.
     #[error("metadata file {} has format {found}, newest supported is {known}", .path.display())]
-    #[diagnostic(
-        code(metadata_unsupported_format),
-        help("The file was written by a newer release. Run that release.")
-    )]
+    #[diagnostic(code(metadata_unsupported_format), help("The file was written by a newer release. Run that release."))]
     UnsupportedFormat {
         /// Path or URI of the file.
         path: PathBuf,
@@ -62,8 +61,10 @@ pub enum MetadataError {
     #[error("{} describes stream {stream:?}, which is not in the journal", .path.display())]
     #[diagnostic(
         code(metadata_not_in_journal),
-        help("If a `restore` was interrupted, run it again. If the stream comes from the Python server or a lost \
-              journal, `restore` it into another data root; otherwise move its directory away.")
+        help(
+            "If a `restore` was interrupted, run it again. If the stream comes from the Python server or a lost \
+              journal, `restore` it into another data root; otherwise move its directory away."
+        )
     )]
     NotInJournal {
         /// Name of the stream.
@@ -85,9 +86,11 @@ pub enum MetadataError {
     #[error("directory {} of existing stream {stream:?} is missing or empty", .path.display())]
     #[diagnostic(
         code(stream_directory_missing),
-        help("Mount its disk, or restore the directory from a backup. Only if its contents are lost, create it \
+        help(
+            "Mount its disk, or restore the directory from a backup. Only if its contents are lost, create it \
               with any file in it, then delete the stream after the next startup or `restore` the streams into a \
-              new data root before they accept rows.")
+              new data root before they accept rows."
+        )
     )]
     StreamDirectoryMissing {
         /// Name of the stream.
@@ -99,9 +102,11 @@ pub enum MetadataError {
     #[error("stream metadata in {} is missing", .path.display())]
     #[diagnostic(
         code(metadata_missing),
-        help("Mount its disk, or restore the metadata from a backup. Only if it is lost, create the directory \
+        help(
+            "Mount its disk, or restore the metadata from a backup. Only if it is lost, create the directory \
               with any file in it and restart the broker, which writes new metadata; delete the tables it no \
-              longer lists by hand.")
+              longer lists by hand."
+        )
     )]
     Missing {
         /// Path of the stream's directory.
@@ -127,8 +132,10 @@ pub enum MetadataError {
     #[error("metadata of stream {stream:?} predates its log {log:?}")]
     #[diagnostic(
         code(metadata_older_than_journal),
-        help("Put the newer `<stream>/<stream>.metadata` directory back, or restore the whole data root from one \
-              backup.")
+        help(
+            "Put the newer `<stream>/<stream>.metadata` directory back, or restore the whole data root from one \
+              backup."
+        )
     )]
     OlderThanJournal {
         /// Name of the stream.
@@ -161,9 +168,11 @@ pub enum MetadataError {
     #[error("published location {prefix:?} {reason}")]
     #[diagnostic(
         code(invalid_published_location),
-        help("Use file:///absolute/path or s3://bucket/prefix, not percent-encoded and outside the logs of other \
+        help(
+            "Use file:///absolute/path or s3://bucket/prefix, not percent-encoded and outside the logs of other \
               streams. The stream name is part of the location, so rename the stream or the directory if it has \
-              an unsupported character.")
+              an unsupported character."
+        )
     )]
     InvalidPrefix {
         /// Rejected prefix.
@@ -175,8 +184,10 @@ pub enum MetadataError {
     #[error("stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}")]
     #[diagnostic(
         code(published_location_changed),
-        help("The location is fixed when a stream is created. Declare the original location again, or create a \
-              new stream.")
+        help(
+            "The location is fixed when a stream is created. Declare the original location again, or create a \
+              new stream."
+        )
     )]
     PrefixChanged {
         /// Name of the stream.
@@ -190,8 +201,10 @@ pub enum MetadataError {
     #[error("cannot create stream {stream:?}: another stream has a table at {published}")]
     #[diagnostic(
         code(published_location_in_use),
-        help("If the data root that wrote the table is lost, continue its stream with `restore`. Otherwise use \
-              that data root, move the table away, or publish elsewhere.")
+        help(
+            "If the data root that wrote the table is lost, continue its stream with `restore`. Otherwise use \
+              that data root, move the table away, or publish elsewhere."
+        )
     )]
     TableExists {
         /// Name of the new stream.
@@ -204,8 +217,10 @@ pub enum MetadataError {
     #[error("cannot create stream {stream:?}: found metadata of another stream at {copy}")]
     #[diagnostic(
         code(stray_metadata_copy),
-        help("If that stream was deleted, this file is a delayed write: delete it. Otherwise continue that stream \
-              with `restore`, or publish elsewhere.")
+        help(
+            "If that stream was deleted, this file is a delayed write: delete it. Otherwise continue that stream \
+              with `restore`, or publish elsewhere."
+        )
     )]
     StrayCopy {
         /// Name of the new stream.
@@ -236,8 +251,10 @@ pub enum MetadataError {
     #[error("data root of stream {stream:?} was moved from {} to {}", .original.display(), .current.display())]
     #[diagnostic(
         code(data_root_moved),
-        help("Its tables reference their files by absolute path. Move the data root back, or make the old path a \
-              symlink to the new one.")
+        help(
+            "Its tables reference their files by absolute path. Move the data root back, or make the old path a \
+              symlink to the new one."
+        )
     )]
     DataRootMoved {
         /// Name of the stream.
@@ -254,8 +271,10 @@ pub enum MetadataError {
     )]
     #[diagnostic(
         code(data_root_copied),
-        help("A copy cannot run beside the original. If the original will never run again and has accepted no row \
-              since the copy, replace it with a symlink to the copy; otherwise copy it again.")
+        help(
+            "A copy cannot run beside the original. If the original will never run again and has accepted no row \
+              since the copy, replace it with a symlink to the copy; otherwise copy it again."
+        )
     )]
     DataRootCopied {
         /// Name of the stream.
@@ -269,9 +288,11 @@ pub enum MetadataError {
     #[error("stream {stream:?} belongs to {owner}")]
     #[diagnostic(
         code(stream_fenced),
-        help("Another data root has restored the stream. Stop this broker and keep its data root, which has the \
+        help(
+            "Another data root has restored the stream. Stop this broker and keep its data root, which has the \
               only copy of its unpublished rows; to continue from it instead, stop the other broker and `restore` \
-              the stream into a new data root.")
+              the stream into a new data root."
+        )
     )]
     Fenced {
         /// Name of the stream.
@@ -280,12 +301,14 @@ pub enum MetadataError {
         owner: Box<StreamOwner>,
     },
     /// The table location now belongs to a different stream with the same name.
-    #[error("table location {location} belongs to another stream of the same name")]
+    #[error("table location {location} belongs to another stream of the same name (possibly a stale data root)")]
     #[diagnostic(
         code(stream_replaced),
-        help("This data root is an outdated backup, or another data root deleted or created the stream. Stop the \
+        help(
+            "This data root is an outdated backup, or another data root deleted or created the stream. Stop the \
               broker and `restore` its streams into a new data root, including the one now at this location \
-              unless another broker serves it.")
+              unless another broker serves it."
+        )
     )]
     StreamReplaced {
         /// URI of the table.
@@ -295,8 +318,10 @@ pub enum MetadataError {
     #[error("stream {stream:?} was deleted by {by} (tombstone {path})")]
     #[diagnostic(
         code(stream_deleted_by_new_owner),
-        help("Nothing is published from this data root any more, and it has the only copy of its unpublished \
-              rows. Delete the stream here too.")
+        help(
+            "Nothing is published from this data root any more, and it has the only copy of its unpublished \
+              rows. Delete the stream here too."
+        )
     )]
     DeletedByNewOwner {
         /// Name of the stream.
@@ -310,8 +335,10 @@ pub enum MetadataError {
     #[error("stale data root: the metadata copy shows that log {log:?} of stream {stream:?} has ended")]
     #[diagnostic(
         code(stale_metadata),
-        help("This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
-              `restore` each of its streams into a new data root, and publish the newer rows again.")
+        help(
+            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
+              `restore` each of its streams into a new data root, and publish the newer rows again."
+        )
     )]
     StaleDataRoot {
         /// Name of the stream.
@@ -323,8 +350,10 @@ pub enum MetadataError {
     #[error("stream {stream:?} has no metadata in the data root and cannot adopt {copy}: {reason}")]
     #[diagnostic(
         code(metadata_copy_not_adoptable),
-        help("Put the data root's own `<stream>/<stream>.metadata` directory back. Otherwise keep the data root, \
-              which may have unpublished rows, and `restore` the stream into a new one.")
+        help(
+            "Put the data root's own `<stream>/<stream>.metadata` directory back. Otherwise keep the data root, \
+              which may have unpublished rows, and `restore` the stream into a new one."
+        )
     )]
     CopyNotAdoptable {
         /// Name of the stream.
@@ -341,12 +370,6 @@ pub enum MetadataError {
 }
 
 impl MetadataError {
-    /// Whether the error is a temporary object store failure that a retry may resolve.
-    #[must_use]
-    pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::Store(error) if error.is_transient())
-    }
-
     /// Whether the disk is full or a disk quota is exceeded.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {

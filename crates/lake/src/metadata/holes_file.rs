@@ -9,8 +9,8 @@ use streamcast_sys::failpoint;
 
 use super::error::MetadataError;
 use super::format_version::FormatVersionField;
-use super::model::StreamMetadata;
 use super::location::MetadataLocation;
+use super::model::StreamMetadata;
 use super::store::{MetadataStore, MetadataVersion};
 
 /// File name within the versions directory.
@@ -122,10 +122,10 @@ impl MetadataStore {
         let (uri, bytes) = self.read_sidecar(current, HOLES_FILE).await?;
         let Some(bytes) = bytes else { return Ok(None) };
         let path = std::path::PathBuf::from(&uri);
-        let holes = HolesFile::parse(&bytes).map_err(|what| {
+        let holes = HolesFile::parse(&bytes).map_err(|reason| {
             FORMAT_FIELD
                 .newer_format_error(&uri, &bytes)
-                .unwrap_or_else(|| MetadataError::Corrupt { path: path.clone(), reason: what })
+                .unwrap_or_else(|| MetadataError::Corrupt { path: path.clone(), reason })
         })?;
         let (found, recorded) = (&holes.stream_id, &current.metadata.stream_id);
         if found != recorded {

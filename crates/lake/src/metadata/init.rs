@@ -102,10 +102,7 @@ fn block_on_bucket<T: Send>(
     let failed = |source| MetadataError::Io { action: "start a thread for", path: root.to_owned(), source };
     let unavailable = |reason| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), reason };
     let timed_out = || {
-        unavailable(format!(
-            "no response within {} s while checking whether the stream is new",
-            time_limit.as_secs()
-        ))
+        unavailable(format!("no response within {} s while checking whether the stream is new", time_limit.as_secs()))
     };
     let run = || block_on(async { tokio::time::timeout(time_limit, boxed(work)).await });
     let result = std::thread::scope(|scope| {
@@ -128,10 +125,10 @@ async fn ensure_async(
     {
         let live = live_log(stream, join_uri(prefix, &stream.name), None)?;
         found = store.read_copy(&StreamMetadata::new(&stream.name, &stream.stream_id, live)).await?;
-        if let Some(there) = &found {
-            check_copy_adoptable(root, there, stream)?;
-            let manifest = store.carry_over_manifest(there).await?;
-            found = Some(store.commit(there.metadata.clone(), manifest, None, CommitOrder::DataRootFirst).await?);
+        if let Some(copy) = &found {
+            check_copy_adoptable(root, copy, stream)?;
+            let manifest = store.carry_over_manifest(copy).await?;
+            found = Some(store.commit(copy.metadata.clone(), manifest, None, CommitOrder::DataRootFirst).await?);
         }
     }
     let Some(found) = found else {
@@ -245,14 +242,14 @@ fn upgrade_metadata(
 /// Rejects metadata that belongs to another stream or predates the journal's live log.
 pub(crate) fn check_matches_journal(found: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
     let metadata = &found.metadata;
-    for (what, found_there, recorded) in
+    for (field, in_metadata, recorded) in
         [("stream", &metadata.stream, &stream.name), ("stream_id", &metadata.stream_id, &stream.stream_id)]
     {
-        if found_there != recorded {
+        if in_metadata != recorded {
             return Err(MetadataError::StreamMismatch {
                 path: found.source.clone().into(),
-                field: what,
-                found: format!("{found_there:?}"),
+                field,
+                found: format!("{in_metadata:?}"),
                 recorded: format!("{recorded:?}"),
             });
         }
@@ -452,9 +449,7 @@ fn validate_prefix(prefix: &str) -> Result<String, MetadataError> {
         Some(path) if path.contains('%') => "contains a percent sign",
         None if !is_s3_uri(prefix) => "is neither file:///path nor s3://bucket/prefix",
         // The following checks apply only to new streams; existing streams keep their prefix.
-        _ if prefix.contains(['#', '?']) => {
-            "contains `#` or `?`, which ends the path of a URI"
-        }
+        _ if prefix.contains(['#', '?']) => "contains `#` or `?`, which ends the path of a URI",
         _ if prefix.contains(|character: char| character == '"' || character.is_control()) => {
             "contains `\"` or a control character, which table readers cannot handle"
         }

@@ -35,7 +35,10 @@ pub(crate) struct MetadataLocation<'a> {
 
 /// Checks that `ours` may overwrite the copy: the copy has no newer owner, the same UUID, and no later log or
 /// retirement. Such changes reach the data root first, so finding one only in the copy means the data root is stale.
-pub(super) fn check_may_replace(existing: Option<&MetadataVersion>, ours: &StreamMetadata) -> Result<(), MetadataError> {
+pub(super) fn check_may_replace(
+    existing: Option<&MetadataVersion>,
+    ours: &StreamMetadata,
+) -> Result<(), MetadataError> {
     let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
     check_owner(existing, ours)?;
     if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {

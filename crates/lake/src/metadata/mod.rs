@@ -21,6 +21,7 @@ pub(crate) mod stream_directory;
 pub(crate) mod uri;
 
 pub use backend::MetadataBackend;
+pub use error::MetadataError;
 pub(crate) use files::block_on_local;
 pub(crate) use holes_file::HolesFile;
 pub use init::{
@@ -28,8 +29,8 @@ pub use init::{
     default_table_prefix, ensure_metadata, join_uri, prepare_new_stream_location,
 };
 pub(crate) use init::{check_matches_journal, initial_metadata};
-pub(crate) use model::{DroppedLog, PendingDeletion, SealedLog, StreamRetirement, log_number, system_schema};
-pub use model::{LiveLog, StreamMetadata};
+pub use model::{DroppedLog, LiveLog, PendingDeletion, SealedLog, StreamMetadata, StreamRetirement};
+pub(crate) use model::{log_number, system_schema};
 pub use ownership::directory_claim::may_own_directory_claim;
 pub(crate) use ownership::relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
 pub(crate) use ownership::staleness::{MetadataStaleness, ignore_corrupt_metadata};

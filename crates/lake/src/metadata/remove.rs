@@ -54,12 +54,12 @@ impl MetadataStore {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub(crate) async fn owns_prefix(&self, prefix: &str, metadata: &StreamMetadata) -> Result<bool, MetadataError> {
-        let there = match self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await {
+        let existing = match self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await {
             Ok(None) if !is_s3_uri(prefix) => self.read_local_copy(metadata).await,
-            there => there,
+            existing => existing,
         };
         // A plain copy without a version may be a delayed write by a former owner, so it does not prove ownership.
-        if matches!(there, Err(MetadataError::Corrupt { .. }) | Ok(Some(MetadataVersion { version: None, .. })))
+        if matches!(existing, Err(MetadataError::Corrupt { .. }) | Ok(Some(MetadataVersion { version: None, .. })))
             || metadata.has_corrupt_claim()?
         {
             // If a new owner has deleted the stream, anything at this prefix belongs to a later stream.
@@ -68,10 +68,10 @@ impl MetadataStore {
                 result => result?,
             }
         }
-        match there {
-            Ok(there) => Ok(there.is_none_or(|MetadataVersion { metadata: there, .. }| {
-                there.stream_id == metadata.stream_id
-                    && StreamOwner::permits_write(there.owner.as_ref(), metadata.owner.as_ref())
+        match existing {
+            Ok(existing) => Ok(existing.is_none_or(|MetadataVersion { metadata: existing, .. }| {
+                existing.stream_id == metadata.stream_id
+                    && StreamOwner::permits_write(existing.owner.as_ref(), metadata.owner.as_ref())
             })),
             Err(MetadataError::StreamMismatch { .. }) => Ok(false),
             // An interrupted deletion can leave a hint that names a missing version.

@@ -113,7 +113,8 @@ impl MetadataStore {
     /// Fails on an I/O error.
     pub fn read_local_if_valid(root: &Path, stream: &str) -> Result<Option<StreamMetadata>, MetadataError> {
         // panics: never, the local backend returns ready futures
-        let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("local reads complete immediately");
+        let found =
+            Self::new(root, stream, None).current_or_plain().now_or_never().expect("local reads complete immediately");
         match found {
             Err(error @ MetadataError::Io { .. }) => Err(error),
             found => Ok(found.ok().flatten().map(|current| current.metadata)),
@@ -440,4 +441,3 @@ fn next_names(before: [Option<&MetadataVersion>; 2]) -> (String, String) {
     let highest = before.into_iter().flatten().filter_map(MetadataVersion::number).max().unwrap_or(0);
     files::version_names(highest.saturating_add(1))
 }
-

@@ -132,9 +132,7 @@ pub(crate) fn find_nonempty_file(path: &Path) -> Result<Option<PathBuf>, Metadat
 fn ignore_inaccessible<T>(path: &Path, found: io::Result<T>) -> Result<Option<T>, MetadataError> {
     match found {
         Err(error) if is_absent_or_inaccessible(&error) => Ok(None),
-        found => {
-            found.map(Some).map_err(|source| MetadataError::Io { action: "stat", path: path.to_owned(), source })
-        }
+        found => found.map(Some).map_err(|source| MetadataError::Io { action: "stat", path: path.to_owned(), source }),
     }
 }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use streamcast_journal::{
-    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE,
+    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE, open_journal,
+    open_journal_for_repair,
 };
 use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, check_durable_name};
 use streamcast_sys::now_us;
@@ -85,8 +86,7 @@ impl OfflineDataRoot {
     /// # Errors
     /// Fails if another process holds the data root, or on an I/O error.
     pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
-        let mut opened =
-            Self::with_journal(streamcast_journal::open_journal(root, JournalSettings::default())?, settings)?;
+        let mut opened = Self::with_journal(open_journal(root, JournalSettings::default())?, settings)?;
         reconciliation::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
         Ok(opened)
     }
@@ -96,7 +96,7 @@ impl OfflineDataRoot {
     /// # Errors
     /// As [`OfflineDataRoot::open`], or if the journal is corrupt.
     pub fn open_for_repair(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
-        let journal = streamcast_journal::open_journal_for_repair(root, JournalSettings::default())?;
+        let journal = open_journal_for_repair(root, JournalSettings::default())?;
         journal.check_integrity()?;
         Self::with_journal(journal, settings)
     }
@@ -273,13 +273,13 @@ impl OfflineDataRoot {
         let Self { root, lake, journal, flusher, .. } = self;
         // Close the catalog first. The journal keeps the data root lock until all files are deleted.
         drop((lake, flusher));
-        let ours = |name: &OsStr| {
+        let is_database_file = |name: &OsStr| {
             let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
             let database = is_of(JOURNAL_FILE).or_else(|| is_of(CATALOG_FILE));
             name == ROOT_LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
         };
         let Ok(entries) = fs::read_dir(&root).and_then(Iterator::collect::<io::Result<Vec<_>>>) else { return };
-        if journal.streams().is_empty() && entries.iter().all(|entry| ours(&entry.file_name())) {
+        if journal.streams().is_empty() && entries.iter().all(|entry| is_database_file(&entry.file_name())) {
             let deleted = entries.iter().try_for_each(|entry| fs::remove_file(entry.path()));
             if let Err(error) = deleted.and_then(|()| fs::remove_dir(&root)) {
                 tracing::debug!(%error, root = %root.display(), "cannot remove the empty data root");
@@ -469,9 +469,8 @@ impl OfflineDataRoot {
     ) -> Result<T, LifecycleError> {
         let (_, before) = self.register(stream)?;
         self.lake.check_before_metadata_write(stream)?;
-        let state = |MetadataVersion { metadata: document, .. }| {
-            (document.live_log.name, document.retirement, document.retention)
-        };
+        let state =
+            |MetadataVersion { metadata, .. }| (metadata.live_log.name, metadata.retirement, metadata.retention);
         work(self).map_err(|cause| match self.read_metadata(stream) {
             Ok(Some(now)) if state(now.clone()) != state(before) => {
                 LifecycleError::PartiallyApplied { stream: stream.to_owned(), cause: Box::new(cause) }

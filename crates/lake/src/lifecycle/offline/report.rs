@@ -120,7 +120,7 @@ impl OfflineDataRoot {
             files: known,
         });
         let rows_end = self.journal.rows_end(&record);
-        let behind = |end: Option<i64>| {
+        let backlog = |end: Option<i64>| {
             let end = end.unwrap_or(live.start_offset);
             u64::try_from(rows_end - end).unwrap_or(0)
         };
@@ -131,8 +131,8 @@ impl OfflineDataRoot {
             retired_us: metadata.retirement.as_ref().map(|retirement| retirement.at),
             retention_us: metadata.retention,
             pending_floor: metadata.pending.as_ref().map(|pending| pending.floor),
-            unsealed_rows: behind(known.map(|files| files.sealed_end)),
-            unpublished_rows: behind(known.map(|files| files.published_end)),
+            unsealed_rows: backlog(known.map(|files| files.sealed_end)),
+            unpublished_rows: backlog(known.map(|files| files.published_end)),
             logs,
         })
     }
@@ -158,9 +158,7 @@ impl OfflineDataRoot {
             let (swept, local_orphans) = self.lake.sweep(stream, true)?;
             let orphans = swept.orphans.iter().map(|object| object.uri.clone());
             let local_orphans = local_orphans.into_iter().map(|path| path.display().to_string());
-            messages.extend(
-                orphans.chain(local_orphans).map(|file| format!("orphan file {file} would be deleted")),
-            );
+            messages.extend(orphans.chain(local_orphans).map(|file| format!("orphan file {file} would be deleted")));
             messages.extend(swept.is_truncated.then(|| "more orphan files would be deleted".to_owned()));
             return Ok(messages);
         }

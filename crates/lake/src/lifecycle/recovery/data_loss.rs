@@ -86,10 +86,10 @@ pub(crate) async fn plan_repair(
     let mut holes = scan_holes(storage.store, &layout, known.holes.clone(), &files, (from, end)).await?;
     // Gaps below the sealed offset are erased rows, not lost ones.
     let mut lost_ranges = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));
-    let offsets =
+    let lost_offsets =
         lost_ranges.next().map(|first| (first.first.max(sealed_end), lost_ranges.next_back().unwrap_or(first).end - 1));
     // After a power loss, more offsets may have been assigned than any record shows, so skip a safety gap.
-    let needs_gap = current.metadata.retirement.is_none() && (offsets.is_some() || known_end > lost.end);
+    let needs_gap = current.metadata.retirement.is_none() && (lost_offsets.is_some() || known_end > lost.end);
     let exhausted = || LifecycleError::OffsetsExhausted { stream: record.name.clone() };
     let next_offset = if needs_gap { end.checked_add(RESTORE_OFFSET_GAP).ok_or_else(exhausted)? } else { end };
     if needs_gap {
@@ -125,7 +125,7 @@ pub(crate) async fn plan_repair(
     }
     let last_ts_us = last_timestamp(&current.metadata, &files, &known.erasures);
     let repair = LossRepair { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
-    Ok((repair, DataLossReport { stream: record.name.clone(), lost_offsets: offsets, next_offset }))
+    Ok((repair, DataLossReport { stream: record.name.clone(), lost_offsets, next_offset }))
 }
 
 /// Updates the metadata copy before the live log's table is created; otherwise a restore would mistake that table for

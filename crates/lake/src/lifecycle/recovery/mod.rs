@@ -1,3 +1,5 @@
+//! Disaster recovery: restoring a stream from its tables, and accepting the loss of journal commits.
+
 pub(crate) mod data_loss;
 pub(crate) mod hole_scan;
 pub(crate) mod python_buffer;

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::{AdoptedStream, DataRootLock};
-use streamcast_proto::{ErrorExt as _, ErasureRecord, Schema};
+use streamcast_proto::{ErasureRecord, ErrorExt as _, Schema};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
     CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, StreamOwner, TableLayout,

@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use streamcast_proto::ErrorExt as _;
 use futures_util::future::ready;
 use futures_util::stream::{self, StreamExt as _};
+use streamcast_proto::ErrorExt as _;
 use streamcast_table::{DataFile, StoreError};
 
 use crate::catalog::{FileOrigin, NewCatalogFile};
@@ -54,16 +54,17 @@ pub(crate) async fn warm_local_tier(
         }
     });
     // Downloads in flight when one fails are left for orphan file removal.
-    let here: Vec<PathBuf> = stream::iter(copies)
+    let local_paths: Vec<PathBuf> = stream::iter(copies)
         .buffered(MAX_CONCURRENT_DOWNLOADS)
         .take_while(|path| ready(path.is_some()))
         .filter_map(ready)
         .collect()
         .await;
-    let mut here = here.into_iter().zip(selected.iter().map(|(origin, _)| *origin));
+    let mut local_paths = local_paths.into_iter().zip(selected.iter().map(|(origin, _)| *origin));
     let mut new: Vec<NewCatalogFile> = Vec::with_capacity(files.len());
     for file in files.into_iter().rev() {
-        let (path, origin) = here.next().map_or((None, FileOrigin::Ingested), |(path, origin)| (Some(path), origin));
+        let (path, origin) =
+            local_paths.next().map_or((None, FileOrigin::Ingested), |(path, origin)| (Some(path), origin));
         new.push(NewCatalogFile { file, local: path.is_some(), path, tier: origin, published: true });
     }
     new.reverse();
@@ -157,8 +158,8 @@ mod tests {
             (FileOrigin::Sealed, "2.parquet".to_owned()),
             "the newest first"
         );
-        let here = "file:///root/r/r";
-        assert_eq!(count(here, &[FULL_FILE_BYTES; 1_000]), 1_000, "nothing is copied");
+        let local_paths = "file:///root/r/r";
+        assert_eq!(count(local_paths, &[FULL_FILE_BYTES; 1_000]), 1_000, "nothing is copied");
         let mut mixed = sealed(s3, [10; 3]);
         mixed[1].uri = "s3://b/p/r/r/data/1.parquet".to_owned();
         assert_eq!(selected(s3, &mixed).len(), 1, "a file outside the log's directories ends the selection");

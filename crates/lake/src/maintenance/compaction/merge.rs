@@ -48,7 +48,7 @@ pub(crate) async fn compact_once(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
 ) -> Result<bool, MaintenanceError> {
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     let reachable = stream.reachable.load(Relaxed);
     if reachable && has_backlog(&*stream.view(&context.catalog)?) {
         // Skip compaction during a publish backlog: it would wait for the table while blocking evictions.

@@ -20,6 +20,7 @@ pub(crate) struct MergeCandidate {
     pub kind: MergeGroup,
 }
 
+/// Class of a file for compaction. Published and unpublished files are never merged with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MergeGroup {
     Published,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use streamcast_journal::{mark_not_stale, mark_not_stale_while_serving};
 use streamcast_proto::{ErrorExt as _, StreamRecord};
 use streamcast_sys::{is_missing_or_empty, may_exist};
 use streamcast_table::{IcebergTable, StoreError, TableError, is_missing_path, put_file_if_absent};
@@ -84,8 +85,8 @@ pub(crate) fn check_no_newer_files(
     stream: &MaintainedStream,
     end: i64,
 ) -> Result<(), MaintenanceError> {
-    let later = find_newer_file(&context.catalog, Some(stream.log), &stream.data_dir, &stream.layout, end)?;
-    later.map_or(Ok(()), |(file, issued)| Err(MaintenanceError::FileAhead { file, issued, end }))
+    let newer = find_newer_file(&context.catalog, Some(stream.log), &stream.data_dir, &stream.layout, end)?;
+    newer.map_or(Ok(()), |(file, issued)| Err(MaintenanceError::FileAhead { file, issued, end }))
 }
 
 /// Logs a warning if cataloged files are missing. The stream is still served; only reads of those rows fail.
@@ -145,7 +146,7 @@ fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, t
             error = %error.coded(),
             help = error.help_text(),
             stream = stream.name,
-            "cannot write the stale marker; the next startup may not detect the stale data root"
+            "cannot write the stale marker; the next startup may miss the outdated backup"
         );
     }
 }
@@ -206,7 +207,7 @@ pub(crate) async fn verify_not_stale(
     }
     stream.mark_verified();
     if stream.may_be_copied {
-        streamcast_journal::mark_not_stale_while_serving(&context.root, stream.id);
+        mark_not_stale_while_serving(&context.root, stream.id);
     }
     Ok(())
 }
@@ -256,11 +257,11 @@ async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedSt
         // gets reverted.
         MetadataStaleness::RetentionChanged(window_us) if stream.may_be_copied => {
             metadata_store.adopt_retention(window_us).await.map_err(MaintenanceError::metadata)?;
-            let (was_us, is_us) = (current.metadata.retention, window_us);
+            let (old_us, new_us) = (current.metadata.retention, window_us);
             tracing::warn!(
                 stream = stream.name,
-                was_us,
-                is_us,
+                old_us,
+                new_us,
                 "retention was changed after this data root was copied; adopting the newer value"
             );
         }
@@ -392,7 +393,7 @@ pub(crate) async fn check_before_serving(
         None
     };
     match result {
-        Some(Ok(())) if may_be_copied => streamcast_journal::mark_not_stale(&context.root, record),
+        Some(Ok(())) if may_be_copied => mark_not_stale(&context.root, record),
         Some(Err(error)) if error.is_stale_data_root() => {
             // Write an empty marker, as no row was accepted. A service manager may restart the broker while the table
             // is unreachable.

@@ -7,6 +7,7 @@ use streamcast_proto::{Schema, StreamRecord};
 use streamcast_sys::{StreamCounters, may_exist, now_us};
 use streamcast_table::IcebergTable;
 
+use super::purging::list_table_data;
 use crate::catalog::{FileOrigin, NewCatalogFile};
 use crate::lifecycle::{self, LifecycleError};
 use crate::maintenance::context::MaintenanceContext;
@@ -38,11 +39,11 @@ pub(crate) async fn find_unpurged(
 ) -> Result<FinishedLogs, MaintenanceError> {
     let metadata_store = MetadataStore::new(&context.root, &stream.name, None);
     let mut current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
-    let mut _rewriting = None;
+    let mut _rewrite_guard = None;
     // Take the lock only if there are finished logs, because its holder may be waiting for a bucket.
     if current.as_ref().is_some_and(|current| !current.metadata.sealed_logs.is_empty()) {
         // The lock keeps two callers from adding the same files to the catalog.
-        _rewriting = Some(stream.rewrite_lock.lock().await);
+        _rewrite_guard = Some(stream.rewrite_lock.lock().await);
         // Read the metadata again: retention may have dropped logs while waiting for the lock.
         current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     }
@@ -111,14 +112,19 @@ pub(crate) async fn open_finished_log(
         Some(mut table) => table.files().await?,
         None if context.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
         // After a restore only the table lists these files, so an erasure by filter would silently miss them.
-        None => match super::purging::list_table_data(context, &log.table()).await?.pop() {
+        None => match list_table_data(context, &log.table()).await?.pop() {
             Some(uri) => return Err(MaintenanceError::FilesWithoutTable { location: log.table(), uri }),
             None => Vec::new(),
         },
     };
     // The first file can start below the retention floor, because retention deletes only whole files.
     let start_offset = files.first().map_or(log.start_offset, |file| file.start.min(log.start_offset));
-    let schema = Schema::compile(&log.schema, true).map_err(|error| { MaintenanceError::finished_log(LifecycleError::InvalidSchema { stream: stream.name.clone(), reason: error.to_string() }) })?;
+    let schema = Schema::compile(&log.schema, true).map_err(|error| {
+        MaintenanceError::finished_log(LifecycleError::InvalidSchema {
+            stream: stream.name.clone(),
+            reason: error.to_string(),
+        })
+    })?;
     let record = StreamRecord {
         id: stream.id,
         name: stream.name.clone(),
@@ -163,7 +169,9 @@ pub(crate) async fn before_purge(
     context: &Arc<MaintenanceContext>,
     log: &MaintainedStream,
 ) -> Result<(), MaintenanceError> {
-    lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name).await.map_err(MaintenanceError::finished_log)
+    lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name)
+        .await
+        .map_err(MaintenanceError::finished_log)
 }
 
 /// Recomputes a finished log's manifest statistics after a purge.

@@ -32,7 +32,9 @@ use crate::maintenance::file_source::open_source;
 use crate::maintenance::gc::cleanup::{
     empty_trash, expire_snapshots, list_data_files, referenced_uris, sweep_local, sweep_orphans,
 };
+use crate::maintenance::gc::eviction::deadline_us;
 use crate::maintenance::pipeline::publishing::{check_owner, commit_options, open_or_create_table, publish};
+use crate::maintenance::pipeline::republish::open_table;
 use crate::maintenance::pipeline::sealing::{delete_failed_seals, view_metrics};
 use crate::maintenance::stream_state::MaintainedStream;
 use crate::metadata::file_uri_to_path;
@@ -261,12 +263,7 @@ pub(crate) async fn rewrite_file(
         Some((data, path)) => {
             record_replacement(context, stream, range, (data, FileOrigin::Compacted, &path), Duration::ZERO)?
         }
-        None => context.catalog.replace(
-            stream.log,
-            range,
-            &[],
-            crate::maintenance::gc::eviction::deadline_us(Duration::ZERO),
-        )?,
+        None => context.catalog.replace(stream.log, range, &[], deadline_us(Duration::ZERO))?,
     };
     failpoint("purge: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
@@ -285,13 +282,8 @@ pub(crate) async fn remove_emptied_files(
             continue;
         }
         let table_files = open_or_create_table(context, stream, &mut *stream.table.lock().await).await?.files().await?;
-        if table_files.iter().all(|there| there.end <= file.start || there.start >= file.end) {
-            context.catalog.replace(
-                stream.log,
-                (file.start, file.end),
-                &[],
-                crate::maintenance::gc::eviction::deadline_us(Duration::ZERO),
-            )?;
+        if table_files.iter().all(|existing| existing.end <= file.start || existing.start >= file.end) {
+            context.catalog.replace(stream.log, (file.start, file.end), &[], deadline_us(Duration::ZERO))?;
         }
     }
     Ok(())
@@ -337,7 +329,7 @@ async fn condemn_obsolete_files(
     newest: i64,
     deleting_below: Option<i64>,
 ) -> Result<(), MaintenanceError> {
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     // Hold the table lock to exclude pre-publish compaction.
     let mut slot = stream.table.lock().await;
     let found = list_obsolete_files(context, stream, &mut slot, deleting_below).await;
@@ -348,8 +340,8 @@ async fn condemn_obsolete_files(
     let mut needed: HashSet<String> =
         view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
     // No compaction is running, so compaction intents are leftovers, which may contain erased rows.
-    let is_made = |intent: &&WriteIntent| intent.log == stream.log && intent.tier != FileOrigin::Compacted;
-    for intent in context.catalog.intents()?.iter().filter(is_made) {
+    let is_in_progress = |intent: &&WriteIntent| intent.log == stream.log && intent.tier != FileOrigin::Compacted;
+    for intent in context.catalog.intents()?.iter().filter(is_in_progress) {
         needed.insert(local_uri(&intent.path));
         needed.insert(stream.uri(intent.tier, &intent.path));
     }
@@ -387,13 +379,13 @@ async fn release_deleted_files(
     stream: &Arc<MaintainedStream>,
     deleting_below: Option<i64>,
 ) -> Result<(), MaintenanceError> {
-    let Some(there) = list_obsolete_files(context, stream, &mut *stream.table.lock().await, deleting_below).await?
+    let Some(existing) = list_obsolete_files(context, stream, &mut *stream.table.lock().await, deleting_below).await?
     else {
         return Ok(());
     };
-    let there: HashSet<String> = there.into_iter().collect();
+    let existing: HashSet<String> = existing.into_iter().collect();
     let gone: Vec<String> =
-        context.catalog.condemned_files(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
+        context.catalog.condemned_files(stream.log)?.into_iter().filter(|uri| !existing.contains(uri)).collect();
     if gone.is_empty() {
         return Ok(());
     }
@@ -453,7 +445,7 @@ async fn list_obsolete_files(
     deleting_below: Option<i64>,
 ) -> Result<Option<Vec<String>>, MaintenanceError> {
     // A table that has lost rows is still searched, but is not cached for other tasks to append to.
-    let mut lossy_table = match crate::maintenance::pipeline::republish::open_table(context, stream, slot).await {
+    let mut lossy_table = match open_table(context, stream, slot).await {
         Err(MaintenanceError::TableLostRows { .. }) => IcebergTable::open(&context.store, &stream.location).await?,
         opened => opened.map(|()| None)?,
     };

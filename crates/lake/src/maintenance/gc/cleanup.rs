@@ -249,7 +249,7 @@ pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &
         }
     }
     // Exclude compaction, purging and publishing while the floor is computed.
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
     report_retention(stream, RETENTION_TASK, expire_rows(context.storage(), &stream.name, now_us()).await);
 }
@@ -257,7 +257,7 @@ pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &
 /// Deletes expired files whose grace period has ended, also for retired streams. Errors are logged and retried on the
 /// next pass.
 pub(crate) async fn delete_expired(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
     report_retention(
         stream,
@@ -300,7 +300,7 @@ pub(crate) async fn sweep_orphans(
     stream: &Arc<MaintainedStream>,
     dry_run: bool,
 ) -> Result<(OrphanScanResult, Vec<PathBuf>), MaintenanceError> {
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     let local_orphans = sweep_local(context, stream, ORPHAN_MIN_AGE, dry_run).await?;
     if is_expiry_paused(stream) {
         // Skip the table while expiry is paused: a sweep is equally expensive, and one undeletable orphan would repeat
@@ -327,7 +327,7 @@ pub(crate) async fn sweep_table(
         // A dry run reports a missing version hint instead of repairing it.
         IcebergTable::open(&context.store, &stream.location).await?;
     }
-    crate::maintenance::pipeline::republish::open_table(context, stream, &mut slot).await?;
+    republish::open_table(context, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(OrphanScanResult::default()) };
     table.check_owner(stream.owner.as_ref())?;
     let (keep, condemned) =

@@ -25,7 +25,7 @@ pub(crate) async fn evict_by_policy(
         return Ok(0);
     }
     // Skip eviction while a compaction may be reading these files.
-    let Ok(_rewriting) = stream.rewrite_lock.try_lock() else { return Ok(0) };
+    let Ok(_rewrite_guard) = stream.rewrite_lock.try_lock() else { return Ok(0) };
     let settings = &stream.settings;
     let oldest_us = settings.local_retention.map(|kept| now_us() - kept.as_micros() as i64);
     evict(context, stream, |files| select_evictions(files, settings.local_max_bytes, oldest_us)).await
@@ -36,7 +36,7 @@ pub(crate) async fn evict_all(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
 ) -> Result<usize, MaintenanceError> {
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     evict(context, stream, |files| select_evictions(files, None, Some(i64::MAX))).await
 }
 

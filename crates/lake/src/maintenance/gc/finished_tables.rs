@@ -74,7 +74,7 @@ async fn collect_log(
     min_age: Duration,
 ) -> Result<bool, MaintenanceError> {
     // Exclude retention, which truncates finished tables under this lock.
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     let location = sealed.map_or_else(|| stream.location.clone(), SealedLog::table);
     let Some(mut table) = IcebergTable::open_for_write(&context.store, &location, stream.owner.as_ref()).await? else {
         return Ok(true);

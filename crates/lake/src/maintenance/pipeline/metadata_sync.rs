@@ -3,14 +3,15 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::ErrorExt as _;
 use futures_util::future::OptionFuture;
+use streamcast_proto::ErrorExt as _;
 use streamcast_sys::now_us;
 use streamcast_table::TableError;
 
 use crate::boxed::boxed;
 use crate::lifecycle::mark_finished_table;
 use crate::maintenance::compaction::intent_recovery::{IntentRecoveryMode, recover_intents};
+use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::MaintainedStream;
@@ -27,7 +28,7 @@ pub(crate) async fn sync_metadata(
     }
     let ticket = stream.metadata_dirty.begin_work();
     // Exclude retention, which also commits metadata under this lock.
-    let _rewriting = stream.rewrite_lock.lock().await;
+    let _rewrite_guard = stream.rewrite_lock.lock().await;
     match sync_copy(context, stream).await {
         // Without a metadata copy only the retired mark was pending, and that is now the new owner's job.
         Err(MaintenanceError::Table(TableError::OwnerMismatch { .. })) if !stream.has_copy => {
@@ -43,14 +44,16 @@ pub(crate) async fn sync_metadata(
     if let Some(current) =
         context.storage().metadata_store(&stream.name).current().await.map_err(MaintenanceError::metadata)?
     {
-        mark_finished_table(&context.store, &current.metadata, now_us()).await.map_err(MaintenanceError::finished_log)?;
+        mark_finished_table(&context.store, &current.metadata, now_us())
+            .await
+            .map_err(MaintenanceError::finished_log)?;
     }
     stream.metadata_dirty.complete(&ticket);
     Ok(())
 }
 
 async fn sync_copy(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) -> Result<(), MaintenanceError> {
-    crate::maintenance::consistency::startup_check::check_before_metadata_write(context, stream).await?;
+    check_before_metadata_write(context, stream).await?;
     let limits = stream.bucket().map(|bucket| context.bucket_limits(bucket));
     let _permit = OptionFuture::from(limits.as_ref().map(|limits| limits.metadata_syncs.acquire())).await;
     context.storage().metadata_store(&stream.name).sync_copies().await.map_err(MaintenanceError::metadata)
@@ -85,7 +88,7 @@ pub(crate) async fn publish_holes(
         return Ok(());
     }
     let ticket = stream.holes_dirty.begin_work();
-    crate::maintenance::consistency::startup_check::check_before_metadata_write(context, stream).await?;
+    check_before_metadata_write(context, stream).await?;
     let metadata_store = context.storage().metadata_store(&stream.name);
     let Some(current) = metadata_store.current().await.map_err(MaintenanceError::metadata)? else { return Ok(()) };
     let worker = Arc::clone(context);

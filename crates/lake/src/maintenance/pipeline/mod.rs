@@ -1,3 +1,5 @@
+//! The path of a row from the journal to the Iceberg table: sealing, publishing and the accompanying metadata.
+
 pub(crate) mod metadata_sync;
 pub(crate) mod publish_wait;
 pub(crate) mod publishing;

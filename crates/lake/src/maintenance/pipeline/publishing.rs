@@ -12,6 +12,7 @@ use streamcast_table::{CommitOptions, IcebergTable, ParquetSource, read_data_fil
 use super::sealing::view_metrics;
 use super::{metadata_sync, republish};
 use crate::catalog::{CatalogFile, LogView};
+use crate::maintenance::consistency::startup_check::check_table_not_ahead;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::MaintainedStream;
@@ -75,7 +76,7 @@ async fn publish_next(
     // Validate before uploading, so nothing is uploaded to a table that has another owner or cannot be created.
     if let Some(table) = slot.as_ref() {
         table.check_owner(stream.owner.as_ref())?;
-        crate::maintenance::consistency::startup_check::check_table_not_ahead(context, stream, table)?;
+        check_table_not_ahead(context, stream, table)?;
     } else {
         metadata_sync::sync_copy_before_table(context, stream).await?;
     }

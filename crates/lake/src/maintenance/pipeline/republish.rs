@@ -74,7 +74,8 @@ pub(crate) async fn verify_uploaded(
                 continue;
             }
             if table_file.uri != file.uri || !path.metadata().is_ok_and(|found| found.len() == table_file.size_bytes) {
-                let reason = format!("the object is missing or truncated, so the local file {} is kept", path.display());
+                let reason =
+                    format!("the object is missing or truncated, so the local file {} is kept", path.display());
                 return Err(TableError::Corrupt { uri: table_file.uri.clone(), reason }.into());
             }
             context.store.upload(path, &file.uri).await?;

@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use streamcast_journal::WRITE_BURST_GRACE;
 use streamcast_proto::{ErrorExt as _, row_frame_bytes};
-use streamcast_sys::{BrokerTelemetry, Priority, failpoint, with_priority};
+use streamcast_sys::{BrokerTelemetry, LakeFileStats, Priority, failpoint, with_priority};
 use streamcast_table::{FileNameFormat, IcebergTable, SealWriter};
 
-use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::catalog::{FileOrigin, LogView, NewCatalogFile};
 use crate::maintenance::compaction::intent_recovery::may_be_in_table;
 use crate::maintenance::consistency::startup_check;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
@@ -349,9 +349,9 @@ fn fill_sealer(
 }
 
 /// Computes the stream's file metrics from a catalog view.
-pub(crate) fn view_metrics(view: &crate::catalog::LogView) -> streamcast_sys::LakeFileStats {
+pub(crate) fn view_metrics(view: &LogView) -> LakeFileStats {
     let unpublished = view.files.iter().find(|file| !file.published);
-    streamcast_sys::LakeFileStats {
+    LakeFileStats {
         sealed_end: view.sealed_end,
         published_end: view.published_end,
         files: view.files.len() as u64,

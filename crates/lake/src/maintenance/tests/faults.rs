@@ -18,8 +18,7 @@ fn merge_output_is_deleted_if_intent_write_fails() {
     let env = fixture(dir.path(), &[], None, false);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true)).expect("sealed");
-    let _fault =
-        inject_fault(FaultyCall::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
+    let _fault = inject_fault(FaultyCall::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
     env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect_err("the catalog write fails");
     assert_eq!(data_files(dir.path()).len(), 3);
 }
@@ -34,8 +33,7 @@ fn failed_seal_output_is_deleted_by_next_seal_or_purge() {
         let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
         let seal = || env.lake.block_on(sealing::seal_all(&context, &state, i64::MAX, true));
         // Let the write intent commit, then fail the transaction that records the file.
-        let _fault =
-            inject_fault_after(1, FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
+        let _fault = inject_fault_after(1, FaultyCall::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
         seal().expect_err("the catalog write fails");
         let [left] = &data_files(dir.path())[..] else { panic!("no file is left") };
         match purges {

@@ -53,7 +53,8 @@ fn rows_expired_before_retirement_are_deleted() {
     assert_eq!(outcome, RetentionOutcome::Expired { floor: 101, dropped: vec![] });
     let early = env.lake.block_on(delete_expired_files(context.storage(), "t", THIRD_FRAME_US + 1)).expect("too early");
     assert_eq!(early, RetentionOutcome::Unchanged);
-    let later = env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("expiry skips a pending deletion");
+    let later =
+        env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("expiry skips a pending deletion");
     assert_eq!(later, RetentionOutcome::Unchanged);
     drop((env, context));
     OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");

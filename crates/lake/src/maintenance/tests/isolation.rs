@@ -96,8 +96,8 @@ fn bucket_retention_waits_for_permit_without_stream_locks() {
     add_second_stream(&mut env, Some("s3://far/u"));
     let (context, stream) = (env.lake.context(), env.lake.stream_state("u"));
     env.lake.block_on(async {
-        let documents = metadata::MetadataStore::new(&context.root, "u", None);
-        crate::lifecycle::set_retention(&documents, "u", Some(1)).await.expect("set");
+        let store = metadata::MetadataStore::new(&context.root, "u", None);
+        crate::lifecycle::set_retention(&store, "u", Some(1)).await.expect("set");
         let _others = context.bucket_retention_permits.acquire_many(2).await;
         let mut waiting = std::pin::pin!(cleanup::apply_retention(&context, &stream));
         assert!((&mut waiting).now_or_never().is_none());

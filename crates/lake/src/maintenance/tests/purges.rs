@@ -12,6 +12,7 @@ use streamcast_table::{ParquetRowReader, ParquetSource, TableError, TableLayout}
 use super::*;
 use crate::lifecycle::retention::run_retention;
 use crate::lifecycle::{OfflineDataRoot, RestoreOptions, RetentionOutcome};
+use crate::maintenance::pipeline::metadata_sync::publish_holes;
 use crate::maintenance::pipeline::sealing;
 
 /// Maximum number of purge passes while waiting for files to be deleted.
@@ -227,12 +228,7 @@ fn restore_before_purge_hides_and_purges_erased_rows() {
     erase(dir.path(), &[], (50..150).chain([300]).collect());
     let env = fixture(dir.path(), &[], None, true);
     // Publish `holes.json` without rewriting any file.
-    env.lake
-        .block_on(crate::maintenance::pipeline::metadata_sync::publish_holes(
-            &env.lake.context(),
-            &env.lake.stream_state("t"),
-        ))
-        .expect("published");
+    env.lake.block_on(publish_holes(&env.lake.context(), &env.lake.stream_state("t"))).expect("published");
     let data_root = env.lake.root().to_owned();
     drop(env);
     let copy = restore_from(&data_root);
@@ -336,7 +332,11 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
         assert!(env.lake.purge("t").expect("purged"), "the dropped log has row 7");
         std::thread::sleep(Duration::from_millis(3));
     }
-    assert_eq!(env.lake.purged_through(env.record.id), None, "the first erasure may also match a row in the dropped log");
+    assert_eq!(
+        env.lake.purged_through(env.record.id),
+        None,
+        "the first erasure may also match a row in the dropped log"
+    );
     let context = env.lake.context();
     let in_two_hours_us = now_us() + 7_200_000_000;
     let outcome = env.lake.block_on(run_retention(context.storage(), "t", in_two_hours_us)).expect("deleted");

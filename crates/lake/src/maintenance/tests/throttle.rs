@@ -64,4 +64,3 @@ fn dropping_a_guard_does_not_reset_a_concurrent_one() {
         seals();
     });
 }
-

@@ -201,7 +201,10 @@ fn data_root_can_move_only_before_it_has_tables() {
     // Tables that still exist under the old data root keep their location.
     let table = new.join("trades/trades/published/trades/metadata");
     files::write(&table.join("version-hint.text"), b"1").expect("written");
-    assert!(matches!(ensure_local(&old), Err(MetadataError::DataRootCopied { .. })), "tables in both data roots mean a copy");
+    assert!(
+        matches!(ensure_local(&old), Err(MetadataError::DataRootCopied { .. })),
+        "tables in both data roots mean a copy"
+    );
     fs::remove_dir_all(old.join("trades/trades")).expect("removed");
     let kept = ensure_local(&old).expect("they are there").live_log.published;
     assert_eq!(kept, Some(format!("file://{}/trades/trades/published", new.display())));
@@ -215,7 +218,9 @@ fn foreign_and_corrupt_metadata_is_rejected() {
     let error =
         ensure_metadata(dir.path(), &other, &MetadataInitOptions::default()).expect_err("another stream").to_string();
     assert!(error.contains("stream_id \"79c6ab49") && error.contains("00000000-0000"), "{error}");
-    for (text, expected) in [("", "invalid version name"), ("../x", "invalid version name"), ("gone.json", "is missing")] {
+    for (text, expected) in
+        [("", "invalid version name"), ("../x", "invalid version name"), ("gone.json", "is missing")]
+    {
         fs::write(versions(dir.path()).join(files::VERSION_HINT_FILE), text).expect("written");
         let error = ensure_local(dir.path()).expect_err("corrupt").to_string();
         assert!(error.contains(expected), "{error}");
@@ -291,9 +296,9 @@ fn bucket_is_skipped_for_known_stream_and_times_out_for_new_one() {
     };
     let (there, gone): (Arc<dyn MetadataBackend>, Arc<dyn MetadataBackend>) =
         (Arc::clone(&bucket) as _, Arc::new(UnreachableBucket));
-    let error =
-        ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&gone), None)).expect_err("a new stream needs the bucket");
-    assert!(error.is_transient(), "{error}");
+    let error = ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&gone), None))
+        .expect_err("a new stream needs the bucket");
+    assert!(matches!(&error, MetadataError::Store(cause) if cause.is_transient()), "{error}");
     let metadata = ensure_metadata(dir.path(), &record("trades"), &to(Arc::clone(&there), None)).expect("written");
     bucket.0.lock().expect("unlocked").clear();
     // The bucket is not needed, whether or not the metadata changes.
@@ -329,8 +334,9 @@ fn new_stream_name_must_be_valid_in_a_uri() {
     for name in ["n#1", "n?1"] {
         let bucket = Some(Arc::new(InMemoryBucket::default()) as Arc<dyn MetadataBackend>);
         let declared = MetadataInitOptions { published: Some("s3://b/pre"), bucket, ..MetadataInitOptions::default() };
-        let error =
-            ensure_metadata(dir.path(), &record(name), &declared).expect_err("readers cannot open this URI").to_string();
+        let error = ensure_metadata(dir.path(), &record(name), &declared)
+            .expect_err("readers cannot open this URI")
+            .to_string();
         assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("contains `#` or `?`"), "{error}");
         for published in [None, Some("file:///pub")] {
             check_new_stream_location(dir.path(), name, published)
@@ -438,10 +444,7 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let metadata = StreamMetadata { owner: Some(owner), ..first.clone() };
     let written =
         new.commit_local(metadata, ManifestUpdate::Clear, None).now_or_never().expect("ready").expect("written");
-    new.take_over_copy(&written, ready(Ok::<_, MetadataError>(())))
-        .now_or_never()
-        .expect("ready")
-        .expect("taken over");
+    new.take_over_copy(&written, ready(Ok::<_, MetadataError>(()))).now_or_never().expect("ready").expect("taken over");
     let holes = HolesFile { stream_id: first.stream_id.clone(), ..HolesFile::default() };
     for result in [
         lost.sync_copies().now_or_never(),

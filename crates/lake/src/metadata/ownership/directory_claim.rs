@@ -32,10 +32,8 @@ struct DirectoryClaim {
 }
 
 fn read_claim(path: &Path) -> Result<Option<DirectoryClaim>, MetadataError> {
-    let corrupt = |error| MetadataError::Corrupt {
-        path: path.to_owned(),
-        reason: format!("invalid directory claim: {error}"),
-    };
+    let corrupt =
+        |error| MetadataError::Corrupt { path: path.to_owned(), reason: format!("invalid directory claim: {error}") };
     files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(corrupt)).transpose()
 }
 

@@ -117,11 +117,12 @@ impl StreamMetadata {
     /// Fails on an I/O error.
     pub(crate) fn is_referenced_by_other_stream(&self, published: &str, log: &str) -> Result<bool, MetadataError> {
         let Some(root) = data_root_of(published, &self.stream) else { return Ok(false) };
-        let Some(there) = MetadataStore::read_local_if_valid(&root, &self.stream)? else { return Ok(false) };
-        let is_there = |prefix: &str| {
+        let Some(other_metadata) = MetadataStore::read_local_if_valid(&root, &self.stream)? else { return Ok(false) };
+        let is_same_prefix = |prefix: &str| {
             file_uri_to_path(prefix).zip(file_uri_to_path(published)).is_some_and(|(a, b)| is_same_directory(&a, &b))
         };
-        Ok(there.stream_id != self.stream_id && there.tables().any(|(prefix, name)| name == log && is_there(prefix)))
+        Ok(other_metadata.stream_id != self.stream_id
+            && other_metadata.tables().any(|(prefix, name)| name == log && is_same_prefix(prefix)))
     }
 }
 
@@ -150,9 +151,9 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
     }
     let writer = metadata.data_root.as_ref().map(PathBuf::from);
     let stream = metadata.stream.clone();
-    let copied = |was: &Path| MetadataError::DataRootCopied {
+    let copied = |original: &Path| MetadataError::DataRootCopied {
         stream: stream.clone(),
-        original: was.to_owned(),
+        original: original.to_owned(),
         current: root.to_owned(),
     };
     if let Some(writer) = writer.as_deref().filter(|writer| data_root_has_stream(writer, metadata)) {
@@ -167,13 +168,13 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
     for (published, log) in metadata.tables() {
         let Some(other) = foreign_root(published) else { continue };
         changed = true;
-        let is_here_too = has_table(&default_table_prefix(root, &stream, log)?, log);
+        let is_duplicated = has_table(&default_table_prefix(root, &stream, log)?, log);
         // Without `data_root` in the metadata, a copy is distinguished from a restore by having the table as well.
         let is_restored =
-            is_taken_over(&other) || writer.is_none() && data_root_has_stream(&other, metadata) && !is_here_too;
+            is_taken_over(&other) || writer.is_none() && data_root_has_stream(&other, metadata) && !is_duplicated;
         // Reject a duplicated table even if the other journal is gone: erasures and retention would reach only one of
         // the two.
-        if has_table(published, log) && (is_here_too || other.join(JOURNAL_FILE).exists()) && !is_restored {
+        if has_table(published, log) && (is_duplicated || other.join(JOURNAL_FILE).exists()) && !is_restored {
             return Err(copied(&other));
         }
     }
@@ -185,9 +186,9 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
     {
         let default = default_table_prefix(root, &stream, &live.name)?;
         let gone = |log: &SealedLog| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
-        let may_be_here =
+        let may_have_moved =
             file_uri_to_path(&default).is_none_or(|path| may_exist(&path.join(&live.name).join(TABLE_VERSION_HINT)));
-        if may_be_here || metadata.sealed_logs.iter().any(gone) {
+        if may_have_moved || metadata.sealed_logs.iter().any(gone) {
             return Err(MetadataError::DataRootMoved { stream, original: other, current: root.to_owned() });
         }
         metadata.live_log.published = Some(validated_default_prefix(root, &stream, &live.name)?);
@@ -240,8 +241,9 @@ pub(crate) fn data_root_has_stream(root: &Path, metadata: &StreamMetadata) -> bo
         return false;
     }
     // Unreadable metadata may belong to this stream, so assume it does.
-    MetadataStore::read_local(root, &metadata.stream)
-        .map_or(true, |there| there.is_some_and(|there| there.metadata.stream_id == metadata.stream_id))
+    MetadataStore::read_local(root, &metadata.stream).map_or(true, |other_metadata| {
+        other_metadata.is_some_and(|other_metadata| other_metadata.metadata.stream_id == metadata.stream_id)
+    })
 }
 
 /// Whether the prefix `published` is inside `<root>/<directory>`, through any path that resolves to `root`. The

@@ -7,8 +7,8 @@ use super::directory_claim::{claimant_copy_dir, metadata_copy_dir};
 use super::relocation::has_table;
 use crate::metadata::error::MetadataError;
 use crate::metadata::files;
-use crate::metadata::model::StreamMetadata;
 use crate::metadata::location::check_owner;
+use crate::metadata::model::StreamMetadata;
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 
 /// Result of comparing a data root's stream metadata with the copy next to the tables.
@@ -101,18 +101,18 @@ impl MetadataStore {
     /// [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or a read error.
     pub(crate) async fn staleness(&self, ours: &MetadataVersion, end: i64) -> Result<MetadataStaleness, MetadataError> {
         let Some(copy) = self.own_copy(&ours.metadata).await? else { return Ok(MetadataStaleness::UpToDate) };
-        let (here, there) = (&ours.metadata, &copy.metadata);
-        Ok(if check_owner(there, here).is_err() {
+        let (local_metadata, other) = (&ours.metadata, &copy.metadata);
+        Ok(if check_owner(other, local_metadata).is_err() {
             MetadataStaleness::UpToDate
-        } else if here.live_log_ended_in(there) {
+        } else if local_metadata.live_log_ended_in(other) {
             MetadataStaleness::LogEnded
         } else if let Some(last) = ignore_corrupt_metadata(self.read_holes(&copy).await)?
             .and_then(|holes| holes.end())
             .filter(|last| *last > end)
         {
             MetadataStaleness::UnknownErasure(last - 1)
-        } else if there.retention != here.retention && self.is_copy_newer(&copy, ours).await? {
-            MetadataStaleness::RetentionChanged(there.retention)
+        } else if other.retention != local_metadata.retention && self.is_copy_newer(&copy, ours).await? {
+            MetadataStaleness::RetentionChanged(other.retention)
         } else {
             MetadataStaleness::UpToDate
         })
@@ -130,8 +130,8 @@ impl MetadataStore {
     pub(crate) async fn has_newer_local_version(&self, log: &str, is_marked: bool) -> Result<bool, MetadataError> {
         let local = self.local_location()?;
         let Some(ours) = ignore_corrupt_metadata(local.current(&self.stream).await)? else { return Ok(false) };
-        let here = &ours.metadata;
-        if here.retirement.is_some() || here.live_log.name != log {
+        let local_metadata = &ours.metadata;
+        if local_metadata.retirement.is_some() || local_metadata.live_log.name != log {
             return Ok(false);
         }
         let mut later = local.list_files().await?;
@@ -141,11 +141,12 @@ impl MetadataStore {
         later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
         for name in later {
             let Some(bytes) = local.read_file(&name).await? else { continue };
-            let Ok(there) = StreamMetadata::parse(&String::from_utf8_lossy(&bytes)) else { continue };
-            if there.stream_id == here.stream_id
-                && there.owner == here.owner
-                && here.is_older_than(&there.live_log.name)
-                && (is_marked || there.tables().any(|(prefix, log)| here.is_older_than(log) && has_table(prefix, log)))
+            let Ok(other) = StreamMetadata::parse(&String::from_utf8_lossy(&bytes)) else { continue };
+            if other.stream_id == local_metadata.stream_id
+                && other.owner == local_metadata.owner
+                && local_metadata.is_older_than(&other.live_log.name)
+                && (is_marked
+                    || other.tables().any(|(prefix, log)| local_metadata.is_older_than(log) && has_table(prefix, log)))
             {
                 return Ok(true);
             }
@@ -162,14 +163,16 @@ impl MetadataStore {
         copy: &MetadataVersion,
         own: &MetadataVersion,
     ) -> Result<bool, MetadataError> {
-        let (there, here) = (&copy.metadata, &own.metadata);
-        if here.live_log_ended_in(there) || there.live_log_ended_in(here) {
-            return Ok(here.live_log_ended_in(there));
+        let (other, local_metadata) = (&copy.metadata, &own.metadata);
+        if local_metadata.live_log_ended_in(other) || other.live_log_ended_in(local_metadata) {
+            return Ok(local_metadata.live_log_ended_in(other));
         }
         // Version numbers are not comparable across owners: two restores can continue from the same number, and older
         // releases restarted at 1.
-        if there.owner != here.owner {
-            return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
+        if other.owner != local_metadata.owner {
+            return Ok(
+                other.owner.as_ref().map(|owner| &owner.at) >= local_metadata.owner.as_ref().map(|owner| &owner.at)
+            );
         }
         let Some(version) = self.version_of(copy).await? else { return Ok(false) };
         // Compare names, not numbers: the data root has versions that are never written to the copy.

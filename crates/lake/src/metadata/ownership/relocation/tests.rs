@@ -54,7 +54,7 @@ fn copy_is_rejected_while_original_exists() {
         for mut copied in copies {
             let error = relocate(&mut copied, &copy).expect_err("refused");
             assert!(
-                matches!(&error, MetadataError::DataRootCopied { original: was, current: is, .. } if *was == original && *is == copy),
+                matches!(&error, MetadataError::DataRootCopied { original: original_root, current, .. } if *original_root == original && *current == copy),
                 "{error}"
             );
         }
@@ -123,7 +123,7 @@ fn restored_tables_keep_their_location() {
     let copy = dir.path().join("copy");
     fs::create_dir(&copy).expect("created");
     assert!(
-        matches!(relocate(&mut metadata.clone(), &copy), Err(MetadataError::DataRootCopied { original: was, .. }) if was == here)
+        matches!(relocate(&mut metadata.clone(), &copy), Err(MetadataError::DataRootCopied { original: original_root, .. }) if original_root == here)
     );
     // The restored data root can move without changing the table location.
     fs::remove_dir_all(&here).expect("gone");
@@ -140,7 +140,7 @@ fn symlink_at_old_path_allows_a_move() {
     make_table(&default_prefix_of(&old));
     fs::rename(&old, &new).expect("moved");
     assert!(
-        matches!(relocate(&mut metadata.clone(), &new), Err(MetadataError::DataRootMoved { original: was, .. }) if was == old)
+        matches!(relocate(&mut metadata.clone(), &new), Err(MetadataError::DataRootMoved { original: original_root, .. }) if original_root == old)
     );
     std::os::unix::fs::symlink(&new, &old).expect("linked");
     assert!(!relocate(&mut metadata.clone(), &new).expect("served"));
