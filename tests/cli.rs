@@ -204,7 +204,7 @@ fn failed_restore_leaves_no_data_root() {
     let output = run(directory.path(), &["restore", "r", "--published", "file:///nowhere"]);
     let shown = text(&output.stderr);
     assert_eq!(output.status.code(), Some(4), "{shown}");
-    assert!(shown.contains("nothing was restored"), "{shown}");
+    assert!(shown.contains("[restore_metadata_not_found]"), "{shown}");
     assert!(!directory.path().join("data").exists(), "a data root was made");
 }
 
@@ -425,7 +425,7 @@ fn unusable_value_is_reported_with_its_line() {
         ("root = 'file/a/b'\n", "1:8: file/a/b: the data root lies below something that is no directory"),
         ("root = '/proc/a/b'\n", "1:8: /proc/a/b: the data root lies in a file system of the kernel"),
         ("root = 'a%b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: the data root"),
-        ("root = 'a#b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: the published location"),
+        ("root = 'a#b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: published location"),
         ("stats = '/metrics'\n", "1:9: `stats` is /metrics"),
         ("\ncontrol_listen = '0.0.0.0:0'\n", "2:18: not listening on 0.0.0.0:0"),
         ("writer_core = 8001\ncores = '8000'\n", "2:9: none of the cores 8000 "),
@@ -433,7 +433,7 @@ fn unusable_value_is_reported_with_its_line() {
         ("cores = 'all'\nbackground_cores = '8000-8001'\n", "2:20: none of the cores 8000-8001 "),
         ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: stream \"_console\": the name is"),
         (&format!("root = '.'\n{}", second("name = 'file'")), "6:8: ./file: the place of the stream's documents is no"),
-        (&second("name = 'a#b'"), "5:8: the published location"),
+        (&second("name = 'a#b'"), "5:8: published location"),
         (
             &second("name = 'b'\npublished = 'file:///dev/null/t'"),
             "6:13: /dev/null/t: the directory for tables lies below",

@@ -37,7 +37,7 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                 for name in "rx":
                     await each.publish(name, row(0))
                 await each.stop()
-            [step] = re.findall(r"step (\d+): document committed", run_with_failpoints(twin, "print", *words).stderr)
+            [step] = re.findall(r"step (\d+): metadata committed", run_with_failpoints(twin, "print", *words).stderr)
         self.assertEqual(run_with_failpoints(broker, step, *words).returncode, -signal.SIGKILL)
         subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=TIMEOUT_S)
 
@@ -49,7 +49,7 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                     await broker.start()
                     self.assertEqual(await ids(broker), [0])
                     self.assertEqual([found[0] for found in await broker.log_of("x")], [1])
-                    self.assertIn("leaves the journal at a later start", broker.log_path.read_text())
+                    self.assertIn("evicted from the journal at a later startup", broker.log_path.read_text())
 
     async def check_half_migrated(self, *declared: dict) -> None:
         with small_disk(64) as disk:

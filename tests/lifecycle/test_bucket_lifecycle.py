@@ -223,7 +223,7 @@ async def stale_backup(scratch):
     try:
         await server.start()
     except StartFailed as refused:
-        return check("older copy" in str(refused), refused)
+        return check("stale data root" in str(refused), refused)
     await server.stop()
     check(False, "offset 2 would have been given out again")
 
@@ -244,11 +244,11 @@ async def abandoned_restore(scratch):
     call("flush", "r", "--root", server.root)
     restore = ["restore", "r", "--published", f"{prefix}/pre", "--root"]
     code, names = run_to_failpoint("print", *restore, scratch / "whole")
-    check(code == 0 and "files in the catalog" in names, f"{code}, {names}")
+    check(code == 0 and "catalog updated" in names, f"{code}, {names}")
     root, schema = scratch / "half", scratch / "a.json"
     schema.write_text(json.dumps(A))
     call("create", "r", "--schema", schema, "--root", root)
-    code, _ = run_to_failpoint(names.index("files in the catalog") + 1, *restore, root)
+    code, _ = run_to_failpoint(names.index("catalog updated") + 1, *restore, root)
     check(code == -9, f"it ended with {code}")
     server = Server(BROKER, root, {"streams": [{"name": "r", "schema": A, "durable": True, "max_replay": None}]})
     await server.start()

@@ -103,10 +103,10 @@ async def restore_from_server_root(scratch):
 
     await server.start()
     await publish(server.port, [{"id": i, "old": "o"} for i in range(1, 6)])
-    expect_output("which is in use", *restore)
+    expect_output("[restore_source_in_use]", *restore)
     await server.stop()
-    expect_output("from offset 1 on, which are not published", *restore)
-    expect_output("that the journal does not have", "create", "r", "--schema", scratch / "first.json", "--root", server.root)
+    expect_output("has unpublished rows from offset 1 on [restore_unpublished_buffer]", *restore)
+    expect_output("[metadata_not_in_journal]", "create", "r", "--schema", scratch / "first.json", "--root", server.root)
     REFERENCE.call("publish", "--root", str(server.root), "--stream", "r")
     expect_output("5 rows", *restore)
 

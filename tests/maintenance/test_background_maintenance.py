@@ -71,7 +71,7 @@ class OrphanSweepTests(AsyncCase):
             until(lambda: not leftover.exists(), "nothing is swept")
             broker.stop()
             self.assertTrue(merged.exists(), "the only file with the rows is deleted")
-            self.assertRegex(broker.log(), f"is kept for the rows.*{merged.name}")
+            self.assertRegex(broker.log(), f"may hold the rows of a missing file.*{merged.name}")
 
 
 class CorruptBatchTests(AsyncCase):
@@ -110,13 +110,13 @@ class StaleDataRootTests(AsyncCase):
                 self.assertEqual(offsets_of(table), list(range(1, 601)))
                 shutil.rmtree(broker.root)
                 backup.rename(broker.root)
-                with self.assertRaisesRegex(AssertionError, "put back from an older copy"):
+                with self.assertRaisesRegex(AssertionError, "stale data root"):
                     broker.start()
                 # If the table is unreadable at startup, the check is deferred until rows are published.
                 versions = {path: path.read_bytes() for path in Path(table).glob("metadata/*.json")}
                 for path in versions:
                     path.write_bytes(b"{")
-                with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
+                with self.assertRaisesRegex(AssertionError, r"\[stale_marker_present\]"):
                     broker.start()
                 # That applies only if no earlier start was refused, so remove the staleness marker.
                 (broker.root / "t/t.behind").unlink()
@@ -125,7 +125,7 @@ class StaleDataRootTests(AsyncCase):
                 for path, text in versions.items():
                     path.write_bytes(text)
                 await broker.publish(1000, 100)
-                until(lambda: "put back from an older copy" in broker.log(), "the warning")
+                until(lambda: "stale data root" in broker.log(), "the warning")
                 # The data root stays fenced after its offsets have passed the end of the table.
                 await broker.publish(1100, 900)
                 time.sleep(2)
@@ -383,7 +383,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 # Prevent a new compaction from replacing the interrupted one.
                 broker.config.write_text(broker.config.read_text().replace(served.EAGER, unmerged))
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: "left over is deleted" in broker.log(), "the merged file stays")
+                await asyncio.to_thread(until, lambda: "deleted a leftover file" in broker.log(), "the merged file stays")
                 proxy.heal()
                 await asyncio.to_thread(until, lambda: proxy.late, "the request does not arrive")
                 last = await broker.publish(last, 10)

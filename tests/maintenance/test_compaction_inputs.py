@@ -14,7 +14,7 @@ LAKE = "seal_every_s = 0.05, target_seal_rows = 1, clean_every_s = 0.1, compact_
 
 class CompactionInputTests(AsyncCase):
     async def test_uncommitted_compaction_output_is_kept_while_inputs_are_missing(self):
-        for step in "compact: the file has its name", "compact: the file is described":
+        for step in "compact: file renamed", "compact: intent described":
             with self.subTest(step), LakeBroker(LAKE + ", publish_every_s = 0.1") as broker:
                 for row in range(3):
                     await broker.publish(row, 1)
@@ -28,7 +28,7 @@ class CompactionInputTests(AsyncCase):
                 broker.start()
                 broker.stop()
                 self.assertTrue(merged.exists(), "the only file with the rows is deleted")
-                self.assertRegex(broker.log(), f"is kept for the rows.*{merged.name}")
+                self.assertRegex(broker.log(), f"may hold the rows of a missing file.*{merged.name}")
 
     async def test_pre_publish_compaction_inputs_are_kept_while_output_is_missing(self):
         with LakeBroker(LAKE + ", publish_every_s = 0.5") as broker:
@@ -52,7 +52,7 @@ class CompactionInputTests(AsyncCase):
             until(lambda: not other.exists(), "the trash is not emptied")
             broker.stop()
             self.assertTrue(all(part.exists() for part in parts), "the only files with the rows are deleted")
-            self.assertIn("its parts are kept", broker.log())
+            self.assertIn("keeping its input files", broker.log())
             aside.rename(gathered)
             execute(catalog, "UPDATE trash SET due_us = 1")
             broker.start()

@@ -65,7 +65,7 @@ class ExternalWriterTests(AsyncCase):
                 table.delete("id >= 5")
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
-            self.assertNotIn("there is no table", broker.log())
+            self.assertNotRegex(broker.log(), "no readable table|no table|files_without_table|table_missing")
 
     async def test_purge_without_maintenance_continues_after_external_commit(self):
         with LakeBroker(lake=NO_COMPACTION) as broker:
@@ -118,7 +118,7 @@ class ExternalWriterTests(AsyncCase):
             strays = shutil.copy(file, broker.table() / "data/saved"), shutil.copy(file, broker.table() / "export.parquet")
             broker.start()
             self.assertEqual(api.erase("t", where={"id": 1}).json["erased"], 1)
-            told = '"names":"audit"', f'{strays[0]}","files":2', "transaction open on lake.db"
+            told = '"names":"audit"', f'{strays[0]}","files":2', "open transaction on lake.db"
             until(lambda: told[0] in broker.log() and told[1] in broker.log(), "the tag and the files are not named")
             self.assertFalse(is_purged(broker))
             broker.stop()

@@ -60,8 +60,8 @@ class LakeSettingsTests(AsyncCase):
             broker.config.write_text(declared)
             buffer = broker.root / "t/t/buffer.db"
             buffer.symlink_to(buffer.name)
-            self.assertIn("cannot be asked for rows that are not published", restore().stderr)
+            self.assertIn("cannot be checked for unpublished rows", restore().stderr)
             buffer.unlink()
             buffer.write_text("no database")
-            self.assertIn("cannot be asked for rows that are not published", restore().stderr)
+            self.assertIn("cannot be checked for unpublished rows", restore().stderr)
             self.assertEqual(restore("--ignore-replica").returncode, 0)

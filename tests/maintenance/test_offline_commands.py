@@ -105,7 +105,7 @@ class OfflineCommandTests(unittest.TestCase):
             broker.stop()
             maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
             call("retain", "t", "--max-age", "1ms", "--root", broker.root)
-            self.assertIn("rows below offset 11 are cut off", maintain())
+            self.assertIn("rows below offset 11 are expired", maintain())
             broker.start()
             asyncio.run(broker.publish(10, 5))
             broker.stop()
@@ -114,16 +114,16 @@ class OfflineCommandTests(unittest.TestCase):
             document = json.loads(path.read_text())
             ahead = document["pending"] | {"at": document["pending"]["at"] + 10**12}
             path.write_text(json.dumps(document | {"pending": ahead, "retention": None}))
-            self.assertIn("a clock that was ahead", command(broker, "maintain").stderr)
+            self.assertIn("a clock that ran ahead", command(broker, "maintain").stderr)
             document["pending"]["at"] -= 2 * 3600 * 10**6
             path.write_text(json.dumps(document))
             for number in range(2_500):
                 left = broker.table() / f"metadata/left-{number}.avro"
                 left.touch()
                 os.utime(left, (0, 0))
-            self.assertRegex(maintain("--dry-run"), "(?s)too old since would be cut off.*so would more files")
+            self.assertRegex(maintain("--dry-run"), "(?s)since then would be expired.*more orphan files would be deleted")
             told = maintain()
-            for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
+            for part in ("files below offset 11 are deleted", "rows below offset 16 are expired", "2500 orphan files are deleted"):
                 self.assertIn(part, told)
 
     def test_stream_retired_right_after_restore_ends_at_last_row(self):

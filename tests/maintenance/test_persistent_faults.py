@@ -34,7 +34,7 @@ class PersistentFaultTests(AsyncCase):
             await asyncio.to_thread(until, lambda: not leftover.exists(), "nothing is swept")
             broker.stop()
             self.assertTrue(later.exists(), "the only file with the row is deleted")
-            self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
+            self.assertRaisesRegex(AssertionError, r"\[catalog_behind_journal\]", broker.start)
 
     async def test_restore_warns_about_missing_data_file(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -46,7 +46,7 @@ class PersistentFaultTests(AsyncCase):
             lost.unlink()
             restored = command(broker, "restore", "t", "--published", f"file://{mount}")
             self.assertEqual(restored.returncode, 0)
-            self.assertRegex(restored.stderr, f"missing or damaged.*{lost.name}")
+            self.assertRegex(restored.stderr, f"missing or corrupt.*{lost.name}")
 
     async def test_restore_refuses_stream_with_exhausted_offsets(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -59,7 +59,7 @@ class PersistentFaultTests(AsyncCase):
             for key, value in ("litelink.issued_through", last), ("litelink.retired", {"through": last, "at": ""}):
                 with self.subTest(key):
                     version.write_text(json.dumps(table | {"properties": table["properties"] | {key: json.dumps(value)}}))
-                    self.assertIn("are used up", command(broker, "restore", "t", "--published", f"file://{mount}").stderr)
+                    self.assertIn("[stream_offsets_exhausted]", command(broker, "restore", "t", "--published", f"file://{mount}").stderr)
 
     async def test_first_start_after_table_only_restore_requires_table_disk(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -70,7 +70,7 @@ class PersistentFaultTests(AsyncCase):
                 shutil.rmtree(lost)
             self.assertEqual(command(broker, "restore", "t", "--published", f"file://{mount}", "--table-only").returncode, 0)
             away = (mount / "t").rename(broker.home / "away")
-            self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+            self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
             self.assertEqual(list(mount.iterdir()), [])
             away.rename(mount / "t")
             broker.start()

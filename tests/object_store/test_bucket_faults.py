@@ -30,7 +30,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             broker.publish_to("s", 1)
             self.proxy.fail("stall", seconds=10 * TIMEOUT_S)
             self.assertEqual(broker.remote("stop", "s"), 3)
-            self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())
+            self.assertIn("bucket of s3://tables/silent/s/s did not respond for 10 s", broker.log())
             self.proxy.heal()
             for word in "stop", "serve", "stop":
                 self.assertEqual(broker.remote(word, "s"), 0)
@@ -46,7 +46,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             broker.start()
             broker.stop()
             self.assertNotIn("erased rows", broker.log())
-            self.assertIn("the document of holes", broker.log())
+            self.assertIn("holes.json is checked again", broker.log())
 
     async def test_deleted_stream_has_no_metrics_while_upload_is_pending(self):
         with LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
@@ -210,12 +210,12 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.store.client().delete_object(Bucket="tables", Key=key)
             told = command(broker, "retire", "t")
             self.assertEqual(told.returncode, 0, told.stderr)
-            self.assertRegex(told.stderr, f"missing or cut.*{key}.* files=1 rows=3")
+            self.assertRegex(told.stderr, f"missing or truncated.*{key}.* files=1 rows=3")
             # A new stream must not adopt the table, even if the stream metadata is missing.
             for key in self.store.keys("tables", "lost/t/t."):
                 self.store.client().delete_object(Bucket="tables", Key=key)
             shutil.rmtree(broker.root)
-            self.assertRaisesRegex(AssertionError, "there is a table of another one", broker.start)
+            self.assertRaisesRegex(AssertionError, r"\[published_location_in_use\]", broker.start)
             self.assertEqual(self.store.keys("tables", "lost/t/t."), [])
 
     async def test_stale_catalog_does_not_cause_deletion_of_compacted_file(self):
@@ -237,9 +237,9 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             shutil.copy(earlier, broker.root / "lake.db")
             broker.start()
             broker.stop()
-            self.assertIn("files that lake.db names are missing", broker.log())
+            self.assertIn("files listed in lake.db are missing", broker.log())
             self.assertEqual((merged.exists(), leftover.exists()), (True, False))
-            self.assertRegex(broker.log(), f"does not know is kept.*{merged.name}")
+            self.assertRegex(broker.log(), f"keeping a file unknown to lake.db.*{merged.name}")
             shutil.copy(right, broker.root / "lake.db")
             shutil.copy(merged, leftover)
             broker.start()

@@ -135,4 +135,4 @@ class IoErrorTests(unittest.TestCase):
             hint = broker.table().relative_to(broker.root) / "metadata/version-hint.text"
             moved = broker.root.rename(broker.home / "moved")
             broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "moved"'))
-            self.assertRaisesRegex(AssertionError, "move it back", broker.start, failing(moved / hint))
+            self.assertRaisesRegex(AssertionError, r"\[data_root_moved\]", broker.start, failing(moved / hint))

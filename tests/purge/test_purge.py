@@ -180,7 +180,7 @@ class MissingMetadataPurgeTests(AsyncCase):
             (broker.root / "t/t.metadata.json").unlink()
             # A table whose stat fails must not be treated as deleted.
             broker.start(served.failing(table))
-            until(lambda: "do not tell of its log" in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            until(lambda: "[log_not_in_metadata]" in broker.log() or is_purged(broker), "nothing comes of the erasure")
             self.assertFalse(is_purged(broker))
             with contextlib.closing(Api(broker.port)) as api:
                 self.assertIn("error", api.erase("t", where={"id": 2}).json, "it would be said to have found nothing")
@@ -394,7 +394,7 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.assertEqual(self.api.call("DELETE", "/v1/streams/t").status, 202)
         self.broker.kill()
         self.proxy.heal()
-        self.assertIn("another data root", self.offline("restore", "t", "--published", f"s3://tables/{self.place}", status=2))
+        self.assertIn("[restore_deletion_pending]", self.offline("restore", "t", "--published", f"s3://tables/{self.place}", status=2))
 
     def test_table_without_version_hint_is_writable_and_deletable(self):
         hint = "t/metadata/version-hint.text"

@@ -123,7 +123,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         before = len(self.broker.log())
         self.broker.start()
         until(lambda: "purging failed" in self.broker.log()[before:], "nothing fails")
-        self.assertNotRegex(self.broker.log(), "was deleted by|is damaged")
+        self.assertNotRegex(self.broker.log(), "was deleted by|is corrupt")
         self.assertIn("no object of S3", self.broker.log())
 
     async def test_deletion_removes_table_despite_404_on_head(self):
@@ -166,7 +166,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         until(lambda: self.proxy.late, "the upload does not arrive")
         self.proxy.fail("deny", "POST", r"\?delete")
         self.broker.start()
-        until(lambda: "a file that was left over is deleted" in self.broker.log(), "the copy stays")
+        until(lambda: "deleted a leftover file" in self.broker.log(), "the copy stays")
         self.assertIn((f"s3:/{late}",), query(*condemned))
 
     async def test_gateway_404_during_restore_does_not_resurrect_erased_row(self):
@@ -213,7 +213,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         rest = [(4, 3), (5, 4), (6, 5), (7, 6)]
         self.assertEqual(await self.broker.replay(4), rest)
         self.proxy.heal()
-        until(lambda: "a merge that was interrupted is completed" in self.broker.log(), "it is not completed")
+        until(lambda: "completed an interrupted compaction" in self.broker.log(), "it is not completed")
         with closing(Api(self.broker.port)) as api:
             self.assertEqual(api.read("t", offset=4).status, 200)
         self.assertEqual(await self.broker.replay(4), rest)
@@ -324,7 +324,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.heal()
         until(lambda: is_purged(self.broker), "it is not purged", 120)  # A local copy may remain for a minute.
         self.assertEqual(self.ids(), [3])
-        self.assertNotIn("a merge that was interrupted is completed", self.broker.log())
+        self.assertNotIn("completed an interrupted compaction", self.broker.log())
 
     async def test_purge_completes_when_table_of_finished_log_is_deleted(self):
         self.migrate()
@@ -433,7 +433,7 @@ class RetirementPropertyTests(CommandCase):
                 await broker.publish(0, 3)
                 broker.stop()
                 ways = log_ending_commands(broker)
-                killed_at(broker, "journal follows", *ways["migrate"])
+                killed_at(broker, "journal updated", *ways["migrate"])
                 wider = json.loads(ways["migrate"][-1].read_text())
                 wider["properties"]["most"] = {"type": ["string", "null"]}
                 ways["migrate"][-1].write_text(json.dumps(wider))

@@ -48,7 +48,7 @@ class ClosedLogs(AsyncTestCase):
             await in_files(broker, rows(3, 2))
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             broker.tool("retain", "r", "--max-age", "1ms")
-            self.assertIn("rows below offset 3 are cut off", broker.tool("maintain", "r"))
+            self.assertIn("rows below offset 3 are expired", broker.tool("maintain", "r"))
             self.assertEqual(await snapshot(broker), [3, 4])
             expire_retention_grace(broker.root)
             self.assertIn("files below offset 3 would be deleted", broker.tool("retain", "r", "--dry-run"))

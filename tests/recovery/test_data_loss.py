@@ -59,13 +59,13 @@ class DataLoss(AsyncTestCase):
             earlier = shutil.copy(broker.root / "journal.db", broker.home)
             await broker.start()
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"notes"}')).code, 201)
-            self.assertNotIn("that the journal does not have", broker.log_path.read_text())
+            self.assertNotIn("which is not in the journal", broker.log_path.read_text())
             await broker.stop()
             shutil.copy(earlier, broker.root)
             told = subprocess.run([ADAPTER.program(), "accept-loss", "--root", broker.root], capture_output=True, text=True, check=True)
-            self.assertRegex(told.stderr, "notes.* that the journal does not have")
+            self.assertRegex(told.stderr, "notes.* which is not in the journal")
             await broker.start()
-            await eventually(lambda: re.search("notes.* that the journal does not have", broker.log_path.read_text()), "the warning")
+            await eventually(lambda: re.search("notes.* which is not in the journal", broker.log_path.read_text()), "the warning")
 
     async def test_journal_of_an_earlier_stream_with_the_same_name_deletes_no_files(self):
         async with Broker(stream("r", A)) as broker:
@@ -236,7 +236,7 @@ class DataLoss(AsyncTestCase):
             await broker.publish("r", rows(1, 3))
             await broker.stop()
             (broker.root / "lake.db").write_bytes(bytes(4096))
-            with self.assertRaisesRegex(StartFailed, "lake.db: .* move the file and its -wal away"):
+            with self.assertRaisesRegex(StartFailed, r"lake.db: .*\[catalog_corrupt\]"):
                 await broker.start()
             for name in "lake.db", "lake.db-wal":
                 (broker.root / name).unlink(missing_ok=True)
@@ -256,7 +256,7 @@ class DataLoss(AsyncTestCase):
             shutil.rmtree(versions)
             unstamped.rename(versions)
             right = (broker.root / "lake.db").rename(broker.home / "lake.db")
-            with self.assertRaisesRegex(StartFailed, "that lake.db does not know"):
+            with self.assertRaisesRegex(StartFailed, r"\[catalog_behind_journal\]"):
                 await broker.start()
             right.replace(broker.root / "lake.db")
             await broker.start()
@@ -312,7 +312,7 @@ class DataLoss(AsyncTestCase):
             (broker.root / "r" / "r.metadata.json").unlink()
             answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')
             self.assertEqual(answer.code, 503)
-            self.assertIn("nothing else tells of its earlier logs", answer.text)
+            self.assertIn("its earlier logs are unknown", answer.text)
 
     async def test_restore_accounts_for_offsets_skipped_by_accept_loss(self):
         broker = Broker(stream("r", A))
@@ -386,7 +386,7 @@ class DataLoss(AsyncTestCase):
             await flushed(broker)
             for file in earlier:
                 shutil.copy(file, broker.root)
-            with self.assertRaisesRegex(StartFailed, "of different times"):
+            with self.assertRaisesRegex(StartFailed, r"\[catalog_ahead_of_journal\]"):
                 await broker.start()
             self.assertIn(f"the next row gets {6 + FENCE}", broker.tool("accept-loss"))
             await broker.start()
@@ -413,7 +413,7 @@ class DataLoss(AsyncTestCase):
             await flushed(broker)
             for file in earlier:
                 shutil.copy(file, broker.root)
-            with self.assertRaisesRegex(AssertionError, "rows up to offset 5, and lake.db knows of none from 4 on"):
+            with self.assertRaisesRegex(AssertionError, r"rows up to offset 5, but lake.db has none from 4 on \[accept_loss_catalog_behind\]"):
                 broker.tool("accept-loss")
 
     async def test_catalog_from_before_a_compaction_is_reported(self):
@@ -434,7 +434,7 @@ class DataLoss(AsyncTestCase):
             self.assertNotIn("are missing", broker.log_path.read_text())
             shutil.copy(earlier, broker.root)
             await broker.start()
-            await eventually(lambda: "files that lake.db names are missing" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "files listed in lake.db are missing" in broker.log_path.read_text(), "the warning")
 
     async def test_failed_startup_records_no_stream(self):
         async with Broker(stream("r", A)) as broker:

@@ -201,7 +201,7 @@ class MovedDataRoot(AsyncTestCase):
         disk = former.rename(broker.home / "disk")
         former.mkdir()
         broker.root = former
-        with self.assertRaisesRegex(AssertionError, "nothing was restored"):
+        with self.assertRaisesRegex(AssertionError, r"\[restore_metadata_not_found\]"):
             broker.tool("restore", "other", "--published", f"file://{broker.home}/nowhere")
         broker.root = heir
         await broker.start()
@@ -247,7 +247,7 @@ class MovedDataRoot(AsyncTestCase):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
         (original / "journal.db").unlink()
-        with self.assertRaisesRegex(AssertionError, "put a link to this one in its place"):
+        with self.assertRaisesRegex(AssertionError, r"\[data_root_copied\]"):
             broker.tool("flush", "r")
         shutil.rmtree(original)
         original.symlink_to(broker.root)

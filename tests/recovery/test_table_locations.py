@@ -82,7 +82,7 @@ class UnmountedTableDirectory(AsyncTestCase):
             shutil.copytree(broker.root, broker.home / "copy")
             shutil.rmtree(broker.root)
             (broker.home / "copy").rename(broker.root)
-            with unmounted(broker), self.assertRaisesRegex(StartFailed, "may be a copy.*mount its disk"):
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, r"\[staleness_unverifiable\]"):
                 await broker.start()
             # Once the tables confirm that the copy is not stale, it is treated as the original.
             await broker.start()
@@ -138,7 +138,7 @@ class TableDirectoryConflicts(AsyncTestCase):
             (broker.root / "backup/backup-v2024/notes").write_text("mine")
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"backup"}')).code, 409)
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/backup")).code, 404)
-            self.assertIn("backup-v2024/notes is where it would keep its rows", broker.log_path.read_text())
+            self.assertIn("backup-v2024/notes already exists", broker.log_path.read_text())
 
     async def test_stream_is_not_created_where_its_table_would_contain_unrelated_files(self):
         broker = publishing()
@@ -146,7 +146,7 @@ class TableDirectoryConflicts(AsyncTestCase):
         theirs = broker.home / "tables/r/r/data/day=1/theirs.parquet"
         theirs.parent.mkdir(parents=True)
         theirs.write_text("rows")
-        with self.assertRaisesRegex(StartFailed, "theirs.parquet is where it would keep its rows"):
+        with self.assertRaisesRegex(StartFailed, r"theirs.parquet already exists.*\[stream_path_occupied\]"):
             await broker.start()
 
     async def test_stream_is_not_created_inside_another_streams_log_directory(self):
@@ -154,7 +154,7 @@ class TableDirectoryConflicts(AsyncTestCase):
         self.addAsyncCleanup(broker.__aexit__)
         # This is the table location in the metadata of `r`.
         broker.config["streams"][1]["published"] = f"file://{broker.root}/r/r/published"
-        with self.assertRaisesRegex(StartFailed, "lies in the directory of another stream's log"):
+        with self.assertRaisesRegex(StartFailed, "is inside the directory of another stream's log"):
             await broker.start()
 
     async def test_stream_is_not_created_inside_or_around_another_table(self):
@@ -167,7 +167,7 @@ class TableDirectoryConflicts(AsyncTestCase):
             for name, (_, at) in places.items():
                 second = Broker(stream(name, A) | {"published": f"file://{first.home}/{at}"})
                 self.addAsyncCleanup(second.__aexit__)
-                with self.subTest(name), self.assertRaisesRegex(StartFailed, "has the directory of its tables"):
+                with self.subTest(name), self.assertRaisesRegex(StartFailed, r"\[directory_claimed\]"):
                     await second.start()
 
     async def test_rows_stay_in_the_journal_while_the_symlink_to_a_moved_root_is_missing(self):
@@ -212,7 +212,7 @@ class TableDirectoryConflicts(AsyncTestCase):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
-            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, r"\[stream_directory_missing\]"):
                 await broker.start()
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3])
@@ -220,7 +220,7 @@ class TableDirectoryConflicts(AsyncTestCase):
     async def test_empty_stream_directory_fails_startup_even_without_rows(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
-            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, r"\[stream_directory_missing\]"):
                 await broker.start()
             await broker.start()
 
@@ -239,7 +239,7 @@ class TableDirectoryConflicts(AsyncTestCase):
                     if is_mount_point:
                         mount.mkdir()
                     await broker.publish("r", row(4))
-                    await eventually(lambda: "mount its disk" in broker.log_path.read_text() or (mount / "r").exists(), "a seal")
+                    await eventually(lambda: "[stream_directory_missing]" in broker.log_path.read_text() or (mount / "r").exists(), "a seal")
                     await broker.stop()
                     self.assertEqual(list(mount.rglob("*.parquet")), [])
                     disk.rename(mount)
@@ -395,7 +395,7 @@ class TableLocationClaim(AsyncTestCase):
         async with publishing() as broker:
             await broker.stop()
             second, first = broker.root, broker.root.rename(broker.home / "moved")
-            with self.assertRaisesRegex(StartFailed, f"from the data root that was {second} on the machine .* delete .*/r/.claim"):
+            with self.assertRaisesRegex(StartFailed, rf"claimed by data root {second} on host .* in .*/r/.claim \[directory_claimed\]"):
                 await broker.start()
             self.assertNotIn("no rows", broker.tool("streams"))
             broker.root = first
@@ -480,7 +480,7 @@ class RejectedStartup(AsyncTestCase):
                 with self.assertRaisesRegex(StartFailed, 'stream "second" is declared with schema'):
                     await broker.start()
             broker.config["streams"] = [stream("new", A), stream("first", A, published=f"file://{broker.home}/tables")]
-            with self.assertRaisesRegex(StartFailed, "where they stay for its life; .*Beginning anew"):
+            with self.assertRaisesRegex(StartFailed, r"\[published_location_changed\]"):
                 await broker.start()
             broker.config["streams"] = [*before, stream("new", WIDER)]
             await broker.start()
@@ -495,7 +495,7 @@ class RejectedStartup(AsyncTestCase):
             later = broker.root.rename(broker.home / "later")
             backup.rename(broker.root)
             broker.config["streams"][0] = quiet | stream("quiet", WIDER, migrate=True)
-            with self.assertRaisesRegex(StartFailed, "knows of offsets up to 1"):
+            with self.assertRaisesRegex(StartFailed, r"has offsets up to 1,.*\[stale_journal\]"):
                 await broker.start()
             shutil.rmtree(broker.root)
             later.rename(broker.root)
@@ -522,6 +522,6 @@ class RejectedStartup(AsyncTestCase):
             await broker.stop()
             broker.tool("flush", "r")
             broker.root = broker.home / "new"
-            with self.assertRaisesRegex(StartFailed, "by `restore`"):
+            with self.assertRaisesRegex(StartFailed, r"\[published_location_in_use\]"):
                 await broker.start()
             self.assertNotIn("no rows", broker.tool("streams"))

@@ -59,8 +59,8 @@ class DeclaredStreams(CliTestCase):
             [plain] = (broker.home / "tables/r").glob(".documents-*/r.metadata.json")
             plain.unlink()
             plain.mkdir()
-            self.assertIn("holds all the same", await self.offline(broker, "retire", "r", code=4))
-            self.assertNotIn("holds all the same", await self.offline(broker, "revive", "r", code=4))
+            self.assertIn("[change_partially_applied]", await self.offline(broker, "retire", "r", code=4))
+            self.assertNotIn("[change_partially_applied]", await self.offline(broker, "revive", "r", code=4))
             plain.rmdir()
             await broker.start()
             self.assertEqual(await ids(broker), [0])
@@ -265,7 +265,7 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings = GUARD
             await broker.start()
             await broker.stop()
-            self.assertNotIn("cut off", await self.offline(broker, "maintain"))
+            self.assertNotIn("expired", await self.offline(broker, "maintain"))
             await broker.start()
             answer = await http(broker.port, "PUT", "/v1/streams/r/retention", body=b'{"maxAgeS":null}')
             self.assertEqual((answer.code, json.loads(answer.text).get("pendingFloor")), (200, None), answer.text)
@@ -432,7 +432,7 @@ class DeclaredStreams(CliTestCase):
                 self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
                 self.assertFalse((old.home / "new").exists())
             config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
-            self.assertIn("publish elsewhere", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
+            self.assertIn("[published_location_in_use]", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
             await self.offline(old, "flush", "r")
             await self.command("restore", "r", "--published", tables, *place)
 

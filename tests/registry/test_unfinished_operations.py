@@ -50,7 +50,7 @@ class UnfinishedOperations(CliTestCase):
             await stopped(twin, "print")
             await self.remote(twin, "retire", "r")
             self.assertIn("litelink.retired", properties(twin.root / "r/r/published/r"))
-            await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
+            await stopped(broker, *re.findall(r"step (\d+): journal updated", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
             # Hold the stream metadata lock so that the response arrives before the failpoint kills the broker.
             with locked(broker.root / "r/r.metadata"):
@@ -70,7 +70,7 @@ class UnfinishedOperations(CliTestCase):
             return told.decode()
 
         async with Broker(stream("r", A)) as twin, Broker(stream("r", A)) as broker:
-            [step] = re.findall(r"step (\d+): journal follows", await retire(twin, "print", 0))
+            [step] = re.findall(r"step (\d+): journal updated", await retire(twin, "print", 0))
             await retire(broker, step, -signal.SIGKILL)
             await self.assert_startup_marks_table(broker)
 

@@ -115,7 +115,7 @@ class LocalTableSafeguardTests(TwoBrokerCase):
             await deletable(broker)
             (broker.root / "t").rename(broker.home / "lost")
             with closing(Api(broker.port)) as api:
-                self.assertIn("start the broker again", api.call("DELETE", "/v1/streams/t", None, {}).json["error"]["message"])
+                self.assertIn(f"stream metadata in {broker.root / 't'} is missing", api.call("DELETE", "/v1/streams/t", None, {}).json["error"]["message"])
             broker.kill()
             (broker.root / "t").mkdir(exist_ok=True)
             (broker.root / "t/any").touch()
@@ -343,7 +343,7 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
             mount = broker.root / "t"
             with unmounted(broker, mount, mount / "t.metadata"):
                 self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-                until(lambda: "mount its disk" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
+                until(lambda: "[stream_directory_missing]" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
             until(lambda: offsets_of(f"{self.published}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
 
     async def test_restore_fails_on_broken_listing_pagination(self):

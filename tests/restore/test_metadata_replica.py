@@ -96,7 +96,7 @@ class MetadataReplicaMixin:
             await publish_and_back_up(broker)
             self.put_holes({"streamcast_holes": 2, "ranges": []})
             broker.start()
-            until(lambda: "holes.json was written by a later version" in broker.log(), "nothing is said")
+            until(lambda: "holes.json has format 2, newest supported is 1 [metadata_unsupported_format]" in broker.log(), "nothing is said")
 
     async def test_backup_adopts_retention_changed_since(self):
         for was, now in (3600, None), (None, 3600):
@@ -214,7 +214,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             version = hint.read_text()
             hint.with_name(version.strip()).write_text('{"streamcast_metadata": 4}')
             broker.start()
-            until(lambda: "written by a later version: its format is 4" in broker.log(), "nothing is said")
+            until(lambda: "has format 4, newest supported is 3 [metadata_unsupported_format]" in broker.log(), "nothing is said")
             broker.stop()
             self.assertEqual(hint.read_text(), version)
 
@@ -251,7 +251,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
                 for kept in broker.root, self.copy():
                     shutil.rmtree(kept)
                     shutil.move(Path(aside, kept.name), kept)
-            self.assert_refused(broker, "revive", "t", why="t-v2 cannot be taken up: it has rows")
+            self.assert_refused(broker, "revive", "t", why="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
             restore = "restore", "t", "--revive", "--published", f"file://{self.tables}"
             self.assertIn("t-v2 has 1 row", command(broker, *restore, root=broker.home / "new").stdout)
 

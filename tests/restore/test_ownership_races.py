@@ -108,7 +108,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def test_restore_is_refused_after_concurrent_migration(self):
         with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
             self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
-        self.assertIn("try again", restored.result().stderr)
+        self.assertIn("[metadata_conflict]", restored.result().stderr)
         self.assert_succeeds(self.former, "maintain", "t")
         await self.assert_can_publish(self.former)
 
@@ -116,7 +116,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
             self.assert_succeeds(self.new_owner, *self.restore)
-        self.assertIn("try again", restored.result().stderr)
+        self.assertIn("[metadata_conflict]", restored.result().stderr)
         await self.assert_can_publish(self.new_owner)
 
     async def test_slower_restore_is_fenced_by_faster_one(self):
@@ -189,7 +189,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     def migrate_locally_only(self) -> None:
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
-        self.assert_refused(self.former, *log_ending_commands(self.former)["migrate"], why="holds all the same")
+        self.assert_refused(self.former, *log_ending_commands(self.former)["migrate"], why="[change_partially_applied]")
 
     async def test_log_missing_from_bucket_metadata_is_not_published(self):
         self.migrate_locally_only()
@@ -274,7 +274,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         for key, body in before.items():
             client.put_object(Bucket="tables", Key=key, Body=body)
         self.assertIn("t has 3 rows", self.restored_after_loss().stdout)
-        self.assert_refused(self.new_owner, *log_ending_commands(self.new_owner)["migrate"], why="t-v2 cannot be taken up: it has rows")
+        self.assert_refused(self.new_owner, *log_ending_commands(self.new_owner)["migrate"], why="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
 
     async def test_retiring_empty_log_does_not_recreate_table_deleted_by_new_owner(self):
         place = f"{self.restore[-1]}/new"

@@ -132,7 +132,7 @@ class DiskBackupTests(CommandCase):
         with LakeBroker() as broker:
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             await publish_and_back_up(broker)
-            killed_at(broker, "document committed", *log_ending_commands(broker)["migrate"])
+            killed_at(broker, "metadata committed", *log_ending_commands(broker)["migrate"])
             broker.start()
             await broker.publish(3, 2)
             broker.stop()
@@ -226,7 +226,7 @@ class DiskBackupTests(CommandCase):
             broker.start()
             await publish_and_back_up(broker)
             shutil.rmtree(broker.root / "t/t-v2")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="put it back")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="[restore_table_not_found]")
 
     async def test_revive_from_backup_does_not_reuse_erasure_offset(self):
         with LakeBroker() as broker:
@@ -280,7 +280,7 @@ class DiskBackupTests(CommandCase):
                 (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
                 # Start twice, as a service manager would.
                 for _ in range(2):
-                    with self.assertRaisesRegex(AssertionError, "is not taken"):
+                    with self.assertRaisesRegex(AssertionError, r"\[metadata_copy_not_adoptable\]"):
                         broker.start()
                 with closing(sqlite3.connect(broker.root / "journal.db")) as journal:
                     self.assertEqual(journal.execute("SELECT sum(count) FROM batches_1").fetchone(), (3,))
@@ -292,9 +292,9 @@ class DiskBackupTests(CommandCase):
                 await publish_and_back_up(broker)
                 away = disk.rename(Path(home) / "away")
                 for words in ("flush", "t"), ():
-                    self.assert_refused(broker, *words, root=broker.home / "backup", why="mount its disk")
+                    self.assert_refused(broker, *words, root=broker.home / "backup", why="[staleness_unverifiable]")
                 away.rename(disk)
-                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", why="a copy cannot go on beside the original")
+                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", why="[data_root_copied]")
 
     async def test_start_with_missing_database_preserves_its_wal(self):
         with LakeBroker("flush_every_s = 0", "[registry]") as broker:
@@ -325,7 +325,7 @@ class DiskBackupTests(CommandCase):
                 restore_backup(broker)
                 disk.rename(Path(home) / "away")
                 broker.start()
-                until(lambda: "this data root may be a copy" in broker.log(), "it is not refused")
+                until(lambda: "this possibly copied data root" in broker.log(), "it is not refused")
                 self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
 
     async def test_stale_journal_does_not_drop_files_of_recreated_stream(self):
@@ -356,7 +356,7 @@ class DiskBackupTests(CommandCase):
                 await publish_and_back_up(broker)
                 self.assert_succeeds(broker, "flush", "t")
                 away = (broker.root / "t").rename(broker.home / "away")
-                with self.assertRaisesRegex(AssertionError, "is missing .* put it back"):
+                with self.assertRaisesRegex(AssertionError, r"\[stream_directory_missing\]"):
                     broker.start()
                 away.rename(broker.root / "t")
                 broker.start()
@@ -493,9 +493,9 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             theirs = broker.home / "new/t/t/data/sealed/theirs.parquet"
             theirs.parent.mkdir(parents=True)
             theirs.write_text("rows")
-            self.assert_refused(broker, *restore, root=broker.home / "new", why="theirs.parquet is where it would keep its rows")
+            self.assert_refused(broker, *restore, root=broker.home / "new", why="theirs.parquet already exists")
             for lost in *other.root.glob("journal.*"), *other.root.glob("lake.db*"):
                 lost.unlink()
-            self.assert_refused(broker, *restore, root=other.root, why="that the journal does not have")
+            self.assert_refused(broker, *restore, root=other.root, why="[metadata_not_in_journal]")
             theirs.unlink()
             self.assert_succeeds(broker, *restore, root=broker.home / "new")

@@ -102,7 +102,7 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
                 proxy.fail("deny")
-                with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
+                with self.assertRaisesRegex(AssertionError, r"\[stale_marker_present\]"):
                     broker.start()
                 # It is also refused if stat on the staleness marker fails.
                 self.assertRaises(AssertionError, broker.start, failing(broker.root / "t/t.behind"))
@@ -135,7 +135,7 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
             await seal_row_after_backup(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
+            self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
             self.assertIn(STALE_ROOT_ERROR, command(broker, "flush", "t").stderr)
             # A compacted file's name does not show its end offset, and opening the file may fail.
             later = later.rename(later.with_name("1-00000000.parquet"))
@@ -204,7 +204,7 @@ class BackupOverlayTests(AsyncCase):
             await seal_row_after_backup(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
+            self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
             new = broker.home / "new"
             self.assertEqual(command(broker, "restore", "t", "--published", f"file://{broker.root}", root=new).returncode, 0)
             self.assertEqual(command(broker, "flush", "t", root=new).returncode, 0)
@@ -213,7 +213,7 @@ class BackupOverlayTests(AsyncCase):
 
     async def test_start_is_refused_after_migration_and_restore_finds_newer_log(self):
         # The only evidence is the retirement property of the old table in one case, and the new table in the other.
-        for step, later in (None, 0), ("document committed", 2):
+        for step, later in (None, 0), ("metadata committed", 2):
             with self.subTest(step), LakeBroker() as broker:
                 broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
                 await publish_and_back_up(broker)
@@ -225,7 +225,7 @@ class BackupOverlayTests(AsyncCase):
                     broker.stop()
                 else:
                     # The uncommitted metadata version left by this kill must not count as a migration.
-                    killed_at(broker, "document: version written", *migrate)
+                    killed_at(broker, "metadata: version written", *migrate)
                     self.assertEqual(command(broker, *migrate).returncode, 0)
                 shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
                 self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
@@ -307,7 +307,7 @@ class FilesystemSnapshotTests(AsyncCase):
             until((broker.root / "t/t.behind").exists, "it is not found out")
             broker.kill()
             (broker.home / "log").unlink()
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
+            self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
     async def test_refused_root_does_not_start_without_table_disk(self):
@@ -317,7 +317,7 @@ class FilesystemSnapshotTests(AsyncCase):
             restore_backup(broker)
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             with unmounted(broker, Path(tables)):
-                self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+                self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
             later.rename(broker.home / later.name)
             broker.start()
             self.assertFalse((broker.root / "t/t.behind").exists())
@@ -345,7 +345,7 @@ class FilesystemSnapshotTests(AsyncCase):
             shutil.copy2(broker.root / "journal.ends", broker.root / "ends").rename(broker.root / "journal.ends")
             with unmounted(broker, Path(tables)):
                 for _ in "by hand", "by the service manager":
-                    self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+                    self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
 
     async def test_snapshot_taken_mid_seal_deletes_no_file_referenced_by_table(self):

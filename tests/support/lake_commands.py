@@ -15,7 +15,7 @@ from support.lake_broker import LakeBroker, until
 from support.lake_case import AsyncCase
 from support.settings import BINARY
 
-STALE_ROOT_ERROR = "put back from an older copy"
+STALE_ROOT_ERROR = "stale data root"
 
 
 def command(broker: LakeBroker, *words, root=None) -> subprocess.CompletedProcess:
@@ -115,7 +115,7 @@ class CommandCase(AsyncCase):
             ends = former.root / "journal.ends"
             shutil.move(shutil.copy(ends, former.home), ends)
             former.start()
-            self.assertNotIn("cannot be asked", former.log())
+            self.assertNotIn("cannot check whether the table is ahead", former.log())
             await former.publish(3, 3)
             former.stop()
             self.assert_refused(former, "flush", "t", why=why)
