@@ -65,7 +65,7 @@ class ExternalWriterTests(AsyncCase):
                 table.delete("id >= 5")
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
-            self.assertNotRegex(broker.log(), "no readable table|no table|files_without_table|table_missing")
+            self.assertNotRegex(broker.log(), "table_not_found|files_without_table|finished_table_missing")
 
     async def test_purge_without_maintenance_continues_after_external_commit(self):
         with LakeBroker(lake=NO_COMPACTION) as broker:

@@ -46,7 +46,7 @@ pub async fn check_stream_deletable(
 /// the metadata is missing or corrupt.
 ///
 /// # Errors
-/// Those of [`Table::check_owner_at`], or an I/O error.
+/// Those of [`IcebergTable::check_owner_at`], or an I/O error.
 pub async fn check_stream_directory_owner(
     store: &ObjectStoreClient,
     root: &Path,

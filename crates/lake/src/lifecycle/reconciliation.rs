@@ -28,14 +28,15 @@ pub(crate) fn reconcile_journal(root: &Path, journal: &mut Journal) -> Result<()
     Ok(())
 }
 
-/// Like [`reconcile_journal`], but tolerates a full disk.
+/// Updates the journal to match each stream's metadata at broker startup, tolerating a full disk.
 ///
 /// Returns the names of streams whose journal record is still in an old log. They must not be served until
 /// [`reconcile_stream`] succeeds. Retired streams may be served, since their leftover journal rows matter only on
 /// revival.
 ///
 /// # Errors
-/// As [`reconcile_journal`], except for a full disk.
+/// Fails if metadata is unreadable, the data root is a copy of an existing one, or on a journal error other than a full
+/// disk.
 pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifecycleError> {
     let mut behind = Vec::new();
     for record in journal.streams() {
@@ -80,7 +81,8 @@ fn metadata_of(root: &Path, record: &StreamRecord) -> Result<Option<MetadataVers
 /// data root was moved.
 ///
 /// # Errors
-/// As [`reconcile_journal`], or if the metadata belongs to another stream or predates the journal.
+/// Fails if the metadata belongs to another stream or predates the journal, the data root is a copy of an existing one,
+/// or the journal cannot be written.
 pub fn reconcile_stream(
     root: &Path,
     journal: &mut dyn JournalAdmin,

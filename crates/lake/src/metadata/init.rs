@@ -50,7 +50,7 @@ pub struct MetadataInitOptions<'a> {
 /// Returns the metadata of a stream in the data root `root` (an absolute path), creating or repairing it as needed.
 ///
 /// A new stream gets its first version. If the data root has lost the metadata, the copy next to the tables is adopted.
-/// If the data root has metadata, the bucket is not accessed; [`MetadataStore::sync_copies`] updates the copy later.
+/// If the data root has metadata, the bucket is not accessed; maintenance updates the copy later.
 ///
 /// # Errors
 /// Fails on an I/O error, an invalid data root path, metadata of another stream, a changed table prefix, or a missing

@@ -240,10 +240,11 @@ impl OfflineDataRoot {
         })
     }
 
-    /// Revives a retired stream; see [`revive_stream`].
+    /// Revives a retired stream with a new log that has the same schema and starts where the stream ended. Returns the
+    /// new log.
     ///
     /// # Errors
-    /// See [`revive_stream`].
+    /// Fails if the stream is missing, not retired or fenced, or the new log's location has a table with rows.
     pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifecycleError> {
         if self.preview_unserved(stream)?.is_some() {
             return Err(LifecycleError::NotRetired { stream: stream.to_owned() });
@@ -251,11 +252,14 @@ impl OfflineDataRoot {
         self.change_metadata(stream, |root| root.run(async |context| revive_stream(context, stream).await))
     }
 
-    /// Restores a stream into this data root; see [`restore_stream`].
+    /// Restores a stream from its published tables into this data root and fences its previous owner.
+    ///
+    /// Unpublished rows are lost, and 2^40 offsets are skipped if the previous owner may have assigned more. An
+    /// interrupted restore can be repeated.
     ///
     /// # Errors
-    /// As [`restore_stream`], or if the stream name or data root path is invalid, or a deletion of that name is
-    /// pending.
+    /// Fails if the source is missing, inconsistent or not writable, the name is invalid, or the data root has rows or a
+    /// pending deletion under that name.
     pub fn restore(&mut self, options: &RestoreOptions<'_>) -> Result<RestoreOutcome, LifecycleError> {
         // Validate up front: the journal would reject the name only after the previous owner was fenced.
         check_durable_name(options.stream).map_err(JournalError::from)?;
@@ -300,7 +304,7 @@ impl OfflineDataRoot {
     /// Returns what a retention pass would do now, using `window_us` instead of the stored retention period if given.
     ///
     /// # Errors
-    /// As [`run_retention`], or if the stream does not exist.
+    /// Fails if the stream does not exist, or its metadata or tables cannot be read.
     pub fn preview_retention(
         &mut self,
         stream: &str,

@@ -101,7 +101,7 @@ pub(crate) fn warn_missing_files(context: &MaintenanceContext, stream: &Maintain
             stream = stream.name,
             first = %first.display(),
             files = 1 + missing.count(),
-            help = "Put back the files or the matching lake.db, or `restore` the stream into a new data root.",
+            help = "Recover the files or the matching lake.db, or `restore` the stream into a new data root.",
             "files listed in lake.db are missing; their rows cannot be replayed"
         );
     }

@@ -43,7 +43,7 @@ use crate::metadata::file_uri_to_path;
 /// purged.
 const MAX_ATTEMPTS_IN_DOUBT: usize = 3;
 
-/// What a purge pass does about obsolete files that remain after a log was rewritten.
+/// Action that a purge pass takes on obsolete files that remain after a log was rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObsoleteFileAction {
     /// Leave the obsolete files for a later pass.

@@ -456,7 +456,7 @@ pub(crate) fn may_hold_missing_rows(stream: &MaintainedStream, missing: &[(Range
             stream = stream.name,
             kept = %path.display(),
             missing = %missing.display(),
-            help = "Put back the missing files or the matching lake.db, or `restore` the stream into a new data root.",
+            help = "Recover the missing files or the matching lake.db, or `restore` the stream into a new data root.",
             "keeping a file unknown to lake.db because it may hold the rows of a missing file; this blocks purging"
         );
     }
