@@ -160,6 +160,7 @@ impl CompiledFilter {
 
     /// Returns a normalized key for deduplicating the filters of one stream. Term order, value order and number
     /// spelling do not affect the key.
+    #[inline]
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
@@ -178,6 +179,7 @@ impl CompiledFilter {
     }
 
     /// Returns whether a canonical JSON row matches. Stops scanning the row as soon as the result is known.
+    #[inline]
     #[must_use]
     pub fn matches(&self, row: &[u8]) -> bool {
         self.matches_members(index::members(row))
@@ -344,6 +346,7 @@ fn exact_double(digits: &str) -> Option<f64> {
 }
 
 /// Builds the normalized key of a filter from its terms.
+#[inline]
 fn key(terms: &[FilterTerm]) -> String {
     let mut terms: Vec<&FilterTerm> = terms.iter().collect();
     terms.sort_by(|one, other| one.name.cmp(&other.name));

@@ -37,6 +37,7 @@ impl ConflationKey {
 
     /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
     /// `index` must have been scanned from `row`.
+    #[inline]
     pub fn push(&self, row: &[u8], index: &RowIndex, out: &mut Vec<u8>) {
         for (position, name) in &self.columns {
             out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));

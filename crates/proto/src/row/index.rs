@@ -36,6 +36,7 @@ impl RowIndex {
     /// Indexes the values of `row`, which must be canonical JSON.
     ///
     /// A row whose columns differ from `schema`, such as one stored before a migration, is indexed by key.
+    #[inline]
     pub fn scan(&mut self, schema: Option<&Schema>, row: &[u8]) {
         if !schema.is_some_and(|schema| self.scan_declared(schema, row)) {
             self.scan_keys(row);

@@ -25,6 +25,7 @@ impl BinaryEncoding {
 
     /// Decodes `text` and appends the bytes to `out`. Returns `None` for invalid text, in which case the contents of
     /// `out` are unspecified.
+    #[inline]
     #[must_use]
     pub fn decode(self, text: &str, out: &mut Vec<u8>) -> Option<()> {
         match self {
@@ -57,6 +58,7 @@ impl BinaryEncoding {
     }
 
     /// Appends the canonical encoding of `bytes`, without quotes.
+    #[inline]
     pub fn encode(self, bytes: &[u8], out: &mut Vec<u8>) {
         let encoding = match self {
             BinaryEncoding::Base16 => &HEXLOWER,

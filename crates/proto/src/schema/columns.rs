@@ -42,6 +42,7 @@ pub enum ColumnKind {
 impl ColumnKind {
     /// Returns the fixed size in bits of one value in an Arrow array, validity bit included. A null takes the same
     /// space.
+    #[inline]
     #[must_use]
     pub fn slot_bits(&self) -> u64 {
         match self {
@@ -55,6 +56,7 @@ impl ColumnKind {
     }
 
     /// Returns whether the type is a struct, map or list. Filters cannot compare such columns.
+    #[inline]
     #[must_use]
     pub fn is_nested(&self) -> bool {
         matches!(self, ColumnKind::Struct(_) | ColumnKind::Map(_) | ColumnKind::List(_))
@@ -87,6 +89,7 @@ pub struct Column {
 impl Column {
     /// Returns the text before the column's value in a canonical row: `{"name":` for the first column, `,"name":` for
     /// the others.
+    #[inline]
     #[must_use]
     pub fn key_prefix(&self) -> &[u8] {
         &self.key_prefix
@@ -124,12 +127,14 @@ impl ColumnSet {
     }
 
     /// Returns the columns in declaration order.
+    #[inline]
     #[must_use]
     pub fn as_slice(&self) -> &[Column] {
         &self.list
     }
 
     /// Returns the position of the column called `name`.
+    #[inline]
     #[must_use]
     pub(crate) fn find(&self, name: &str) -> Option<usize> {
         if self.by_name.is_empty() {
@@ -162,24 +167,28 @@ impl Schema {
     }
 
     /// Returns whether this is the schema built by [`Schema::any_object`].
+    #[inline]
     #[must_use]
     pub fn is_any_object(&self) -> bool {
         self.canonical() == ANY_OBJECT_SCHEMA
     }
 
     /// Returns the top-level columns in declaration order.
+    #[inline]
     #[must_use]
     pub fn columns(&self) -> &[Column] {
         self.columns.as_slice()
     }
 
     /// Returns the position of the top-level column called `name`.
+    #[inline]
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         self.columns.find(name)
     }
 
     /// Returns the sum of [`ColumnKind::slot_bits`] over the top-level columns.
+    #[inline]
     #[must_use]
     pub fn slot_bits(&self) -> u64 {
         self.columns.slot_bits
@@ -209,6 +218,7 @@ impl Schema {
 
     /// Returns the canonical JSON Schema text, as sent in the greeting
     /// (docs/reference/column-types.md#canonical-schema).
+    #[inline]
     #[must_use]
     pub fn canonical(&self) -> &str {
         &self.canonical

@@ -22,6 +22,7 @@ pub struct CommitProof(());
 
 impl CommitProof {
     /// Creates the proof. Call this only after `COMMIT` has succeeded.
+    #[inline]
     pub fn after_commit() -> Self {
         Self(())
     }
@@ -29,12 +30,14 @@ impl CommitProof {
 
 impl AssignedOffset {
     /// Returns the raw offset, for writing it in the open transaction.
+    #[inline]
     #[must_use]
     pub fn get(self) -> i64 {
         self.0
     }
 
     /// Converts the offset to a durable one after its transaction has committed.
+    #[inline]
     #[must_use]
     pub fn into_durable(self, _proof: &CommitProof) -> DurableOffset {
         DurableOffset(self.0)
@@ -43,11 +46,13 @@ impl AssignedOffset {
 
 impl DurableOffset {
     /// Wraps an offset read from the log, which holds only committed rows.
+    #[inline]
     pub fn stored(offset: i64) -> Self {
         Self(offset)
     }
 
     /// Returns the raw offset, for row frames and publish replies.
+    #[inline]
     #[must_use]
     pub fn get(self) -> i64 {
         self.0
@@ -69,6 +74,7 @@ impl OffsetAllocator {
     }
 
     /// Returns the offset after the last durable row.
+    #[inline]
     #[must_use]
     pub fn durable(&self) -> i64 {
         self.durable
@@ -76,6 +82,7 @@ impl OffsetAllocator {
 
     /// Assigns `rows` consecutive offsets and returns the first. Returns `None`, assigning nothing, if the end would
     /// overflow an `i64`.
+    #[inline]
     pub fn assign(&mut self, rows: u32) -> Option<AssignedOffset> {
         let first = self.assigned;
         self.assigned = first.checked_add(i64::from(rows))?;
@@ -83,11 +90,13 @@ impl OffsetAllocator {
     }
 
     /// Marks all assigned offsets as durable after a commit.
+    #[inline]
     pub fn commit(&mut self, _proof: &CommitProof) {
         self.durable = self.assigned;
     }
 
     /// Releases the offsets of a failed transaction for reuse.
+    #[inline]
     pub fn rollback(&mut self) {
         self.assigned = self.durable;
     }

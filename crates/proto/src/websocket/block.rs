@@ -19,12 +19,14 @@ pub struct FrameBlock {
 
 impl FrameBlock {
     /// Returns the number of frames in the block.
+    #[inline]
     #[must_use]
     pub fn count(&self) -> usize {
         self.ends.len()
     }
 
     /// Returns the frame at `index`, header included.
+    #[inline]
     #[must_use]
     pub fn frame(&self, index: usize) -> &[u8] {
         let start = if index == 0 { 0 } else { self.ends[index - 1] as usize };

@@ -32,6 +32,7 @@ pub fn push_frame_header(out: &mut Vec<u8>, opcode: u8, length_bytes: usize) {
 }
 
 /// Returns the size of the WebSocket frame header for a payload of `length_bytes`.
+#[inline]
 #[must_use]
 pub const fn frame_header_bytes(length_bytes: usize) -> usize {
     match length_bytes {
@@ -42,6 +43,7 @@ pub const fn frame_header_bytes(length_bytes: usize) -> usize {
 }
 
 /// Appends an unfragmented, unmasked WebSocket frame: header and payload.
+#[inline]
 pub fn push_frame(out: &mut Vec<u8>, opcode: u8, frame_payload: &[u8]) {
     push_frame_header(out, opcode, frame_payload.len());
     out.extend_from_slice(frame_payload);
@@ -57,6 +59,7 @@ pub fn push_close_frame(out: &mut Vec<u8>, code: u16, reason: &str) {
 
 /// Splits a buffer of unmasked WebSocket frames into the first frame and the remainder. Returns `None` if the buffer
 /// holds no complete frame.
+#[inline]
 #[must_use]
 pub fn split_first_frame(frames: &[u8]) -> Option<(&[u8], &[u8])> {
     let (header, length) = match *frames.get(1)? {
@@ -68,6 +71,7 @@ pub fn split_first_frame(frames: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Iterates over the complete frames in a buffer of unmasked WebSocket frames.
+#[inline]
 pub fn iter_frames(frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = frames;
     std::iter::from_fn(move || {
@@ -78,6 +82,7 @@ pub fn iter_frames(frames: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Returns the payload of one complete, unmasked WebSocket frame.
+#[inline]
 #[must_use]
 pub fn frame_payload(frame: &[u8]) -> &[u8] {
     match frame[1] {

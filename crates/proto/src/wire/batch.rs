@@ -32,6 +32,7 @@ impl RowBatch {
     }
 
     /// Appends the rows of `other`, except its first `skip` rows. The body must stay below 4 GiB.
+    #[inline]
     pub fn append(&mut self, other: &RowBatch, skip: usize) {
         let start = if skip == 0 { 0 } else { other.ends[skip - 1] };
         let base = self.body.len() as u32;
@@ -40,6 +41,7 @@ impl RowBatch {
     }
 
     /// Returns the number of rows in the batch.
+    #[inline]
     #[must_use]
     pub fn count(&self) -> usize {
         self.ends.len()
@@ -49,6 +51,7 @@ impl RowBatch {
     ///
     /// # Panics
     /// If `index` is out of bounds.
+    #[inline]
     #[must_use]
     pub fn row(&self, index: usize) -> &[u8] {
         let start = if index == 0 { 0 } else { self.ends[index - 1] as usize };
@@ -56,6 +59,7 @@ impl RowBatch {
     }
 
     /// Iterates over the rows' JSON, without newlines.
+    #[inline]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         (0..self.count()).map(|index| self.row(index))
     }

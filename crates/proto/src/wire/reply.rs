@@ -14,6 +14,7 @@ const DETAIL_END_BYTES: usize = 1024;
 ///
 /// `prior` holds the offsets, where known, of the duplicate rows at the start of an exactly-once frame. The `count` new
 /// rows have consecutive offsets from `first`, which is `None` on a live-only stream.
+#[inline]
 pub fn push_ok_reply(out: &mut Vec<u8>, prior: &[Option<i64>], first: Option<i64>, count: u32) {
     out.reserve(24 + (prior.len() + count as usize) * 12);
     out.extend_from_slice(b"{\"ok\":[");

@@ -114,6 +114,7 @@ pub fn build_block<'a>(
 }
 
 /// Extracts the row's JSON from a frame encoded by [`RowFramer::push`].
+#[inline]
 #[must_use]
 pub fn row_of_frame(frame: &[u8]) -> &[u8] {
     let payload = frame::frame_payload(frame);
@@ -125,6 +126,7 @@ pub fn row_of_frame(frame: &[u8]) -> &[u8] {
 }
 
 /// Extracts the offset from a frame encoded by [`RowFramer::push`]; `None` on a live-only stream.
+#[inline]
 pub fn offset_of_frame(frame: &[u8]) -> Option<i64> {
     let digits = frame::frame_payload(frame).get(1..)?;
     let end = memchr::memchr(b',', digits)?;
