@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use streamcast_proto::json;
 use subtle::ConstantTimeEq;
 
-use super::error::AuthError;
+use super::error::{AuthError, AuthFileProblem};
 use crate::policy::file::{GrantsConfig, MAX_FILE_BYTES, read_limited};
 
 /// Prefix of every API key, so that people and secret scanners can recognize a leaked key.
@@ -113,21 +113,17 @@ impl ApiKeyFile {
     /// [`AuthError`] if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, AuthError> {
         if matches!(path.try_exists(), Ok(false)) {
-            let advice = format!("`streamcast-uring keys add NAME --file {}` makes it", path.display());
-            return Err(AuthError::io(path, std::io::Error::other(format!("there is no such file of keys; {advice}"))));
+            return Err(AuthError::io(path, std::io::Error::other("key file does not exist")));
         }
         let text = read_limited(path)?;
         let file: Self = json::deserialize(&text).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         let mut ids = HashSet::new();
         for key in &file.keys {
             if !ids.insert(&key.id) {
-                return Err(AuthError::invalid_file(
-                    path,
-                    format!("the key {} is there twice; take one out of the file", key.id),
-                ));
+                return Err(AuthError::invalid_file(path, format!("duplicate key id {}", key.id)));
             }
             if key.sha256.len() != 64 || HEXLOWER.decode(key.sha256.as_bytes()).is_err() {
-                return Err(AuthError::invalid_file(path, format!("the hash of key {} is not a SHA-256", key.id)));
+                return Err(AuthError::invalid_file(path, format!("key {} has an invalid SHA-256 hash", key.id)));
             }
         }
         Ok(file)
@@ -142,10 +138,7 @@ impl ApiKeyFile {
     pub fn lock(path: &Path) -> Result<std::fs::File, AuthError> {
         if let Ok(target) = path.read_link() {
             let target = path.parent().unwrap_or(path).join(target);
-            return Err(AuthError::invalid_file(
-                path,
-                format!("it is a link; name the file itself: --file {}", target.display()),
-            ));
+            return Err(AuthError::unusable_file(path, AuthFileProblem::Symlink { target }));
         }
         let lock = path.with_added_extension("lock");
         // Read access suffices for `flock`. Make the empty lock file world-readable, since root may create it under any
@@ -176,10 +169,7 @@ impl ApiKeyFile {
             serde_json::to_string_pretty(self).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         text.push('\n');
         if text.len() as u64 > MAX_FILE_BYTES {
-            let detail = format!(
-                "it would be larger than {MAX_FILE_BYTES} bytes; revoke keys that have expired or are not needed"
-            );
-            return Err(AuthError::invalid_file(path, detail));
+            return Err(AuthError::unusable_file(path, AuthFileProblem::Full { limit_bytes: MAX_FILE_BYTES }));
         }
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}.new", std::process::id()));
@@ -219,6 +209,8 @@ fn directory_of(path: &Path) -> &Path {
 
 #[cfg(test)]
 mod tests {
+    use streamcast_proto::ErrorExt as _;
+
     use super::*;
 
     #[test]
@@ -250,7 +242,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keys.json");
         assert_eq!(ApiKeyFile::load_or_new(&path).unwrap(), ApiKeyFile::default());
-        assert!(ApiKeyFile::load(&path).unwrap_err().to_string().contains("keys add NAME --file"));
+        assert!(ApiKeyFile::load(&path).unwrap_err().with_help().to_string().contains("keys add NAME --file"));
         let file = ApiKeyFile {
             keys: vec![ApiKeyRecord::generate("a", None, None).0, ApiKeyRecord::generate("b", None, None).0],
         };
@@ -259,11 +251,11 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
         let many = ApiKeyFile { keys: vec![ApiKeyRecord::generate(&"a".repeat(1_000), None, None).0; 4_000] };
-        assert!(many.save(&path).unwrap_err().to_string().contains("revoke keys"));
+        assert!(many.save(&path).unwrap_err().coded().to_string().contains("[key_file_full]"));
         assert_eq!(ApiKeyFile::load(&path).unwrap(), file);
         let twice = ApiKeyFile { keys: vec![file.keys[0].clone(), file.keys[0].clone()] };
         twice.save(&path).unwrap();
-        assert!(ApiKeyFile::load(&path).unwrap_err().to_string().contains("twice"));
+        assert!(ApiKeyFile::load(&path).unwrap_err().to_string().contains("duplicate key id"));
         std::fs::write(&path, "{").unwrap();
         assert!(ApiKeyFile::load(&path).is_err());
     }

@@ -133,7 +133,7 @@ impl Authenticator {
     pub fn open(
         sources: &PolicySources,
         init_thread: impl Fn() + Send + Clone + 'static,
-        vitals: &PanicMonitor,
+        panic_monitor: &PanicMonitor,
     ) -> Result<Self, AuthError> {
         if !sources.is_configured() {
             return Ok(Self::public());
@@ -141,17 +141,17 @@ impl Authenticator {
         let policy = LoadedPolicy::load(sources)?;
         let threads = policy.limits.threads;
         let mut failed = None;
-        let inner = Arc::new_cyclic(|weak: &Weak<AuthenticatorState>| {
-            let mut inner = AuthenticatorState::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
+        let state = Arc::new_cyclic(|weak: &Weak<AuthenticatorState>| {
+            let mut state = AuthenticatorState::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
-            let current = move || weak.upgrade().and_then(|inner| inner.policy());
-            match VerificationPool::start(threads, init_thread, vitals, Arc::clone(&inner.limiter), current) {
-                Ok(pool) => inner.pool = Some(pool),
+            let current = move || weak.upgrade().and_then(|state| state.policy());
+            match VerificationPool::start(threads, init_thread, panic_monitor, Arc::clone(&state.limiter), current) {
+                Ok(pool) => state.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }
-            inner
+            state
         });
-        failed.map_or(Ok(Self(inner)), Err)
+        failed.map_or(Ok(Self(state)), Err)
     }
 
     /// Returns whether a policy file or key file is configured.
@@ -199,8 +199,8 @@ impl Authenticator {
     #[must_use]
     pub fn revalidate(&self, grant: &SessionGrant) -> Option<Principal> {
         let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
-        let renewed = policy.revalidate(&grant.principal, SystemTime::now());
-        renewed.filter(|renewed| renewed.allows(grant.action, AuthResource::Stream(&grant.stream)))
+        let updated = policy.revalidate(&grant.principal, SystemTime::now());
+        updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
     }
 
     /// Returns whether `origin` is in the policy's `origins` list.

@@ -11,7 +11,10 @@ pub enum AuthError {
     #[error("{path}: {source}", path = path.display())]
     #[diagnostic(
         code(auth_file_io),
-        help("Check that the file exists and that the broker's user has permission to access it.")
+        help(
+            "Check that the file exists and is accessible. `streamcast-uring keys add NAME --file PATH` creates a \
+             key file."
+        )
     )]
     Io {
         /// Path of the file.
@@ -34,19 +37,55 @@ pub enum AuthError {
         /// Error from syncing the directory.
         source: std::io::Error,
     },
-    /// A policy or key file has invalid contents.
-    #[error("{path}: {detail}", path = path.display())]
-    #[diagnostic(code(auth_file_invalid), help("See docs/reference/policy-file.md for the format."))]
+    /// A policy or key file cannot be used.
+    #[error("{path}: {problem}", path = path.display())]
+    #[diagnostic(forward(problem))]
     InvalidFile {
         /// Path of the file.
         path: PathBuf,
-        /// Description of the problem, with secrets redacted.
-        detail: String,
+        /// Reason why the file cannot be used.
+        problem: AuthFileProblem,
     },
     /// A credential verification thread could not be spawned.
     #[error("cannot spawn a credential verification thread: {0}")]
     #[diagnostic(code(auth_thread_spawn), help("Raise the limit on processes (`ulimit -u`)."))]
     Thread(std::io::Error),
+}
+
+/// Reason why a policy file or key file cannot be used.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum AuthFileProblem {
+    /// The contents are malformed or inconsistent. Holds a description, with secrets redacted.
+    #[error("{0}")]
+    #[diagnostic(
+        code(auth_file_invalid),
+        help(
+            "See docs/reference/policy-file.md for the format. `streamcast-uring keys password` generates a \
+             password hash."
+        )
+    )]
+    Contents(String),
+    /// The file is a pipe or device, which cannot be read a second time.
+    #[error("not a regular file")]
+    #[diagnostic(
+        code(auth_file_not_reloadable),
+        help("A pipe or device is read only at startup. Use a regular file, or restart the broker.")
+    )]
+    NotReloadable,
+    /// The key file to be changed is a symbolic link.
+    #[error("is a symbolic link to {}", .target.display())]
+    #[diagnostic(code(key_file_is_symlink), help("Pass the link's target to `--file`."))]
+    Symlink {
+        /// Path that the link points to.
+        target: PathBuf,
+    },
+    /// Saving the key file would make it too large to load.
+    #[error("the key file would exceed {limit_bytes} bytes")]
+    #[diagnostic(code(key_file_full), help("Revoke keys that have expired or are no longer needed."))]
+    Full {
+        /// Maximum size of a key file, in bytes.
+        limit_bytes: u64,
+    },
 }
 
 impl AuthError {
@@ -55,7 +94,11 @@ impl AuthError {
     }
 
     pub(super) fn invalid_file(path: &Path, detail: impl Into<String>) -> Self {
-        Self::InvalidFile { path: path.to_owned(), detail: redact_secrets(&detail.into()) }
+        Self::unusable_file(path, AuthFileProblem::Contents(redact_secrets(&detail.into())))
+    }
+
+    pub(super) fn unusable_file(path: &Path, problem: AuthFileProblem) -> Self {
+        Self::InvalidFile { path: path.to_owned(), problem }
     }
 }
 

@@ -1,4 +1,33 @@
-//! Authentication and authorization of requests.
+//! Authentication and authorization for streamcast-uring.
+//!
+//! An [`Authenticator`] turns the head of a request ([`AuthRequestHead`]) into a [`Principal`], and
+//! [`Principal::allows`] then decides each [`AuthAction`]. Clients authenticate with a password, an API key
+//! ([`ApiKeyFile`]), a JSON Web Token or a single-use ticket. `docs/reference/policy-file.md` describes the policy.
+//!
+//! Among the streamcast crates, this one depends only on `streamcast-proto` and `streamcast-sys`.
+//!
+//! # Invariants
+//!
+//! - A request is authenticated before any stream is looked up, so a rejection does not reveal which streams exist.
+//! - Password hashing and JWT verification run on a dedicated thread pool with bounded queues. Shard threads use
+//!   [`Authenticator::try_authenticate`], which only consults cached results and API key hashes.
+//! - Plaintext passwords and keys are never written to disk or logged. Caches are keyed by salted hashes.
+//!
+//! # Example
+//!
+//! Without a policy, every client may read and publish, but not manage streams:
+//!
+//! ```
+//! use streamcast_auth::{AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult};
+//!
+//! let headers = [("host", "broker:8765".as_bytes())];
+//! let head = AuthRequestHead::new("GET", b"/trades", headers.into_iter(), None);
+//! let FastAuthResult::Authenticated(principal) = Authenticator::public().try_authenticate(&head) else {
+//!     unreachable!("no credentials are required");
+//! };
+//! assert!(principal.allows(AuthAction::DataRead, AuthResource::Stream("trades")));
+//! assert!(!principal.allows(AuthAction::ControlMutate, AuthResource::Stream("trades")));
+//! ```
 
 mod action;
 mod api_key;
@@ -14,16 +43,16 @@ mod verify;
 pub use action::{AuthAction, AuthResource};
 pub use api_key::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
 pub use authenticator::{AuthOutcome, AuthRejection, Authenticator, FastAuthResult, SessionGrant, VerificationRequest};
-pub use error::AuthError;
+pub use error::{AuthError, AuthFileProblem};
 pub use policy::file::{
-    AnonymousConfig, AuthLimits, GrantsConfig, IpRange, IssuerConfig, PolicyFile, PrincipalConfig, RoleConfig,
-    StringOrList,
+    AnonymousConfig, AuthLimits, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile, PrincipalConfig,
+    RoleConfig, StringOrList,
 };
 pub use policy::grants::{GrantSet, ResourcePattern};
 pub use policy::loaded::{PolicySources, hash_password};
 pub use policy::overview::{ApiKeyView, GrantsView, IssuerView, PolicyOverview, PrincipalView, grants_view};
 pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
-pub use request::credential::{check_password, without_ticket};
+pub use request::credential::{PasswordError, check_password, without_ticket};
 pub use request::head::AuthRequestHead;
 pub use request::origin::is_local_request;
 pub use tickets::TICKET_LIFETIME;

@@ -8,6 +8,7 @@ use streamcast_auth::{
     ApiKeyFile, ApiKeyRecord, AuthError, GrantsConfig, StringOrList, api_key_id, check_password, hash_password,
     unix_seconds,
 };
+use streamcast_proto::ErrorExt as _;
 
 use crate::cli::data_root::config_path;
 use crate::cli::exit::CliExit;
@@ -220,7 +221,7 @@ fn parse_grant(text: &str) -> Result<GrantArg, String> {
     let (action, streams) = text.split_once('=').ok_or("write ACTION=STREAM, such as data.read=trades.*")?;
     let streams: Vec<String> = streams.split(',').map(str::to_owned).collect();
     let table = [(action.to_owned(), StringOrList::More(streams.clone()))];
-    GrantsConfig::Some(table.into_iter().collect()).compile()?;
+    GrantsConfig::Some(table.into_iter().collect()).compile().map_err(|error| error.coded().to_string())?;
     Ok((action.to_owned(), streams))
 }
 

@@ -92,7 +92,7 @@ impl AuthFixture {
                 let other = [("authorization", basic("ann", &format!("guess {number}")))];
                 let head = AuthRequestHead::new("GET", b"/r", other.iter().map(|(n, v)| (*n, v.as_bytes())), None);
                 let FastAuthResult::NeedsVerification(check) = self.authenticator.try_authenticate(&head) else {
-                    panic!("known already")
+                    panic!("already cached")
                 };
                 let (release, held) = std::sync::mpsc::channel::<()>();
                 let begun = begun.clone();
@@ -134,13 +134,13 @@ fn verified_passwords_are_cached() {
     let head_fields = [("authorization", basic("ann", "pw"))];
     let head = || AuthRequestHead::new("GET", b"/r", head_fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
     let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head()) else {
-        panic!("known already")
+        panic!("already cached")
     };
     let (sender, receiver) = std::sync::mpsc::channel();
     assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
     receiver.recv_timeout(Duration::from_secs(60)).unwrap();
     let FastAuthResult::Authenticated(ann) = fixture.authenticator.try_authenticate(&head()) else {
-        panic!("not remembered")
+        panic!("not cached")
     };
     assert_eq!(ann.name(), "ann");
     assert!(
@@ -196,7 +196,7 @@ fn blocked_address_is_rejected_even_with_the_right_password() {
         assert_eq!(
             fixture.authenticate(&basic("ann", guess), "10.0.0.1"),
             BAD_CREDENTIALS,
-            "one that is repeated is no new guess"
+            "a repeated password is not a new guess"
         );
     }
     assert_eq!(fixture.authenticate(&basic("ann", "one more"), "10.0.0.1"), TOO_MANY);
@@ -214,7 +214,7 @@ fn failures_count_even_if_the_client_does_not_wait() {
         let peer = "10.0.0.1".parse().ok();
         let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), peer);
         let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head) else {
-            panic!("known already")
+            panic!("already cached")
         };
         let (sender, receiver) = std::sync::mpsc::channel();
         assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
@@ -315,7 +315,7 @@ fn ticket_authenticates_as_its_principal_once() {
     let target = format!("/r?ticket={ticket}");
     let head = AuthRequestHead::new("GET", target.as_bytes(), [].into_iter(), None);
     assert!(matches!(fixture.authenticator.try_authenticate(&head), FastAuthResult::NeedsSlowPath));
-    assert_eq!(fixture.redeem(&ticket, false), BAD_CREDENTIALS, "they are for WebSockets alone");
+    assert_eq!(fixture.redeem(&ticket, false), BAD_CREDENTIALS, "tickets are only for WebSockets");
     assert_eq!(fixture.name(fixture.redeem(&ticket, true)), "ann");
     assert_eq!(fixture.redeem(&ticket, true), BAD_CREDENTIALS);
     let late = fixture.authenticator.issue_ticket(&ann).unwrap();
@@ -370,7 +370,7 @@ fn jwks_fetch_delays_tokens_but_not_passwords() {
         let FastAuthResult::NeedsVerification(check) =
             fixture.authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", fields.into_iter(), None))
         else {
-            panic!("known already")
+            panic!("already cached")
         };
         let sender = sender.clone();
         assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
@@ -397,7 +397,10 @@ fn cached_password_queues_behind_pending_guesses() {
                 let _ = fixture.authenticator.verify(check, || ());
             }
         }
-        assert!(matches!(fixture.guess("pw", "10.0.0.1"), FastAuthResult::Authenticated(_)), "others do not wait");
+        assert!(
+            matches!(fixture.guess("pw", "10.0.0.1"), FastAuthResult::Authenticated(_)),
+            "other addresses are not queued"
+        );
         assert_eq!(matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::Authenticated(_)), expected == "ann");
         drop(busy);
         let found = match fixture.authenticate(&basic("ann", "pw"), "10.0.0.9") {
@@ -425,7 +428,7 @@ fn shared_verifications_count_against_each_address() {
     }
     assert!(
         matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::NeedsVerification(_)),
-        "the right one overtakes its guesses"
+        "the correct password overtook pending guesses"
     );
     drop((busy, sender));
     assert_eq!(receiver.iter().count(), 50);
@@ -464,7 +467,7 @@ fn pending_attempts_do_not_block_and_verified_requests_do_not_requeue() {
     let _busy = fixture.block_workers();
     for number in 0..600 {
         let FastAuthResult::NeedsVerification(check) = glance(&number.to_string(), false) else {
-            panic!("blocked before any is judged")
+            panic!("blocked before any verification")
         };
         let _ = fixture.authenticator.verify(check, || ());
     }
@@ -542,7 +545,7 @@ fn anonymous_grants_apply_without_credentials() {
     assert_eq!((anonymous.name(), anonymous.is_anonymous()), (ANONYMOUS_PRINCIPAL, true));
     assert!(anonymous.allows(AuthAction::DataRead, AuthResource::Stream("public.x")));
     assert!(!anonymous.allows(AuthAction::DataRead, AuthResource::Stream("r")));
-    assert_eq!(fixture.authenticate("Bearer x", ""), BAD_CREDENTIALS, "wrong credentials are not taken for none");
+    assert_eq!(fixture.authenticate("Bearer x", ""), BAD_CREDENTIALS, "invalid credentials are not anonymous");
 }
 
 #[test]
@@ -553,7 +556,7 @@ fn control_without_a_policy_is_loopback_only_and_opt_in() {
         FastAuthResult::Authenticated(principal) => {
             principal.allows(AuthAction::ControlMutate, AuthResource::Collection)
         }
-        _ => panic!("somebody is asked for a password"),
+        _ => panic!("unexpected request for credentials"),
     };
     assert!(!allowed(&Authenticator::public(), "127.0.0.1"));
     let local = Authenticator::public_with_local_control();

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::jwks::{ALGORITHMS, JwksCache, VerificationKey};
 use super::unverified::{self, JwtHeader};
-use crate::policy::file::IssuerConfig;
+use crate::policy::file::{GrantError, IssuerConfig};
 use crate::policy::grants::GrantSet;
 use crate::principal::{AuthMethod, Principal};
 
@@ -53,13 +53,13 @@ impl JwtIssuer {
     ///
     /// # Errors
     /// If the grants of the issuer or one of its roles are invalid.
-    pub(crate) fn new(config: &IssuerConfig) -> Result<Self, String> {
+    pub(crate) fn new(config: &IssuerConfig) -> Result<Self, GrantError> {
         let roles =
             config.roles.iter().map(|role| Ok((role.claim.clone(), role.value.clone(), role.grants.compile()?)));
         Ok(Self {
             jwks: JwksCache::new(config),
             grants: config.grants.compile()?,
-            roles: roles.collect::<Result<_, String>>()?,
+            roles: roles.collect::<Result<_, GrantError>>()?,
             config: config.clone(),
         })
     }

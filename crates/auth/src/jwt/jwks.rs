@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
-use streamcast_proto::json;
+use streamcast_proto::{ErrorExt as _, json};
 use streamcast_sys::{LogRateLimiter, block_on};
 
 use crate::policy::file::{IssuerConfig, read_limited};
@@ -147,7 +147,7 @@ impl JwksCache {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).last_refresh = Some(now);
         let started = Instant::now();
         let found = match &self.source {
-            JwksSource::File(path) => read_limited(path).map_err(|error| error.to_string()),
+            JwksSource::File(path) => read_limited(path).map_err(|error| error.coded().to_string()),
             JwksSource::Url(url) => fetch(url).map_err(|error| format!("{}: {error}", redact_url(url))),
         };
         let found = found.and_then(|text| parse(&text));
@@ -166,13 +166,13 @@ impl JwksCache {
                         JwksSource::File(path) => path.display().to_string(),
                         JwksSource::Url(url) => redact_url(url),
                     };
-                    tracing::warn!(%location, "a token issuer has no key for RS256, ES256 or EdDSA; its tokens are refused");
+                    tracing::warn!(%location, "JWKS has no key for RS256, ES256 or EdDSA; rejecting the issuer's tokens");
                 }
             }
             Err(error) if state.log_limiter.is_due(now) => {
                 // Logging can block, so release the lock that token verification needs.
                 drop(state);
-                tracing::warn!(%error, "the keys of a token issuer cannot be read; any that it had from there stay")
+                tracing::warn!(%error, "cannot load a token issuer's JWKS; keeping the cached keys")
             }
             Err(_) => {}
         }
@@ -192,10 +192,10 @@ impl JwksCache {
 
 /// Parses a JWKS and returns its signature keys, skipping all other keys.
 fn parse(text: &str) -> Result<Vec<VerificationKey>, String> {
-    let set: serde_json::Value = json::deserialize(text).map_err(|error| format!("not a key set: {error}"))?;
-    let listed = set.get("keys").and_then(|keys| keys.as_array()).ok_or("not a key set: no list `keys`")?;
+    let set: serde_json::Value = json::deserialize(text).map_err(|error| format!("invalid JWKS: {error}"))?;
+    let listed = set.get("keys").and_then(|keys| keys.as_array()).ok_or("invalid JWKS: missing `keys` array")?;
     if listed.len() > MAX_KEYS {
-        return Err(format!("the key set has more than {MAX_KEYS} keys"));
+        return Err(format!("JWKS has more than {MAX_KEYS} keys"));
     }
     // Deserialize the keys individually, because the set may contain unsupported key types.
     let known = listed.iter().filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
@@ -221,7 +221,7 @@ fn verification_key(key: &Jwk) -> Option<VerificationKey> {
 fn fetch(url: &str) -> Result<String, String> {
     let fetching = async { tokio::time::timeout(FETCH_TIMEOUT, get(url)).await };
     let fetched = block_on(fetching).map_err(|error| error.to_string())?;
-    fetched.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    fetched.unwrap_or_else(|_| Err("request timed out".to_owned()))
 }
 
 /// Strips the user, password and query from a URL, for logging.
@@ -252,10 +252,10 @@ async fn get(url: &str) -> Result<String, String> {
     while let Some(bytes) = response.chunk().await.map_err(root_cause)? {
         body.extend_from_slice(&bytes);
         if body.len() > MAX_JWKS_BYTES {
-            return Err(format!("the key set is larger than {MAX_JWKS_BYTES} bytes"));
+            return Err(format!("JWKS exceeds {MAX_JWKS_BYTES} bytes"));
         }
     }
-    String::from_utf8(body).map_err(|_| "the key set is not UTF-8".to_owned())
+    String::from_utf8(body).map_err(|_| "JWKS is not UTF-8".to_owned())
 }
 
 #[cfg(test)]

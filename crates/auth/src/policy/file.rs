@@ -46,7 +46,7 @@ impl TryFrom<String> for IpRange {
             |range: &IpNet| range.addr() == range.network() && range.addr() == range.addr().to_canonical();
         let network = one.ok().or_else(|| text.parse().ok().filter(is_canonical));
         network.map(Self).ok_or_else(|| {
-            format!("{text:?} is neither an IP address nor a range that is named by its first one, such as 10.0.0.0/8")
+            format!("{text:?} is not an IP address or a CIDR range without host bits, such as 10.0.0.0/8")
         })
     }
 }
@@ -205,15 +205,32 @@ impl Default for GrantsConfig {
     }
 }
 
+/// Error returned when the grants in a policy file, key file or `--grant` option are invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum GrantError {
+    /// The grants are a string other than `"*"`.
+    #[error("grants must be \"*\" or a table, found {0:?}")]
+    #[diagnostic(code(invalid_grants))]
+    NotATable(String),
+    /// The action name or action wildcard is unknown.
+    #[error("unknown action {0:?}, expected one of {known}", known = AuthAction::ALL.map(AuthAction::as_str).join(", "))]
+    #[diagnostic(code(unknown_grant_action))]
+    UnknownAction(String),
+    /// A stream pattern starts with a slash.
+    #[error("resource {0:?} starts with a slash")]
+    #[diagnostic(code(invalid_grant_resource), help("Write stream names without the leading slash."))]
+    LeadingSlash(String),
+}
+
 impl GrantsConfig {
     /// Compiles the configured grants, expanding action wildcards such as `data.*`.
     ///
     /// # Errors
-    /// If an action is unknown, a resource starts with a slash, or the string form is not `"*"`.
-    pub fn compile(&self) -> Result<GrantSet, String> {
+    /// [`GrantError`] for the first invalid action or resource.
+    pub fn compile(&self) -> Result<GrantSet, GrantError> {
         let allowed = match self {
             Self::All(text) if text == "*" => return Ok(GrantSet::all()),
-            Self::All(text) => return Err(format!("grants are \"*\" or a table, not {text:?}")),
+            Self::All(text) => return Err(GrantError::NotATable(text.clone())),
             Self::Some(allowed) => allowed,
         };
         let mut grants = GrantSet::default();
@@ -223,12 +240,11 @@ impl GrantsConfig {
                 None => AuthAction::parse(name).into_iter().collect::<Vec<_>>(),
             };
             if actions.is_empty() {
-                let known = AuthAction::ALL.map(AuthAction::as_str).join(", ");
-                return Err(format!("{name:?} is no action; there are {known}"));
+                return Err(GrantError::UnknownAction(name.clone()));
             }
             // Request paths with extra leading slashes reach the same streams, so `/*` would grant all of them.
             if let Some(text) = patterns.as_slice().iter().find(|text| text.starts_with('/') && *text != "/") {
-                return Err(format!("{text:?} is no resource; streams are named without a slash in front"));
+                return Err(GrantError::LeadingSlash(text.clone()));
             }
             for action in actions {
                 patterns.as_slice().iter().for_each(|text| grants.add(action, ResourcePattern::parse(text)));
@@ -250,7 +266,7 @@ pub(crate) fn read_limited(path: &Path) -> Result<String, AuthError> {
         .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text))
         .map_err(|error| AuthError::io(path, error))?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(AuthError::invalid_file(path, format!("the file is larger than {MAX_FILE_BYTES} bytes")));
+        return Err(AuthError::invalid_file(path, format!("file exceeds {MAX_FILE_BYTES} bytes")));
     }
     Ok(text)
 }
@@ -290,14 +306,14 @@ impl PolicyFile {
         }
         let limits = self.limits;
         if [limits.failures, limits.failure_s, limits.remember_s].contains(&0) || !(1..=64).contains(&limits.threads) {
-            return Err("limits: failures, failure_s and remember_s are at least 1, threads 1 to 64".to_owned());
+            return Err("limits: failures, failure_s and remember_s must be at least 1, and threads 1 to 64".to_owned());
         }
         if let Some(anonymous) = &self.anonymous {
-            anonymous.grants.compile().map_err(|detail| format!("anonymous: {detail}"))?;
+            anonymous.grants.compile().map_err(|error| format!("anonymous: {error}"))?;
         }
         for origin in &self.origins {
             if !is_origin(origin) {
-                return Err(format!("{origin:?} is no origin; write it as browsers do, such as https://app.example"));
+                return Err(format!("invalid origin {origin:?}, expected SCHEME://HOST[:PORT]"));
             }
         }
         let mut names = std::collections::HashSet::new();
@@ -305,16 +321,14 @@ impl PolicyFile {
             let named = |detail: String| format!("principal {:?}: {detail}", principal.name);
             if principal.name.is_empty() || principal.name.contains(':') || principal.name.chars().any(char::is_control)
             {
-                return Err(named("a name has at least one character, no colon and no control characters".to_owned()));
+                return Err(named("the name must be non-empty, with no colon or control character".to_owned()));
             }
             if !names.insert(principal.name.as_str()) {
-                return Err(named("it is there twice".to_owned()));
+                return Err(named("defined twice".to_owned()));
             }
-            principal.grants.compile().map_err(named)?;
+            principal.grants.compile().map_err(|error| named(error.to_string()))?;
             for hash in principal.password.iter().flat_map(StringOrList::as_slice) {
-                check_hash(hash).map_err(|reason| {
-                    named(format!("password {reason}; make one with `streamcast-uring keys password`"))
-                })?;
+                check_hash(hash).map_err(|reason| named(format!("password {reason}")))?;
             }
         }
         self.issuers
@@ -322,7 +336,7 @@ impl PolicyFile {
             .try_for_each(|issuer| issuer.check().map_err(|detail| format!("issuer {:?}: {detail}", issuer.issuer)))?;
         let mut issuers = std::collections::HashSet::new();
         match self.issuers.iter().find(|issuer| !issuers.insert(issuer.issuer.as_str())) {
-            Some(duplicate) => Err(format!("issuer {:?}: it is there twice", duplicate.issuer)),
+            Some(duplicate) => Err(format!("issuer {:?}: defined twice", duplicate.issuer)),
             None => Ok(()),
         }
     }
@@ -332,23 +346,23 @@ impl IssuerConfig {
     fn check(&self) -> Result<(), String> {
         let audiences = self.audience.as_slice();
         if self.issuer.is_empty() || audiences.is_empty() || audiences.iter().any(String::is_empty) {
-            return Err("issuer and audience must be given, and not be empty".to_owned());
+            return Err("issuer and audience must not be empty".to_owned());
         }
         // An empty value would match any `scope` claim that is empty or has an extra space.
         if let Some(role) = self.roles.iter().find(|role| role.value.is_empty()) {
-            return Err(format!("a role of the claim {:?} has an empty value; give the text to look for", role.claim));
+            return Err(format!("the role for claim {:?} has an empty value", role.claim));
         }
         match (&self.jwks_file, &self.jwks_url) {
             (Some(_), None) => {}
             (None, Some(url)) if is_secure_url(url) => {}
-            (None, Some(_)) => return Err("jwks_url must begin with https://, or http:// on this host".to_owned()),
-            _ => return Err("either jwks_file or jwks_url must be given".to_owned()),
+            (None, Some(_)) => return Err("jwks_url must use https://, or http:// with a loopback host".to_owned()),
+            _ => return Err("exactly one of jwks_file and jwks_url is required".to_owned()),
         }
         if self.leeway_s > MAX_LEEWAY_S || self.refresh_s < 10 {
-            return Err(format!("leeway_s is at most {MAX_LEEWAY_S} and refresh_s at least 10"));
+            return Err(format!("leeway_s must be at most {MAX_LEEWAY_S} and refresh_s at least 10"));
         }
-        self.grants.compile()?;
-        self.roles.iter().try_for_each(|role| role.grants.compile().map(drop))
+        let mut grants = std::iter::once(&self.grants).chain(self.roles.iter().map(|role| &role.grants));
+        grants.try_for_each(|grants| grants.compile().map(drop)).map_err(|error| error.to_string())
     }
 }
 
@@ -376,8 +390,12 @@ fn check_hash(text: &str) -> Result<(), &'static str> {
     const MAX_MEMORY_KIB: u32 = 2 << 20;
     let is_salt = |salt: Salt<'_>| salt.decode_b64(&mut [0; Salt::MAX_LENGTH]).is_ok_and(|it| it.len() >= MIN_SALT_LEN);
     let complete = PasswordHash::new(text).ok().filter(|hash| hash.hash.is_some() && hash.salt.is_some_and(is_salt));
-    let argon = complete.and_then(|hash| hasher_for(&hash).ok()).ok_or("is no argon2 hash")?;
-    if argon.params().m_cost() > MAX_MEMORY_KIB { Err("takes over 2 GiB of memory to check") } else { Ok(()) }
+    let argon = complete.and_then(|hash| hasher_for(&hash).ok()).ok_or("is not an argon2 hash")?;
+    if argon.params().m_cost() > MAX_MEMORY_KIB {
+        Err("hash needs more than 2 GiB of memory to verify")
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns an Argon2 hasher with the algorithm, version and parameters of `hash`.
@@ -452,19 +470,19 @@ mod tests {
     fn errors_name_the_problem_without_leaking_secrets() {
         for (text, expected) in [
             ("x = 1", "line 1: unknown field `x`"),
-            ("origins = [\"app.example\"]", "no origin"),
-            ("origins = [\"https://app.example/\"]", "no origin"),
-            ("origins = [\"*\"]", "no origin"),
+            ("origins = [\"app.example\"]", "invalid origin"),
+            ("origins = [\"https://app.example/\"]", "invalid origin"),
+            ("origins = [\"*\"]", "invalid origin"),
             ("\n[limits]\nfailures = 0", "at least 1"),
             ("[limits]\nremember_s = 0", "at least 1"),
-            ("[anonymous.grants]\n\"data.read\" = [\"/\", \"/*\"]", "\"/*\" is no resource"),
+            ("[anonymous.grants]\n\"data.read\" = [\"/\", \"/*\"]", "\"/*\" starts with a slash"),
             ("[[principal]]\nname = \"a:b\"", "no colon"),
             ("[[principal]]\nname = \"a\"\n[[principal]]\nname = \"a\"", "twice"),
             ("[[principal]]\nname = \"a\"\npassword = \"hunter2\"", "argon2"),
             ("[[principal]]\nname = \"a\"\ngrants = \"all\"", "\"*\" or a table"),
-            ("[[principal]]\nname = \"a\"\n[principal.grants]\n\"data.reed\" = \"*\"", "no action"),
-            ("[[principal]]\nname = \"a\"\n[principal.grants]\n\"x.*\" = \"*\"", "no action"),
-            ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"", "either jwks_file or jwks_url"),
+            ("[[principal]]\nname = \"a\"\n[principal.grants]\n\"data.reed\" = \"*\"", "unknown action"),
+            ("[[principal]]\nname = \"a\"\n[principal.grants]\n\"x.*\" = \"*\"", "unknown action"),
+            ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"", "exactly one of jwks_file and jwks_url"),
             ("[[issuer]]\nissuer = \"i\"\naudience = []\njwks_file = \"f\"", "audience"),
             ("[[issuer]]\nissuer = \"i\"\naudience = \"\"\njwks_file = \"f\"", "audience"),
             ("[[issuer]]\nissuer = \"i\"\naudience = [\"a\", \"\"]\njwks_file = \"f\"", "audience"),

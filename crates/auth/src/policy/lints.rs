@@ -19,7 +19,7 @@ impl GrantsConfig {
         };
         let text = allowed.values().flat_map(StringOrList::as_slice).find(|text| is_suspicious(text))?;
         Some(format!(
-            "{text:?} is taken letter by letter, with dots, commas and blanks; only a * at the end stands for more"
+            "{text:?} is matched literally, including dots, commas and spaces; only a trailing * is a wildcard"
         ))
     }
 }
@@ -30,7 +30,7 @@ pub(crate) fn log_warnings(policy: &PolicyFile, keys: &ApiKeyFile) {
     for origin in &policy.origins {
         let port = if origin.starts_with("https://") { ":443" } else { ":80" };
         if origin.ends_with(port) {
-            warnings.push(format!("origin {origin:?}: browsers write it without {port}"));
+            warnings.push(format!("origin {origin:?}: browsers omit the default port {port}"));
         }
     }
     let mut lint_grants = |kind: &str, name: &str, grants: &GrantsConfig| {
@@ -54,11 +54,13 @@ pub(crate) fn log_warnings(policy: &PolicyFile, keys: &ApiKeyFile) {
         let warning = match &key.grants {
             Some(grants) => grants.lint(),
             None if names.contains(key.name.as_str()) => None,
-            None => Some(format!("it may do nothing, for it has no grants and there is no principal {:?}", key.name)),
+            None => {
+                Some(format!("grants nothing: it has no grants of its own and there is no principal {:?}", key.name))
+            }
         };
         warnings.extend(warning.map(|warning| format!("key {}: {warning}", key.id)));
     }
     for warning in warnings.iter().take(MAX_WARNINGS) {
-        tracing::warn!(%warning, "a part of the policy may not do what was meant");
+        tracing::warn!(%warning, "policy entry may not match as intended");
     }
 }

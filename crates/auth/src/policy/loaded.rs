@@ -9,17 +9,15 @@ use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{self, Output, Salt, SaltString};
 use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
-use super::file::{AuthLimits, PolicyFile, StringOrList, hasher_for};
+use super::file::{AuthLimits, GrantError, IpRange, PolicyFile, StringOrList, hasher_for};
 use super::grants::GrantSet;
 use super::lints;
 use super::overview::{ApiKeyView, IssuerView, PolicyOverview, PrincipalView, grants_view};
-use crate::api_key;
-use crate::api_key::{ApiKeyFile, ApiKeyRecord};
-use crate::error::AuthError;
-use crate::jwt::issuer;
-use crate::jwt::issuer::{CredentialError, JwtIssuer};
+use crate::api_key::{self, ApiKeyFile, ApiKeyRecord};
+use crate::error::{AuthError, AuthFileProblem};
+use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
-use crate::request::credential::Credential;
+use crate::request::credential::{Credential, PasswordError};
 use crate::verify::cache::CredentialCache;
 use crate::verify::limiter::FailureRate;
 
@@ -53,8 +51,9 @@ impl PolicyFiles {
     pub(crate) fn reload(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
         let mut reloaded = self.clone();
         let policy = reload_file(sources.policy.as_deref(), PolicyFile::load, &mut reloaded.policy);
-        let checked =
-            |path: &Path| ApiKeyFile::load(path).and_then(|file| keys(path, &file, &HashMap::new()).and(Ok(file)));
+        let checked = |path: &Path| {
+            ApiKeyFile::load(path).and_then(|file| index_keys(path, &file, &HashMap::new()).and(Ok(file)))
+        };
         let outcome = policy.and(reload_file(sources.keys.as_deref(), checked, &mut reloaded.keys));
         (reloaded, outcome)
     }
@@ -64,7 +63,7 @@ fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, 
     let Some(path) = path else { return Ok(()) };
     // Reading a pipe again would block or yield an empty file.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(AuthError::invalid_file(path, "it is not a regular file, and is read only at the start"));
+        return Err(AuthError::unusable_file(path, AuthFileProblem::NotReloadable));
     }
     *into = load(path)?;
     Ok(())
@@ -80,7 +79,7 @@ pub(crate) struct LoadedPolicy {
     /// Browser origins allowed to make cross-origin requests.
     pub origins: Vec<String>,
     /// Proxy addresses whose `X-Forwarded-For` header is trusted.
-    pub trusted_proxies: Vec<super::file::IpRange>,
+    pub trusted_proxies: Vec<IpRange>,
     /// Trusted JWT issuers.
     pub issuers: Vec<JwtIssuer>,
     anonymous: Option<Principal>,
@@ -116,15 +115,18 @@ impl LoadedPolicy {
         let file = &files.policy;
         let default_path = PathBuf::from("policy");
         let policy_path = sources.policy.as_ref().unwrap_or(&default_path);
-        let invalid = |detail: String| AuthError::invalid_file(policy_path, detail);
+        let invalid = |error: GrantError| AuthError::invalid_file(policy_path, error.to_string());
         let mut users = HashMap::new();
-        for text in &file.principals {
+        for config in &file.principals {
             let hashes =
-                text.password.iter().flat_map(StringOrList::as_slice).map(|hash| Arc::from(hash.as_str())).collect();
-            users.insert(text.name.clone(), PrincipalEntry { hashes, grants: text.grants.compile().map_err(invalid)? });
+                config.password.iter().flat_map(StringOrList::as_slice).map(|hash| Arc::from(hash.as_str())).collect();
+            users.insert(
+                config.name.clone(),
+                PrincipalEntry { hashes, grants: config.grants.compile().map_err(invalid)? },
+            );
         }
         let keys = match &sources.keys {
-            Some(path) => keys(path, &files.keys, &users)?,
+            Some(path) => index_keys(path, &files.keys, &users)?,
             None => HashMap::new(),
         };
         lints::log_warnings(file, &files.keys);
@@ -147,7 +149,7 @@ impl LoadedPolicy {
         let first = users.values().find_map(|entry: &PrincipalEntry| entry.hashes.first());
         let dummy_hash = match first {
             Some(hash) => hash.to_string(),
-            None => hash_password("").map_err(invalid)?,
+            None => hash_password("").map_err(|error| AuthError::invalid_file(policy_path, error.to_string()))?,
         };
         Ok(Self {
             cache: CredentialCache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
@@ -173,9 +175,9 @@ impl LoadedPolicy {
     #[must_use]
     pub(crate) fn overview(&self, now: SystemTime) -> PolicyOverview {
         let now_s = api_key::unix_seconds(now);
-        let mut keys_of: HashMap<&str, usize> = HashMap::new();
+        let mut key_counts: HashMap<&str, usize> = HashMap::new();
         for (key, _) in self.keys.values() {
-            *keys_of.entry(&key.name).or_default() += 1;
+            *key_counts.entry(&key.name).or_default() += 1;
         }
         let mut principals: Vec<PrincipalView> = self
             .users
@@ -183,12 +185,12 @@ impl LoadedPolicy {
             .map(|(name, entry)| PrincipalView {
                 name: name.clone(),
                 passwords: entry.hashes.len(),
-                keys: keys_of.get(name.as_str()).copied().unwrap_or(0),
+                keys: key_counts.get(name.as_str()).copied().unwrap_or(0),
                 grants: grants_view(&entry.grants),
             })
             .collect();
         principals.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut listed: Vec<ApiKeyView> = self
+        let mut keys: Vec<ApiKeyView> = self
             .keys
             .values()
             .map(|(key, principal)| ApiKeyView {
@@ -201,16 +203,16 @@ impl LoadedPolicy {
                 grants: grants_view(principal.grants()),
             })
             .collect();
-        listed.sort_by(|one, other| one.id.cmp(&other.id));
-        let issuers = self.issuers.iter().map(|existing| IssuerView {
-            issuer: existing.config.issuer.clone(),
-            grants: existing.config.grants.compile().map(|grants| grants_view(&grants)).unwrap_or_default(),
+        keys.sort_by(|one, other| one.id.cmp(&other.id));
+        let issuers = self.issuers.iter().map(|issuer| IssuerView {
+            issuer: issuer.config.issuer.clone(),
+            grants: issuer.config.grants.compile().map(|grants| grants_view(&grants)).unwrap_or_default(),
         });
         PolicyOverview {
             anonymous: self.anonymous.as_ref().map(|anonymous| grants_view(anonymous.grants())),
             issuers: issuers.collect(),
             principals,
-            keys: listed,
+            keys,
         }
     }
 
@@ -276,30 +278,30 @@ impl LoadedPolicy {
     /// credential is no longer valid.
     #[must_use]
     pub(crate) fn revalidate(&self, principal: &Principal, now: SystemTime) -> Option<Principal> {
-        let renewed = match principal.method() {
+        let updated = match principal.method() {
             AuthMethod::Unauthenticated => self.anonymous.clone().filter(|_| principal.is_anonymous()),
             AuthMethod::Password(hash) => {
                 let entry = self.users.get(principal.name()).filter(|entry| entry.hashes.contains(hash))?;
-                let renewed = Principal::new(principal.name(), entry.grants.clone(), None);
-                Some(renewed.with_method(AuthMethod::Password(Arc::clone(hash))))
+                let updated = Principal::new(principal.name(), entry.grants.clone(), None);
+                Some(updated.with_method(AuthMethod::Password(Arc::clone(hash))))
             }
-            AuthMethod::ApiKey(id) => self.keys.get(id).map(|(_, renewed)| renewed.clone()),
+            AuthMethod::ApiKey(id) => self.keys.get(id).map(|(_, updated)| updated.clone()),
             AuthMethod::Token { issuer, audiences, roles } => {
                 let issuer = self.issuers.iter().find(|existing| existing.config.issuer == *issuer)?;
                 issuer.config.audience.as_slice().iter().find(|audience| audiences.contains(audience))?;
                 let has = |claim: &str, value: &str| {
                     roles.iter().any(|role| (role.0.as_str(), role.1.as_str()) == (claim, value))
                 };
-                let renewed = Principal::new(principal.name(), issuer.grants(has), principal.expires());
-                Some(renewed.with_method(principal.method().clone()))
+                let updated = Principal::new(principal.name(), issuer.grants(has), principal.expires());
+                Some(updated.with_method(principal.method().clone()))
             }
         };
         // The reload may have changed an API key's expiry time.
-        renewed.filter(|renewed| renewed.expires().is_none_or(|expires| now < expires))
+        updated.filter(|updated| updated.expires().is_none_or(|expires| now < expires))
     }
 }
 
-fn keys(
+fn index_keys(
     path: &Path,
     file: &ApiKeyFile,
     users: &HashMap<String, PrincipalEntry>,
@@ -308,7 +310,7 @@ fn keys(
     for key in &file.keys {
         let grants = match &key.grants {
             Some(own) => {
-                own.compile().map_err(|detail| AuthError::invalid_file(path, format!("key {}: {detail}", key.id)))?
+                own.compile().map_err(|error| AuthError::invalid_file(path, format!("key {}: {error}", key.id)))?
             }
             None => users.get(&key.name).map(|entry| entry.grants.clone()).unwrap_or_default(),
         };
@@ -321,8 +323,8 @@ fn keys(
 
 fn password_matches(hash: &str, password: &str) -> bool {
     let Ok(hash) = PasswordHash::new(hash) else { return false };
-    // `RowOutput` equality is constant-time.
-    hash.hash.is_some_and(|existing| hash_with_parameters_of(&hash, password) == Ok(existing))
+    // `Output` equality is constant-time.
+    hash.hash.is_some_and(|expected| hash_with_parameters_of(&hash, password) == Ok(expected))
 }
 
 /// Hashes `password` with the salt and parameters of `other`. Supplies its own working memory, because with the argon2
@@ -330,13 +332,13 @@ fn password_matches(hash: &str, password: &str) -> bool {
 fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
     /// glibc serves allocations above 32 MiB with `mmap` and unmaps them on free. Untouched pages use no memory.
     const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
-    let (salt, existing) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
+    let (salt, expected) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
     let mut decoded = [0; Salt::MAX_LENGTH];
     let salt = salt.decode_b64(&mut decoded)?;
     let argon = hasher_for(other)?;
     let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
     memory.resize(argon.params().block_count(), Block::new());
-    Output::init_with(existing.len(), |out| {
+    Output::init_with(expected.len(), |out| {
         Ok(argon.hash_password_into_with_memory(password.as_bytes(), salt, out, memory)?)
     })
 }
@@ -344,11 +346,11 @@ fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<O
 /// Hashes a password with Argon2id and a random salt, in the PHC format that the policy file uses.
 ///
 /// # Errors
-/// If Argon2 rejects the input, which happens only for passwords of 4 GiB or more.
-pub fn hash_password(password: &str) -> Result<String, String> {
+/// [`PasswordError::Hash`] if Argon2 rejects the input, which happens only for passwords of 4 GiB or more.
+pub fn hash_password(password: &str) -> Result<String, PasswordError> {
     let salt = SaltString::generate(&mut OsRng);
     Argon2::default()
         .hash_password(password.as_bytes(), &salt)
         .map(|hash| hash.to_string())
-        .map_err(|error| error.to_string())
+        .map_err(|error| PasswordError::Hash(error.to_string()))
 }

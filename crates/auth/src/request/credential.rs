@@ -87,23 +87,44 @@ fn parse(header: &[u8]) -> Option<Credential> {
     Some(Credential::Password { user: user.to_owned(), password: password.to_owned() })
 }
 
+/// Error returned when a new password is unusable or cannot be hashed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum PasswordError {
+    /// The password has the form of an API key, and would be authenticated as one.
+    #[error("password has the form of an API key (sck_ID_SECRET)")]
+    #[diagnostic(code(password_looks_like_key), help("Choose a password that does not start with `sck_`."))]
+    LooksLikeApiKey,
+    /// The password is longer than 1,024 bytes.
+    #[error("password exceeds {MAX_PASSWORD_BYTES} bytes")]
+    #[diagnostic(code(password_too_long))]
+    TooLong,
+    /// The password contains a control character.
+    #[error("password contains a control character")]
+    #[diagnostic(code(password_control_character), help("Enter the password without tabs or arrow keys."))]
+    ControlCharacter,
+    /// Argon2 rejected the input. Holds its error message.
+    #[error("cannot hash the password: {0}")]
+    #[diagnostic(code(password_hash_failed))]
+    Hash(String),
+}
+
 /// Checks that a new password can be used with HTTP Basic authentication.
 ///
 /// # Errors
-/// If the password is too long, contains control characters or looks like an API key.
-pub fn check_password(password: &str) -> Result<(), String> {
+/// [`PasswordError`] if the password is too long, contains control characters or looks like an API key.
+pub fn check_password(password: &str) -> Result<(), PasswordError> {
     if api_key::is_api_key(password) {
-        return Err("a password of the form sck_ID_SECRET would be taken for a key; choose another".to_owned());
+        return Err(PasswordError::LooksLikeApiKey);
     }
     check_password_characters(password)
 }
 
-fn check_password_characters(password: &str) -> Result<(), String> {
+fn check_password_characters(password: &str) -> Result<(), PasswordError> {
     if password.len() > MAX_PASSWORD_BYTES {
-        return Err(format!("a password has {MAX_PASSWORD_BYTES} bytes at most"));
+        return Err(PasswordError::TooLong);
     }
     if password.chars().any(char::is_control) {
-        return Err("a password has no control characters, such as a tab or what an arrow key types".to_owned());
+        return Err(PasswordError::ControlCharacter);
     }
     Ok(())
 }

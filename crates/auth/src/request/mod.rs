@@ -1,3 +1,5 @@
+//! Extraction of credentials and origin information from HTTP requests.
+
 pub(crate) mod credential;
 pub(crate) mod head;
 pub(crate) mod origin;

@@ -41,8 +41,8 @@ impl CredentialCache {
         fingerprint: &CredentialFingerprint,
         now: Instant,
     ) -> Option<Result<Principal, CredentialError>> {
-        let partition = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
-        let (result, expires_at) = partition.iter().find_map(|partition| partition.entries.get(fingerprint))?;
+        let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let (result, expires_at) = partitions.iter().find_map(|partition| partition.entries.get(fingerprint))?;
         (now < *expires_at).then(|| result.clone())
     }
 

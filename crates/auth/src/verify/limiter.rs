@@ -49,9 +49,9 @@ impl FailureLimiter {
     /// Records a failed attempt by `peer` and writes an audit log line.
     pub(crate) fn record_and_log(&self, peer: IpAddr, rate: FailureRate, now: Instant) {
         if self.record_failure(peer, rate, now) {
-            tracing::warn!(target: "audit", %peer, "too many wrong credentials; this address has to wait");
+            tracing::warn!(target: "audit", %peer, "address blocked after too many invalid credentials");
         } else {
-            tracing::debug!(target: "audit", %peer, "wrong credentials");
+            tracing::debug!(target: "audit", %peer, "invalid credentials");
         }
     }
 

@@ -101,7 +101,7 @@ impl VerificationPool {
     pub(crate) fn start(
         threads: u32,
         init_thread: impl Fn() + Send + Clone + 'static,
-        vitals: &PanicMonitor,
+        panic_monitor: &PanicMonitor,
         limiter: Arc<FailureLimiter>,
         current: impl Fn() -> Option<Arc<LoadedPolicy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
@@ -119,11 +119,11 @@ impl VerificationPool {
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
             let (name, init_thread) = (format!("auth-{number}"), init_thread.clone());
-            let vital = vitals.guard("a thread that checks credentials");
+            let guard = panic_monitor.guard("credential verification thread");
             std::thread::Builder::new()
                 .name(name)
                 .spawn(move || {
-                    let _vital = vital;
+                    let _guard = guard;
                     init_thread();
                     run(&queues, &shared, &current);
                 })
@@ -150,16 +150,13 @@ impl VerificationPool {
         let must_queue = |peer: &IpAddr| {
             is_password && self.shared.limiter.would_block(*peer, self.pending_attempts(*peer, rate, now), rate, now)
         };
-        let name = (fingerprint, Arc::as_ptr(policy) as usize, peer.filter(must_queue).map(rate_limit_key));
+        let id = (fingerprint, Arc::as_ptr(policy) as usize, peer.filter(must_queue).map(rate_limit_key));
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let attempt_key =
             peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(rate_limit_key);
-        if !waiting.contains_key(&name) {
+        if !waiting.contains_key(&id) {
             let queue = if is_password { &self.passwords } else { &self.tokens };
-            if queue
-                .try_send(Box::new(VerificationJob { id: name, policy: Arc::clone(policy), credential, peer }))
-                .is_err()
-            {
+            if queue.try_send(Box::new(VerificationJob { id, policy: Arc::clone(policy), credential, peer })).is_err() {
                 if let Some(attempt_key) = attempt_key {
                     self.shared.overflowed.record_failure(attempt_key, rate, now);
                 }
@@ -167,7 +164,7 @@ impl VerificationPool {
             }
         }
         // Joining another network's verification also counts as a pending attempt.
-        let waiters = waiting.entry(name).or_default().entry(peer.map(rate_limit_key)).or_insert_with(|| {
+        let waiters = waiting.entry(id).or_default().entry(peer.map(rate_limit_key)).or_insert_with(|| {
             if let Some(attempt_key) = attempt_key {
                 *self.shared.pending_attempts().entry(attempt_key).or_default() += 1;
             }
@@ -219,16 +216,16 @@ impl VerificationState {
     /// Verifies a credential and notifies its waiters, or parks the job until the JWKS arrives. If the job's network is
     /// blocked, only that network's waiters are notified and the job is retried for the next network.
     fn process(&self, mut job: VerificationJob) {
-        let name = job.id;
+        let id = job.id;
         while let Some(outcome) = self.verify(&job) {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut all = waiting.remove(&name).unwrap_or_default();
+            let mut all = waiting.remove(&id).unwrap_or_default();
             let answered: Vec<NetworkWaiters> = match outcome {
                 VerificationOutcome::Blocked => all.remove(&job.peer.map(rate_limit_key)).into_iter().collect(),
                 _ => all.drain().map(|(_, waiters)| waiters).collect(),
             };
             let next = all.values().next().map(|waiters| waiters.peer);
-            waiting.extend(next.map(|_| (name, all)));
+            waiting.extend(next.map(|_| (id, all)));
             drop(waiting);
             answered.into_iter().for_each(|waiters| self.notify(waiters, &outcome));
             let Some(peer) = next else { return };
@@ -359,12 +356,12 @@ mod tests {
 
     #[test]
     fn worker_panic_is_reported() {
-        let (policy, vitals) =
+        let (policy, panic_monitor) =
             (Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap()), PanicMonitor::default());
-        let pool = VerificationPool::start(1, || (), &vitals, Arc::new(FailureLimiter::new()), || None).unwrap();
+        let pool = VerificationPool::start(1, || (), &panic_monitor, Arc::new(FailureLimiter::new()), || None).unwrap();
         let done: VerificationCallback = Box::new(|_| panic!("for this test"));
         assert!(pool.submit(&policy, Credential::Token(String::new()), [0; 32], None, done));
-        assert_eq!(vitals.wait_for_panic(), "a thread that checks credentials");
+        assert_eq!(panic_monitor.wait_for_panic(), "credential verification thread");
     }
 
     #[test]

@@ -86,7 +86,7 @@ fn expired_token_is_distinguished_from_forged_token() {
     let [expired, good] = [over, claims()].map(|claims| signed(Algorithm::ES256, None, &claims));
     assert_eq!(verify(&issuers, &expired, Instant::now()), Err(CredentialError::Expired));
     let mut former = claims();
-    former["aud"] = json!("what it was called before");
+    former["aud"] = json!("former audience");
     assert_eq!(
         verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()),
         Err(CredentialError::Expired)
@@ -133,7 +133,7 @@ fn invalid_tokens_are_rejected() {
         ("not valid yet", with(&|claims| claims["nbf"] = json!(in_seconds(60)))),
         ("no expiry", with(&|claims| drop(claims.as_object_mut().unwrap().remove("exp")))),
         ("expiry is text", with(&|claims| claims["exp"] = json!("never"))),
-        ("a beginning that is text", with(&|claims| claims["nbf"] = json!("now"))),
+        ("nbf is text", with(&|claims| claims["nbf"] = json!("now"))),
         ("other audiences", with(&|claims| claims["aud"] = json!(["elsewhere", "streamcast other"]))),
         ("an audience that is a number", with(&|claims| claims["aud"] = json!(1))),
         ("an empty list of audiences", with(&|claims| claims["aud"] = json!([]))),
@@ -174,7 +174,7 @@ fn unknown_key_triggers_rate_limited_refresh() {
     let token = signed(Algorithm::EdDSA, Some("ed"), &claims());
     let now = Instant::now();
     std::fs::write(directory.path().join("jwks.json"), KEYS).unwrap();
-    assert_eq!(verify(&issuers, &token, now), Err(CredentialError::UnknownKey), "it has just looked");
+    assert_eq!(verify(&issuers, &token, now), Err(CredentialError::UnknownKey), "the refresh is rate-limited");
     let later = now + Duration::from_secs(16);
     assert!(verify(&issuers, &token, later).is_ok());
     // An invalid JWKS must not replace the cached keys.
