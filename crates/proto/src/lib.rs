@@ -1,3 +1,50 @@
+//! Schemas, wire protocol and stream rules of streamcast-uring, shared by the broker and the client.
+//!
+//! This crate does no I/O, reads no clock and depends on no other streamcast crate. Time and stored state are passed
+//! in as arguments.
+//!
+//! | Subject | Entry points |
+//! |---|---|
+//! | Schemas | [`Schema`], compiled from JSON Schema |
+//! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`MarkCache`] for exactly-once |
+//! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFramer`], [`FrameBlock`] |
+//! | Connection setup and close | [`GreetingRef`], [`CloseReason`] |
+//! | Offsets | [`OffsetAllocator`], [`AssignedOffset`], [`DurableOffset`] |
+//! | JSON | [`json`]: strict parsing and canonical encoding |
+//!
+//! # Invariants
+//!
+//! - A row is validated once, when it is published, and has exactly one canonical JSON text from then on. Live
+//!   delivery and replay send the same bytes, and filters compare those bytes without parsing the row again.
+//! - An assigned offset becomes a [`DurableOffset`] only in exchange for a [`CommitProof`].
+//!
+//! # Example
+//!
+//! Validate a publish frame, test its row against a filter, and frame the row for subscribers:
+//!
+//! ```
+//! use streamcast_proto::{
+//!     CompiledFilter, PublishFrameParser, PublishMode, RowFilter, Schema, build_block, frame_payload,
+//! };
+//!
+//! let document = r#"{
+//!     "properties": {"symbol": {"type": "string"}, "price": {"type": "number"}},
+//!     "required": ["symbol", "price"]
+//! }"#;
+//! let schema = Schema::compile_text(document, true)?;
+//!
+//! let payload = br#"{"price": 2, "symbol": "ABC"}"#;
+//! let rows = PublishFrameParser::new().parse(Some(&schema), PublishMode::Plain, payload)?.rows;
+//! assert_eq!(rows.row(0), br#"{"symbol":"ABC","price":2.0}"#);
+//!
+//! let filter = CompiledFilter::compile(&RowFilter::parse(r#"{"price": [1, 2]}"#)?, Some(&schema))?;
+//! assert!(filter.matches(rows.row(0)));
+//!
+//! let block = build_block(Some(7), &[(1, 1_000)], rows.iter(), rows.body.len());
+//! assert_eq!(frame_payload(block.frame(0)), br#"[7,1000,{"symbol":"ABC","price":2.0}]"#);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
 mod diagnostic;
 mod filter;
 pub mod json;
@@ -13,7 +60,7 @@ mod wire;
 
 pub use diagnostic::ErrorExt;
 pub use filter::compile::CompiledFilter;
-pub use filter::conflation_key::ConflationKey;
+pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::filter_index::FilterIndex;
 pub use filter::parse::{FilterError, RowFilter};
 pub use filter::value_index::{CandidateRows, RowValueIndex};
@@ -22,12 +69,11 @@ pub use row::encode::{RowEncodeError, push_canonical_row};
 pub use row::index::RowIndex;
 pub use row::node::{BigInteger, JsonNode, JsonView, TreeEntries};
 pub use s3_uri::{check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
-pub use schema::columns::{ColumnSet, ElementType};
-pub use schema::{BinaryEncoding, Column, ColumnKind, MAX_SCHEMA_NESTING, Schema, SchemaError};
+pub use schema::{BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_SCHEMA_NESTING, Schema, SchemaError};
 pub use stream::calendar::Civil;
 pub use stream::holes::{ErasureRecord, OffsetHole};
 pub use stream::marks::{DedupDecision, MarkCache, SequenceMark};
-pub use stream::name::{DATA_ROOT_FILES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
+pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
 pub use stream::record::{StreamRecord, StreamSpec};
 pub use stream::replay::{
@@ -38,14 +84,16 @@ pub use websocket::frame::{
     frame_header_bytes, frame_payload, iter_frames, opcode, push_close_frame, push_frame, push_frame_header,
     split_first_frame,
 };
-pub use wire::close::MAX_CLOSE_REASON_BYTES;
-pub use wire::publish::SequenceNumber;
+pub use wire::batch::RowBatch;
+pub use wire::close::{CloseReason, MAX_CLOSE_REASON_BYTES};
+pub use wire::greeting::{GreetingRef, PublisherMarkRef};
+pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, SequenceNumber};
 pub use wire::reply::{
     push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply, truncate_detail,
 };
 pub use wire::row::{RowFramer, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame};
-pub use wire::target::{is_managed_name, parse_target, percent_decode, target_access};
-pub use wire::{
-    CloseReason, ConflationParams, GreetingRef, InvalidTarget, OffsetParam, PublishFrame, PublishFrameError,
-    PublishFrameParser, PublishMode, PublisherMarkRef, PublisherRun, RUN_HEADER, RequestTarget, RowBatch,
+pub use wire::run::{PublisherRun, RUN_HEADER};
+pub use wire::target::{
+    ConflationParams, InvalidTarget, OffsetParam, RequestTarget, is_managed_name, parse_target, percent_decode,
+    target_access,
 };

@@ -20,12 +20,12 @@ pub fn is_s3_uri(uri: &str) -> bool {
 /// `_`.
 pub fn check_bucket_name(name: &str) -> Result<(), &'static str> {
     if name.is_empty() {
-        return Err("a bucket is missing after s3://");
+        return Err("the bucket name is empty");
     }
     if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')) {
         return Ok(());
     }
-    Err("a bucket's name has letters, digits, `-`, `.` and `_` only; keys and settings do not belong in a URI")
+    Err("a bucket name may contain only letters, digits, `-`, `.` and `_`")
 }
 
 /// Validates an object key or key prefix, which may be empty.
@@ -34,7 +34,7 @@ pub fn check_bucket_name(name: &str) -> Result<(), &'static str> {
 /// A description of the problem if a path segment is empty, `.` or `..`.
 pub fn check_object_key(key: &str) -> Result<(), &'static str> {
     if !key.is_empty() && key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err("a key has no empty parts, `.` or `..`");
+        return Err("an object key must not have an empty, `.` or `..` segment");
     }
     Ok(())
 }

@@ -548,7 +548,7 @@ fn feed_selector(
 ) -> Result<FeedSelector, String> {
     let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose();
     let conflation = |conflate: &ConflationParams| {
-        let key = ConflationKey::new(&conflate.columns, schema)?;
+        let key = ConflationKey::new(&conflate.columns, schema).map_err(|error| error.to_string())?;
         Ok::<_, String>(Arc::new(ConflationSpec { key, interval: Duration::from_millis(conflate.every_ms.into()) }))
     };
     let predicate = predicate.map_err(|error| error.to_string())?;

@@ -1,3 +1,5 @@
+//! Publishing: single connections, and a pipeline that batches JSON Lines input and survives reconnects.
+
 pub(crate) mod batch;
 pub(crate) mod connection;
 pub(crate) mod input;

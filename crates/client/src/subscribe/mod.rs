@@ -1,3 +1,5 @@
+//! Subscribing: single connections, resumption after reconnects, HTTP catch-up and cursor files.
+
 pub(crate) mod connection;
 pub(crate) mod cursor;
 pub(crate) mod pages;

@@ -10,8 +10,7 @@ use super::parse::{FilterError, RowFilter};
 use crate::json::{JsonValue, push_f64, push_string};
 use crate::row::index;
 use crate::row::index::{RawMember, RowIndex};
-use crate::schema::binary::BinaryEncoding;
-use crate::schema::columns::{Column, ColumnKind, Schema};
+use crate::schema::{BinaryEncoding, Column, ColumnKind, Schema};
 
 /// Maximum number of terms in a filter. More than fit in the Python server's 8 KiB request target.
 const MAX_TERMS: usize = 2_048;
@@ -87,7 +86,7 @@ impl CompiledFilter {
     pub fn compile(filter: &RowFilter, schema: Option<&Schema>) -> Result<CompiledFilter, FilterError> {
         let values = filter.terms.iter().flat_map(|(_, value)| members(value));
         if values.filter(|value| is_huge(value)).count() > MAX_HUGE_NUMBERS {
-            return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers of over 38 digits"));
+            return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers with more than 38 digits"));
         }
         if filter.terms.len() > MAX_TERMS {
             return Err(FilterError::TooMany(MAX_TERMS, "columns"));
@@ -254,15 +253,15 @@ fn is_huge(value: &JsonValue) -> bool {
 
 fn check_shape(value: &JsonValue, declared: bool) -> Result<(), &'static str> {
     if !declared {
-        return Err("the stream has no such column");
+        return Err("no such column");
     }
     match value {
-        JsonValue::Object(_) => Err("takes a scalar or an array of them, no object"),
-        JsonValue::Array(items) if items.is_empty() => Err("an empty array matches nothing; name at least one value"),
+        JsonValue::Object(_) => Err("expected a scalar or an array of scalars"),
+        JsonValue::Array(items) if items.is_empty() => Err("the array of values is empty"),
         JsonValue::Array(items)
             if items.iter().any(|item| matches!(item, JsonValue::Array(_) | JsonValue::Object(_))) =>
         {
-            Err("an array may hold only null, booleans, numbers and strings")
+            Err("the array must contain only scalars")
         }
         _ => Ok(()),
     }
@@ -285,7 +284,7 @@ impl FilterTerm {
                 (_, JsonValue::Null) => null = true,
                 (Some(ColumnKind::Binary { encoding, .. }), JsonValue::String(text)) => {
                     let mut bytes = Vec::new();
-                    encoding.decode(text, &mut bytes).ok_or("the text does not decode as the column's bytes")?;
+                    encoding.decode(text, &mut bytes).ok_or("invalid encoding for a binary column")?;
                     texts.insert(quoted_bytes(&bytes, *encoding));
                 }
                 (_, JsonValue::String(text)) => {

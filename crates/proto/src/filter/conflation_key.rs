@@ -3,7 +3,16 @@
 
 use crate::json::push_string;
 use crate::row::index::RowIndex;
-use crate::schema::columns::Schema;
+use crate::schema::Schema;
+
+/// Error returned when `conflate=` names a column that the stream's schema does not have.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+#[error("conflate: the stream has no column {name:?}")]
+#[diagnostic(code(unknown_conflation_column))]
+pub struct UnknownKeyColumn {
+    /// Name of the missing column.
+    pub name: String,
+}
 
 /// The columns that form a conflation key, such as the symbol of a price update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -16,12 +25,12 @@ impl ConflationKey {
     /// Resolves the key column `names` against the stream's schema.
     ///
     /// # Errors
-    /// If the stream has a schema and one of the names is not a column of it.
-    pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, String> {
+    /// [`UnknownKeyColumn`] if the stream has a schema and one of the names is not a column of it.
+    pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, UnknownKeyColumn> {
         let column = |name: &String| {
             let position = schema.and_then(|schema| schema.find(name));
             if schema.is_some() && position.is_none() {
-                return Err(format!("conflate: the stream has no column {name:?}"));
+                return Err(UnknownKeyColumn { name: name.clone() });
             }
             let mut text = Vec::new();
             push_string(&mut text, name);
@@ -70,7 +79,7 @@ mod tests {
         }
         assert_eq!(key(&["n"], None, r#"{"s":"a"}"#), "null\n");
         assert_eq!(
-            ConflationKey::new(&["s".into(), "x\"".into()], Some(&schema)),
+            ConflationKey::new(&["s".into(), "x\"".into()], Some(&schema)).map_err(|error| error.to_string()),
             Err(r#"conflate: the stream has no column "x\"""#.to_owned())
         );
     }

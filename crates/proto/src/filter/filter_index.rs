@@ -225,7 +225,7 @@ mod tests {
                 let candidates = found.len();
                 found.sort_unstable();
                 found.dedup();
-                prop_assert_eq!(found.len(), candidates, "a filter was named twice");
+                prop_assert_eq!(found.len(), candidates, "duplicate candidate");
                 let matching: Vec<u32> = predicates
                     .iter()
                     .filter(|(_, predicate)| predicate.matches_indexed(row.as_bytes(), &index))

@@ -1,8 +1,8 @@
 //! Deserialization of untrusted JSON with serde_json.
 //!
-//! serde_json reserves one object key: `CellValue` treats an object that starts with it as JSON embedded in a string,
+//! serde_json reserves one object key: `Value` treats an object that starts with it as JSON embedded in a string,
 //! and parses that string with a fresh recursion limit. Nesting such strings overflows the stack and aborts the
-//! process. Untrusted input must therefore go through [`deserialize`] unless the target type contains no `CellValue`.
+//! process. Untrusted input must therefore go through [`deserialize`] unless the target type contains no `Value`.
 
 use serde::de::{Deserialize, Error as _};
 
@@ -17,7 +17,7 @@ pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 pub fn deserialize<'t, T: Deserialize<'t>>(text: &'t (impl AsRef<[u8]> + ?Sized)) -> serde_json::Result<T> {
     let text = text.as_ref();
     if memchr::memchr_iter(b'{', text).any(|at| strip_reserved_key(text[at + 1..].trim_ascii_start()).is_some()) {
-        return Err(serde_json::Error::custom(format_args!("the key {RESERVED_KEY:?} is reserved; choose another")));
+        return Err(serde_json::Error::custom(format_args!("the key {RESERVED_KEY:?} is reserved")));
     }
     serde_json::from_slice(text)
 }

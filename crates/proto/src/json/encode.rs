@@ -19,7 +19,7 @@ const EXPONENT_THRESHOLD: f64 = 1e16;
 /// `value` must be finite. Release builds write `null` for NaN and infinity.
 #[inline]
 pub fn push_f64(out: &mut Vec<u8>, value: f64) {
-    debug_assert!(value.is_finite(), "the parser lets no infinity and no NaN through");
+    debug_assert!(value.is_finite(), "the parser rejects NaN and infinity");
     let mut buffer = zmij::Buffer::new();
     if value.abs() < EXPONENT_THRESHOLD {
         out.extend_from_slice(buffer.format_finite(value).as_bytes());

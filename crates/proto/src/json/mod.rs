@@ -4,10 +4,10 @@
 //! size stay exact. The strict parser here defines which input the broker accepts as JSON
 //! (docs/reference/protocol.md#publishing).
 
-pub(crate) mod de;
-pub(crate) mod encode;
-pub(crate) mod parse;
-pub(crate) mod value;
+mod de;
+mod encode;
+mod parse;
+mod value;
 
 pub use de::{RESERVED_KEY, deserialize};
 pub use encode::{push_f64, push_i64, push_plain_string, push_string};

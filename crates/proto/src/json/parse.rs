@@ -40,14 +40,14 @@ pub fn parse_unique(text: &[u8]) -> Result<JsonValue, JsonError> {
 fn read(text: &[u8], unique: bool) -> Result<JsonValue, JsonError> {
     let text = match std::str::from_utf8(text) {
         Ok(text) => text,
-        Err(error) => return Err(JsonError { position: error.valid_up_to(), reason: "the text is not utf-8" }),
+        Err(error) => return Err(JsonError { position: error.valid_up_to(), reason: "invalid UTF-8" }),
     };
     let mut parser = JsonParser { text, position: 0, depth: 0, unique_keys: unique };
     let value = parser.value()?;
     parser.skip_whitespace();
     match parser.peek() {
         None => Ok(value),
-        Some(_) => parser.fail("unexpected text after the value"),
+        Some(_) => parser.fail("trailing characters"),
     }
 }
 
@@ -90,14 +90,14 @@ impl JsonParser<'_> {
             Some(b't') => self.literal("true", JsonValue::Bool(true)),
             Some(b'f') => self.literal("false", JsonValue::Bool(false)),
             Some(b'n') => self.literal("null", JsonValue::Null),
-            Some(_) => self.fail("a value must start here"),
-            None => self.fail("the text ends where a value must start"),
+            Some(_) => self.fail("expected a value"),
+            None => self.fail("unexpected end of input"),
         }
     }
 
     fn literal(&mut self, literal: &str, value: JsonValue) -> Result<JsonValue, JsonError> {
         if !self.text[self.position..].starts_with(literal) {
-            return self.fail("unknown word; only true, false and null exist");
+            return self.fail("expected true, false or null");
         }
         self.position += literal.len();
         Ok(value)
@@ -105,7 +105,7 @@ impl JsonParser<'_> {
 
     fn enter(&mut self) -> Result<(), JsonError> {
         if self.depth == MAX_DEPTH {
-            return self.fail("arrays and objects are nested too deeply");
+            return self.fail("nested too deeply");
         }
         self.depth += 1;
         self.position += 1;
@@ -148,7 +148,7 @@ impl JsonParser<'_> {
                 }
                 let value = self.value()?;
                 if !members.insert(key, value) && self.unique_keys {
-                    return self.fail("an object has a key twice");
+                    return self.fail("duplicate key");
                 }
                 self.skip_whitespace();
                 if self.eat(b'}') {
@@ -178,8 +178,8 @@ impl JsonParser<'_> {
                     return Ok(out);
                 }
                 Some(b'\\') => out.push(self.escape()?),
-                Some(_) => return self.fail("a control character in a string must be escaped"),
-                None => return self.fail("the string does not end"),
+                Some(_) => return self.fail("unescaped control character in a string"),
+                None => return self.fail("unterminated string"),
             }
         }
     }
@@ -196,7 +196,7 @@ impl JsonParser<'_> {
             Some(b'r') => '\r',
             Some(b't') => '\t',
             Some(b'u') => return self.code_point(),
-            _ => return self.fail("unknown escape"),
+            _ => return self.fail("invalid escape"),
         };
         self.position += 1;
         Ok(c)
@@ -205,18 +205,18 @@ impl JsonParser<'_> {
     fn code_point(&mut self) -> Result<char, JsonError> {
         let high = self.hex_code_unit()?;
         if !(0xd800..0xe000).contains(&high) {
-            return char::from_u32(high).map_or_else(|| self.fail("not a code point"), Ok);
+            return char::from_u32(high).map_or_else(|| self.fail("invalid code point"), Ok);
         }
         if high >= 0xdc00 || !self.text[self.position..].starts_with("\\u") {
-            return self.fail("a surrogate must be half of a pair");
+            return self.fail("unpaired surrogate");
         }
         self.position += 1;
         let low = self.hex_code_unit()?;
         if !(0xdc00..0xe000).contains(&low) {
-            return self.fail("a surrogate must be half of a pair");
+            return self.fail("unpaired surrogate");
         }
         let point = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
-        char::from_u32(point).map_or_else(|| self.fail("not a code point"), Ok)
+        char::from_u32(point).map_or_else(|| self.fail("invalid code point"), Ok)
     }
 
     /// Parses the `uXXXX` of a Unicode escape. The current position must be at the `u`.
@@ -251,13 +251,13 @@ impl JsonParser<'_> {
         }
         if whole_digits > 1 && self.text.as_bytes()[whole_start] == b'0' {
             self.position = whole_start;
-            return self.fail("a number must not start with a superfluous 0");
+            return self.fail("leading zero in a number");
         }
         let mut is_float = false;
         if self.eat(b'.') {
             is_float = true;
             if self.digits() == 0 {
-                return self.fail("expected a digit after the point");
+                return self.fail("expected a digit after the decimal point");
             }
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
@@ -276,13 +276,13 @@ impl JsonParser<'_> {
                 Ok(value) if value.is_finite() => Ok(JsonValue::Float(value)),
                 _ => {
                     self.position = start;
-                    self.fail("the number is beyond the range of a double")
+                    self.fail("number out of range for a 64-bit float")
                 }
             };
         }
         if text.len() > MAX_INTEGER_DIGITS {
             self.position = start;
-            return self.fail("the integer has too many digits");
+            return self.fail("integer has too many digits");
         }
         Ok(text.parse().map_or_else(|_| JsonValue::BigInt(text.to_owned()), JsonValue::Int))
     }
@@ -400,10 +400,7 @@ mod tests {
 
     #[test]
     fn errors_report_the_byte_position() {
-        assert_eq!(
-            parse(b"[1,").unwrap_err().to_string(),
-            "not json at byte 3: the text ends where a value must start"
-        );
+        assert_eq!(parse(b"[1,").unwrap_err().to_string(), "invalid JSON at byte 3: unexpected end of input");
     }
 
     #[test]

@@ -10,8 +10,7 @@ use std::convert::Infallible;
 use self::RowEncodeError::{Invalid, TooLarge};
 use super::node::{BigInteger, JsonNode, JsonView};
 use crate::json::{push_f64, push_i64, push_plain_string, push_string};
-use crate::schema::binary::BinaryEncoding;
-use crate::schema::columns::{ColumnKind, ColumnSet, ElementType, Schema};
+use crate::schema::{BinaryEncoding, ColumnKind, ColumnSet, ElementType, Schema};
 
 /// Largest integer accepted by a 64-bit float column: all integers up to 2^53 are exactly representable.
 pub(crate) const FLOAT64_MAX_EXACT_INTEGER: u64 = 1 << 53;

@@ -7,8 +7,7 @@
 
 use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
 use crate::json::JsonValue;
-use crate::schema::columns::{ColumnKind, ColumnSet, Schema};
-use crate::schema::compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
+use crate::schema::{ColumnKind, ColumnSet, OFFSET_COLUMN, Schema, TIMESTAMP_COLUMN};
 
 /// The members of a JSON row, with unique keys.
 type RowMembers = [(String, JsonValue)];
@@ -75,7 +74,7 @@ fn check_binary_encoding(schema: &Schema, row: &RowMembers) -> Option<RuleViolat
         (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
             match encoding.decode(text, &mut Vec::new()) {
                 Some(()) => None,
-                None => Some(RuleViolation::new(format!("holds text that is not {}", encoding.name()))),
+                None => Some(RuleViolation::new(format!("is not valid {}", encoding.name()))),
             }
         }
         _ => None,
@@ -85,14 +84,13 @@ fn check_binary_encoding(schema: &Schema, row: &RowMembers) -> Option<RuleViolat
 fn check_map_is_object(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
     check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
         (ColumnKind::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
-        (ColumnKind::Map(_), other) => Some(RuleViolation::new(format!("takes an object, not {}", other.kind()))),
+        (ColumnKind::Map(_), other) => Some(RuleViolation::new(format!("must be an object, found {}", other.kind()))),
         _ => None,
     })
 }
 
 fn check_no_timestamp(_schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
-    get(row, TIMESTAMP_COLUMN)
-        .map(|_| RuleViolation::new("is written by the server; leave it out").in_key(TIMESTAMP_COLUMN))
+    get(row, TIMESTAMP_COLUMN).map(|_| RuleViolation::new("is reserved for the broker").in_key(TIMESTAMP_COLUMN))
 }
 
 type ValueRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<RuleViolation>;
@@ -130,7 +128,7 @@ fn check_items(list: &[JsonValue], rule: impl Fn(&JsonValue) -> Option<RuleViola
 
 fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
     if get(row, OFFSET_COLUMN).is_some() {
-        return Some(RuleViolation::new("is written by the log; leave it out").in_key(OFFSET_COLUMN));
+        return Some(RuleViolation::new("is reserved for the broker").in_key(OFFSET_COLUMN));
     }
     if let Some((name, _)) = row.iter().find(|(name, _)| schema.find(name).is_none()) {
         return Some(RuleViolation::new("is not declared").in_key(name));
@@ -206,10 +204,10 @@ fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
     }
     let expected = match kind {
         ColumnKind::Bool => "a boolean".to_owned(),
-        ColumnKind::Int32 => "an integer of 32 bits".to_owned(),
-        ColumnKind::Int64 => "an integer of 64 bits".to_owned(),
-        ColumnKind::Float32 => "a number within a 32-bit float, or an integer up to 2^24".to_owned(),
-        ColumnKind::Float64 => "a number, or an integer up to 2^53 (send larger ones with an exponent)".to_owned(),
+        ColumnKind::Int32 => "a 32-bit integer".to_owned(),
+        ColumnKind::Int64 => "a 64-bit integer".to_owned(),
+        ColumnKind::Float32 => "a 32-bit float or an integer up to 2^24".to_owned(),
+        ColumnKind::Float64 => "a number with a fraction or exponent, or an integer up to 2^53".to_owned(),
         ColumnKind::String => "a string".to_owned(),
         ColumnKind::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),
         ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
@@ -219,14 +217,14 @@ fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
         ColumnKind::List(_) => "an array".to_owned(),
     };
     let got = match value {
-        JsonValue::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "text of another length",
+        JsonValue::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "a value of a different length",
         JsonValue::Int(_) | JsonValue::BigInt(_) if !matches!(kind, ColumnKind::Bool) && is_number(kind) => {
-            "an integer beyond that"
+            "an integer out of range"
         }
-        JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number beyond that",
+        JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number out of range",
         other => other.kind(),
     };
-    Some(RuleViolation::new(format!("takes {expected}, not {got}")))
+    Some(RuleViolation::new(format!("must be {expected}, found {got}")))
 }
 
 fn is_number(kind: &ColumnKind) -> bool {

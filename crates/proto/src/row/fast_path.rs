@@ -8,8 +8,7 @@
 
 use super::encode::FLOAT32_LIMIT;
 use crate::json::push_f64;
-use crate::schema::binary::BinaryEncoding;
-use crate::schema::columns::{Column, ColumnKind, ElementType, Schema};
+use crate::schema::{BinaryEncoding, Column, ColumnKind, ElementType, Schema};
 
 /// Decimal digits of `i64::MAX` and `i32::MAX`. The minimum values have a larger magnitude and are left to the general
 /// parser.

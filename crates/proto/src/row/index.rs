@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, OnceCell};
 
-use crate::schema::columns::Schema;
+use crate::schema::Schema;
 
 /// A row's keys are sorted for binary search once both the number of keys and the number of lookups exceed this limit.
 const LINEAR_SEARCH_LIMIT: usize = 32;

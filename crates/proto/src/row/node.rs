@@ -38,7 +38,7 @@ pub enum JsonView<'a, N: JsonNode<'a>> {
 impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
     /// Copies the value into an owned JSON tree.
     #[must_use]
-    pub(crate) fn to_json(self) -> JsonValue {
+    pub(crate) fn into_json(self) -> JsonValue {
         match self {
             JsonView::Null => JsonValue::Null,
             JsonView::Bool(value) => JsonValue::Bool(value),
@@ -47,7 +47,7 @@ impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
             JsonView::BigInt(BigInteger::Digits(digits)) => JsonValue::BigInt(digits.to_owned()),
             JsonView::Float(value) => JsonValue::Float(value),
             JsonView::String(text) => JsonValue::String(text.to_owned()),
-            JsonView::Array(items) => JsonValue::Array(items.map(|item| item.view().to_json()).collect()),
+            JsonView::Array(items) => JsonValue::Array(items.map(|item| item.view().into_json()).collect()),
             JsonView::Object(entries) => JsonValue::Object(collect_members::<N>(entries)),
         }
     }
@@ -57,7 +57,7 @@ impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
 pub(crate) fn collect_members<'a, N: JsonNode<'a>>(entries: N::Entries) -> Vec<(String, JsonValue)> {
     let mut members = ObjectBuilder::default();
     for (key, value) in entries {
-        members.insert(key.to_owned(), value.view().to_json());
+        members.insert(key.to_owned(), value.view().into_json());
     }
     members.into_vec()
 }

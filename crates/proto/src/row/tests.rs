@@ -7,8 +7,7 @@ use super::encode::{push_canonical_row, push_canonical_value};
 use super::explain::explain_invalid_rows;
 use super::fast_path::CanonicalScanner;
 use crate::json::JsonValue;
-use crate::schema::columns::ColumnSet;
-use crate::schema::{BinaryEncoding, ColumnKind, Schema};
+use crate::schema::{BinaryEncoding, ColumnKind, ColumnSet, Schema};
 use crate::{json, strategies};
 
 /// Reference implementation of the canonical JSON of a valid row.
@@ -64,7 +63,7 @@ fn number(value: &JsonValue) -> f64 {
         JsonValue::Bool(value) => f64::from(*value),
         JsonValue::Int(value) => *value as f64,
         JsonValue::Float(value) => *value,
-        other => panic!("{other:?} is no number"),
+        other => panic!("{other:?} is not a number"),
     }
 }
 
@@ -78,7 +77,7 @@ fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
     let encoded = push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX);
     match explain_invalid_rows(schema, &[row.as_slice()]) {
         None => {
-            prop_assert!(encoded.is_ok(), "refused without a reason: {text} for {}", schema.canonical());
+            prop_assert!(encoded.is_ok(), "rejected without a reason: {text} for {}", schema.canonical());
             prop_assert_eq!(String::from_utf8(out).unwrap(), reference_text(&schema.columns, &row));
         }
         Some(reason) => prop_assert!(encoded.is_err(), "accepted although {reason}: {text} for {}", schema.canonical()),
@@ -92,7 +91,7 @@ fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
     let (mut reader, mut out) = (CanonicalScanner::new(text), Vec::new());
     reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
     let shown = String::from_utf8_lossy(text);
-    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{shown} is no row") };
+    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{shown} is not a row") };
     assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{shown}");
     let out = String::from_utf8(out).unwrap();
     assert_eq!(out, reference_text(&schema.columns, &row), "{shown}");
@@ -152,7 +151,7 @@ fn generator_yields_valid_and_invalid_rows() {
             check(&schema, &row).unwrap()
         })
         .count();
-    assert!((40..180).contains(&accepted), "{accepted} of 200 rows fit");
+    assert!((40..180).contains(&accepted), "{accepted} of 200 rows are valid");
     let in_order = (0..200).map(|_| with_row(false).new_tree(&mut runner).unwrap().current());
     let copied = in_order.filter_map(|(schema, row)| copied(&schema, row.as_bytes())).count();
     assert!((20..180).contains(&copied), "{copied} of 200 rows are copied");
@@ -194,31 +193,29 @@ fn violations_are_reported_in_rule_order() {
         reason
     };
     // Per-row rules: the first invalid row is reported, regardless of later rows.
-    assert!(check(r#"{"i":null}"#, "column i, j must not be null or absent").starts_with("row 0: column i takes"));
     assert!(
-        check(r#"{"i":1,"l":[{"k":1},{"k":true}]}"#, "column l[1].k takes an integer of 64 bits, not a boolean")
+        check(r#"{"i":null}"#, "column i, j must not be null or absent")
+            .starts_with("row 0: column i must be a 64-bit")
+    );
+    assert!(
+        check(r#"{"i":1,"l":[{"k":1},{"k":true}]}"#, "column l[1].k must be a 64-bit integer, found a boolean")
             .starts_with("row 0")
     );
     assert!(check(r#"{"zz":1}"#, "column zz is not declared").starts_with("row 0"));
     assert!(
-        check(r#"{"litelink_offset":1,"zz":1}"#, "column litelink_offset is written by the log; leave it out")
+        check(r#"{"litelink_offset":1,"zz":1}"#, "column litelink_offset is reserved for the broker")
             .starts_with("row 0")
     );
     // Frame-level rules take precedence over the violation in row 0.
     assert!(
-        check(
-            r#"{"streamcast_ts":1,"litelink_offset":1}"#,
-            "column streamcast_ts is written by the server; leave it out"
-        )
-        .starts_with("row 5: column streamcast_ts")
+        check(r#"{"streamcast_ts":1,"litelink_offset":1}"#, "column streamcast_ts is reserved for the broker")
+            .starts_with("row 5: column streamcast_ts")
     );
     assert!(
-        check(r#"{"m":[],"streamcast_ts":1}"#, "column m takes an object, not an array")
-            .starts_with("row 6: column m takes")
+        check(r#"{"m":[],"streamcast_ts":1}"#, "column m must be an object, found an array")
+            .starts_with("row 6: column m must be an object")
     );
-    assert!(
-        check(r#"{"h":"zz","m":[]}"#, "column h holds text that is not base16").starts_with("row 7: column h holds")
-    );
+    assert!(check(r#"{"h":"zz","m":[]}"#, "column h is not valid base16").starts_with("row 7: column h is not valid"));
 }
 
 #[test]

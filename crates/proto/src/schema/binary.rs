@@ -99,7 +99,7 @@ fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let mut specification = BASE64_NOPAD.specification();
         specification.check_trailing_bits = false;
         // panics: never, this is a valid specification with one check disabled
-        specification.encoding().expect("the rules are sound")
+        specification.encoding().expect("valid base64 specification")
     });
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let data = &text[..text.len() - padding];

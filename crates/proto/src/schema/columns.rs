@@ -207,8 +207,8 @@ impl Schema {
         let mut positions = HashSet::new();
         sort_by.iter().find_map(|name| {
             let reason = match self.find(name) {
-                None => "is no column of the schema",
-                Some(position) if !positions.insert(position) => "is there twice",
+                None => "is not a column of the schema",
+                Some(position) if !positions.insert(position) => "is listed twice",
                 Some(position) if self.columns()[position].kind.is_nested() => "is an array or an object",
                 Some(_) => return None,
             };

@@ -19,7 +19,7 @@ pub(crate) const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
 pub const MAX_SCHEMA_NESTING: usize = 100;
 
 /// Error text for `$ref`, which schema generators emit for every class (msgspec even for the root).
-const REF_UNSUPPORTED: &str = "has a \"$ref\", which is not followed; put what it refers to in its place";
+const REF_UNSUPPORTED: &str = "uses \"$ref\", which is not supported (inline the definition)";
 
 /// Name of the timestamp column that the broker adds to every stored row.
 pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
@@ -171,12 +171,12 @@ impl SchemaCompiler {
         canonical.push(b'}');
         if canonical.len() > MAX_CANONICAL_SCHEMA_BYTES {
             return Err(root_error(format!(
-                "takes {} bytes in the greeting; at most {MAX_CANONICAL_SCHEMA_BYTES} fit: declare fewer or shorter names",
+                "has {} bytes in canonical form, the limit is {MAX_CANONICAL_SCHEMA_BYTES}",
                 canonical.len()
             )));
         }
         // Cannot fail: the buffer holds only `str` contents and ASCII literals.
-        let canonical = String::from_utf8(canonical).map_err(|_| root_error("has a name that is not utf-8"))?;
+        let canonical = String::from_utf8(canonical).map_err(|_| root_error("has a name that is not UTF-8"))?;
         Ok(Schema { columns, canonical: canonical.into() })
     }
 
@@ -191,16 +191,13 @@ impl SchemaCompiler {
         for (name, _, _) in parts {
             let reserved = |type_name: &str| name == type_name || (durable && name.eq_ignore_ascii_case(type_name));
             if reserved(TIMESTAMP_COLUMN) || reserved(OFFSET_COLUMN) {
-                return Err(column_error(name, "the name belongs to a column that the server adds; choose another"));
+                return Err(column_error(name, "the name is reserved for a column that the broker adds"));
             }
             if durable && name.contains(['"', '\0']) {
-                return Err(column_error(name, "a durable stream's column must have neither \" nor NUL in its name"));
+                return Err(column_error(name, "column names of a durable stream must not contain \" or NUL"));
             }
             if durable && !folded.insert(name.to_ascii_lowercase()) {
-                return Err(column_error(
-                    name,
-                    "another column's name differs only by case; a durable stream needs distinct names",
-                ));
+                return Err(column_error(name, "column names of a durable stream must differ by more than case"));
             }
         }
         Ok(())
@@ -224,7 +221,9 @@ impl SchemaCompiler {
                 for name in names {
                     match name {
                         Value::String(name) if properties.contains_key(name) => required.insert(name.as_str()),
-                        other => return Err(nested_error(format!("\"required\" names {other}, which is no property"))),
+                        other => {
+                            return Err(nested_error(format!("\"required\" lists the undeclared property {other}")));
+                        }
                     };
                 }
             }
@@ -234,12 +233,12 @@ impl SchemaCompiler {
         for (name, spec) in properties {
             let in_property = |error: NestedSchemaError| error.prepend_path(format_args!(".{name}"));
             if name == RESERVED_KEY {
-                return Err(in_property(nested_error("the name is reserved; choose another")));
+                return Err(in_property(nested_error("the name is reserved")));
             }
             let (kind, nullable) = self.element(spec, depth).map_err(in_property)?;
             if !nullable && !required.contains(name.as_str()) {
                 return Err(in_property(nested_error(
-                    "may be absent but not null; list it in \"required\" or add \"null\" to its type",
+                    "must be listed in \"required\" or include \"null\" in its type",
                 )));
             }
             parts.push((name.clone(), kind, nullable));
@@ -249,7 +248,7 @@ impl SchemaCompiler {
 
     /// Compiles the definition of a column, struct field, map value or list item to its type and nullability.
     fn element(self, spec: &Value, depth: usize) -> Result<(ColumnKind, bool), NestedSchemaError> {
-        let Value::Object(spec) = spec else { return Err(nested_error("must be described by an object")) };
+        let Value::Object(spec) = spec else { return Err(nested_error("the definition must be an object")) };
         if depth > MAX_SCHEMA_NESTING {
             return Err(nested_error(format!("is nested more than {MAX_SCHEMA_NESTING} levels deep")));
         }
@@ -279,11 +278,11 @@ impl SchemaCompiler {
                     let (kind, nullable) = self.element(items, depth + 1).map_err(|error| error.prepend_path("[]"))?;
                     ColumnKind::List(Box::new(ElementType { kind, nullable }))
                 }
-                _ => return Err(nested_error("an array needs an object \"items\" that describes its items")),
+                _ => return Err(nested_error("an array needs an \"items\" schema")),
             },
             other => {
-                let known = "types are string, integer, number, boolean, object and array";
-                return Err(nested_error(format!("has the unknown type \"{other}\"; {known}")));
+                let known = "expected string, integer, number, boolean, object or array";
+                return Err(nested_error(format!("unknown type \"{other}\", {known}")));
             }
         };
         Ok((kind, nullable))
@@ -293,7 +292,7 @@ impl SchemaCompiler {
         let fields = matches!(spec.get("properties"), Some(Value::Object(properties)) if !properties.is_empty());
         match (fields, spec.get("additionalProperties")) {
             (true, Some(Value::Object(_))) => {
-                Err(nested_error("has both \"properties\" and a schema for other values; choose one"))
+                Err(nested_error("has both \"properties\" and an \"additionalProperties\" schema"))
             }
             (true, _) => Ok(ColumnKind::Struct(ColumnSet::new(self.properties(spec, depth + 1)?))),
             (false, Some(values @ Value::Object(_))) => {
@@ -326,7 +325,7 @@ fn parse_type(spec: &Map<String, Value>) -> Result<(&str, bool), &'static str> {
         }
         None if spec.contains_key("$ref") => Err(REF_UNSUPPORTED),
         None if spec.contains_key("anyOf") => {
-            Err("has \"anyOf\" instead of one \"type\"; what may be null is written \"type\": [\"integer\", \"null\"]")
+            Err("uses \"anyOf\", expected one \"type\" such as [\"integer\", \"null\"]")
         }
         _ => Err(ONE_TYPE_REQUIRED),
     }
@@ -339,11 +338,11 @@ fn format(spec: &Map<String, Value>) -> Option<&str> {
 
 fn unknown_format(type_name: &str, format: &str) -> NestedSchemaError {
     let known = match type_name {
-        "integer" => "\"int64\" and \"int32\"",
-        "number" => "\"double\" and \"float\"",
+        "integer" => "\"int64\" or \"int32\"",
+        "number" => "\"double\" or \"float\"",
         _ => "no format",
     };
-    nested_error(format!("has the unknown format \"{format}\"; the type {type_name} knows {known}"))
+    nested_error(format!("unknown format \"{format}\" for type {type_name}, expected {known}"))
 }
 
 fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, NestedSchemaError> {
@@ -352,14 +351,14 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, NestedSchemaErro
             None => return Ok(ColumnKind::String),
             Some(other) => {
                 return Err(nested_error(format!(
-                    "has the format \"{other}\"; a string has none: remove it, or give bytes a \"contentEncoding\""
+                    "unsupported format \"{other}\" for a string without \"contentEncoding\""
                 )));
             }
         },
         Some(Value::String(type_name)) if type_name == "base16" => BinaryEncoding::Base16,
         Some(Value::String(type_name)) if type_name == "base64" => BinaryEncoding::Base64,
         Some(other) => {
-            return Err(nested_error(format!("has the contentEncoding {other}; known are \"base16\" and \"base64\"")));
+            return Err(nested_error(format!("unknown contentEncoding {other}, expected \"base16\" or \"base64\"")));
         }
     };
     let width_bytes = match spec.get("format") {
@@ -368,7 +367,7 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, NestedSchemaErro
             Some(width) => Some(width),
             None => {
                 return Err(nested_error(format!(
-                    "has the format {format}; bytes know only \"bytesN\", such as \"bytes16\""
+                    "unknown format {format} for binary data, expected \"bytesN\" such as \"bytes16\""
                 )));
             }
         },

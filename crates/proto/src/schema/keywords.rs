@@ -8,7 +8,7 @@ const OBJECT_KEYWORDS: [&str; 3] = ["properties", "required", "additionalPropert
 
 fn check(spec: &Map<String, Value>, allowed: &[&str]) -> Result<(), String> {
     match spec.keys().find(|key| !COMMON_KEYWORDS.contains(&key.as_str()) && !allowed.contains(&key.as_str())) {
-        Some(key) => Err(format!("has the keyword \"{key}\", which would have no effect; remove it")),
+        Some(key) => Err(format!("has the unsupported keyword \"{key}\"")),
         None => Ok(()),
     }
 }
@@ -18,7 +18,7 @@ pub(crate) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
     check(document, &OBJECT_KEYWORDS)?;
     match document.get("additionalProperties") {
         None | Some(Value::Bool(false)) => Ok(()),
-        Some(_) => Err("has \"additionalProperties\"; only false is true of it".to_owned()),
+        Some(_) => Err("must omit \"additionalProperties\" or set it to false".to_owned()),
     }
 }
 

@@ -142,7 +142,7 @@ impl MarkCache {
     /// Caches the mark of `publisher` after a miss. Pass the default mark for a publisher that the journal does not
     /// know.
     pub fn insert(&mut self, publisher: Arc<str>, mark: SequenceMark) {
-        debug_assert!(!self.entries.contains_key(&publisher), "only an unknown publisher is admitted");
+        debug_assert!(!self.entries.contains_key(&publisher), "publisher is already cached");
         self.clock += 1;
         self.lru.insert(self.clock, Arc::clone(&publisher));
         self.entries.insert(
@@ -176,9 +176,9 @@ impl MarkCache {
     /// [`MarkCache::deduplicate`] must have accepted the frame in this transaction, and `rows` must exclude its
     /// duplicates.
     pub fn advance(&mut self, publisher: &Arc<str>, run: u64, rows: u32, first_offset: AssignedOffset) {
-        debug_assert!(rows > 0, "a frame without new rows moves no mark");
+        debug_assert!(rows > 0, "a frame of duplicates must not advance the mark");
         let Some(entry) = self.entries.get_mut(publisher) else {
-            debug_assert!(false, "the publisher was judged in this transaction");
+            debug_assert!(false, "publisher was not deduplicated in this transaction");
             return;
         };
         let mark = entry.mark;

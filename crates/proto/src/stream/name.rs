@@ -1,7 +1,7 @@
 //! Naming rules for durable streams. A stream's name is also the name of its directory in the data root.
 
 /// Maximum length of a durable stream's name, in bytes of UTF-8.
-pub(crate) const MAX_STREAM_NAME_BYTES: usize = 128;
+pub const MAX_STREAM_NAME_BYTES: usize = 128;
 
 /// Files that the broker keeps in the data root, next to the stream directories. Streams cannot have these names.
 pub const DATA_ROOT_FILES: [&str; 14] = [

@@ -184,11 +184,13 @@ impl CloseReason {
                 ],
             ),
             CloseReason::InternalError => "stream unavailable".to_owned(),
-            CloseReason::IncompleteMessage => "a message was left unfinished while memory is short".to_owned(),
+            CloseReason::IncompleteMessage => "incomplete message stalled under memory pressure".to_owned(),
             CloseReason::FilterMemoryExhausted => {
-                "no room for so long a where now; come back, or name fewer values".to_owned()
+                "filter memory exhausted; retry later or use a smaller filter".to_owned()
             }
-            CloseReason::TryAgainLater => "no place, or credentials cannot be checked now; come back".to_owned(),
+            CloseReason::TryAgainLater => {
+                "connection limit reached or authentication unavailable; retry later".to_owned()
+            }
             CloseReason::StreamStopping => "stream stopping".to_owned(),
             CloseReason::ProtocolError => "protocol error".to_owned(),
             CloseReason::InvalidUtf8 => String::new(),

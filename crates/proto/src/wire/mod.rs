@@ -9,10 +9,3 @@ pub(crate) mod reply;
 pub(crate) mod row;
 pub(crate) mod run;
 pub(crate) mod target;
-
-pub use batch::RowBatch;
-pub use close::CloseReason;
-pub use greeting::{GreetingRef, PublisherMarkRef};
-pub use publish::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode};
-pub use run::{PublisherRun, RUN_HEADER};
-pub use target::{ConflationParams, InvalidTarget, OffsetParam, RequestTarget};

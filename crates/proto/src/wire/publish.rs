@@ -184,13 +184,13 @@ fn encode_or_explain<'a, N: JsonNode<'a>>(
     encode_frame(root, schema, mode, escape_free, payload_bytes).map_err(|failure| match failure {
         FrameEncodeError::Shape(detail) => PublishFrameError::BadFrame(detail.to_owned()),
         FrameEncodeError::TooLarge => PublishFrameError::Rejected(format!(
-            "the frame's rows take over {} bytes when written out; publish fewer rows at once, or shorter lists",
+            "the frame's rows exceed {} bytes in canonical form; publish fewer rows per frame, or shorter lists",
             body_limit(payload_bytes)
         )),
         FrameEncodeError::Row => PublishFrameError::Rejected(
             schema
                 .and_then(|schema| explain_invalid_rows(schema, &collect_rows(root, mode)))
-                .unwrap_or_else(|| "a row does not fit the schema".to_owned()),
+                .unwrap_or_else(|| "a row does not match the schema".to_owned()),
         ),
     })
 }
@@ -227,7 +227,7 @@ enum FrameEncodeError {
 const ROW_SHAPE: FrameEncodeError =
     FrameEncodeError::Shape("a frame must be an object or a non-empty array of objects");
 const NUMBERED_SHAPE: FrameEncodeError = FrameEncodeError::Shape(
-    "a frame of an exactly-once connection must be [seq, row] or [seq, [row, ...]] with an integer seq from 1 on",
+    "an exactly-once frame must be [seq, row] or [seq, [row, ...]] with a positive integer seq",
 );
 
 fn encode_frame<'a, N: JsonNode<'a>>(

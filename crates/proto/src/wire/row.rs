@@ -108,7 +108,7 @@ pub fn build_block<'a>(
         block.ends.push(block.frames.len() as u32);
         offset = offset.map(|offset| offset + 1);
     }
-    debug_assert_eq!(block.ends.len(), count, "the stamps count the rows");
+    debug_assert_eq!(block.ends.len(), count, "row count differs from the timestamp runs");
     block.end_offset = offset;
     block
 }

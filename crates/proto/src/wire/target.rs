@@ -174,19 +174,19 @@ impl QueryParameters {
         };
         if self.publish.is_some() {
             if self.offset.is_some() {
-                return Err("publish does not go with offset".to_owned());
+                return Err("publish cannot be combined with offset".to_owned());
             }
             if filter.is_some() {
-                return Err("publish does not go with where".to_owned());
+                return Err("publish cannot be combined with where".to_owned());
             }
             if self.conflate.is_some() {
-                return Err("publish does not go with conflate".to_owned());
+                return Err("publish cannot be combined with conflate".to_owned());
             }
             if self.publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > MAX_PUBLISHER_ID_BYTES) {
                 return Err(format!("the exactly-once id must have 1 to {MAX_PUBLISHER_ID_BYTES} bytes"));
             }
         } else if self.publisher.is_some() {
-            return Err("an exactly-once id needs publish".to_owned());
+            return Err("an exactly-once id requires publish".to_owned());
         }
         let offset = match &self.offset {
             Some(text) => Some(offset(text)?),
@@ -198,20 +198,20 @@ impl QueryParameters {
     fn conflation(&self) -> Result<Option<ConflationParams>, String> {
         let Some(columns) = &self.conflate else {
             return match self.every_ms {
-                Some(_) => Err("every_ms needs conflate".to_owned()),
+                Some(_) => Err("every_ms requires conflate".to_owned()),
                 None => Ok(None),
             };
         };
         if columns.split(',').nth(MAX_KEY_COLUMNS).is_some() {
-            return Err(format!("conflate may name {MAX_KEY_COLUMNS} columns at most"));
+            return Err(format!("conflate is limited to {MAX_KEY_COLUMNS} columns"));
         }
         if columns.len() > MAX_KEY_NAMES_BYTES {
-            return Err(format!("conflate may have {MAX_KEY_NAMES_BYTES} bytes at most"));
+            return Err(format!("conflate is limited to {MAX_KEY_NAMES_BYTES} bytes"));
         }
         let columns: Vec<String> = columns.split(',').map(str::to_owned).collect();
         let is_duplicate = |(at, column): (usize, &String)| columns[..at].contains(column);
         if columns.iter().any(String::is_empty) || columns.iter().enumerate().any(is_duplicate) {
-            return Err("conflate must name one column or several different ones, separated by commas".to_owned());
+            return Err("conflate must be a comma-separated list of distinct columns".to_owned());
         }
         let every_ms = match &self.every_ms {
             None => DEFAULT_EVERY_MS,

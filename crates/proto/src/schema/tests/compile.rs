@@ -108,10 +108,10 @@ fn compiles_nested_types() {
 fn generator_output_is_rejected_with_advice() {
     let with = |spec: Value| json!({"properties": {"a": spec}, "required": ["a"]});
     for (document, expected) in [
-        (json!({"$ref": "#/$defs/Row"}), "the schema has a \"$ref\""),
-        (with(json!({"$ref": "#/$defs/Side"})), "column a: has a \"$ref\""),
+        (json!({"$ref": "#/$defs/Row"}), "schema uses \"$ref\""),
+        (with(json!({"$ref": "#/$defs/Side"})), "column a: uses \"$ref\""),
         (with(json!({"anyOf": [{"type": "integer"}, {"type": "null"}]})), "[\"integer\", \"null\"]"),
-        (with(json!({"type": "string", "format": "date-time"})), "remove it"),
+        (with(json!({"type": "string", "format": "date-time"})), "without \"contentEncoding\""),
     ] {
         let message = Schema::compile(&document, true).expect_err(expected).to_string();
         assert!(message.contains(expected), "{message}");
@@ -278,9 +278,9 @@ fn errors_name_the_column() {
     let document = root(json!({"type": "array", "items": {"type": "object", "additionalProperties": {"type": "x"}}}));
     assert_eq!(
         error(&document),
-        "column c[]{}: has the unknown type \"x\"; types are string, integer, number, boolean, object and array"
+        "column c[]{}: unknown type \"x\", expected string, integer, number, boolean, object or array"
     );
     let document = root(json!({"type": "object", "properties": {"x": {"type": "integer"}}}));
-    assert!(error(&document).starts_with("column c.x: may be absent"), "{}", error(&document));
-    assert!(Schema::compile_text("{", true).unwrap_err().to_string().starts_with("the schema is not json"));
+    assert!(error(&document).starts_with("column c.x: must be listed"), "{}", error(&document));
+    assert!(Schema::compile_text("{", true).unwrap_err().to_string().starts_with("schema is not valid JSON"));
 }

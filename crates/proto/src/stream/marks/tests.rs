@@ -60,7 +60,7 @@ impl WriterHarness {
             self.marks.insert(Arc::clone(publisher), self.table.get(publisher).copied().unwrap_or_default());
         }
         let decision =
-            self.marks.deduplicate(publisher, &SequenceNumber::Small(first_seq), rows).expect("it was admitted");
+            self.marks.deduplicate(publisher, &SequenceNumber::Small(first_seq), rows).expect("publisher is cached");
         let exact = self.model.len() <= self.capacity;
         let model = self.model.entry(Arc::clone(publisher)).or_default();
         let expected = model.mark().last_seq + 1;
@@ -78,7 +78,7 @@ impl WriterHarness {
                     if must || found.is_some() {
                         assert_eq!(*found, offset, "seq {seq}");
                     }
-                    assert!(!exact || remembered || found.is_none(), "seq {seq} is remembered for too long");
+                    assert!(!exact || remembered || found.is_none(), "seq {seq} is cached for too long");
                 }
                 let new = rows - prior.len() as u32;
                 if new > 0 {
@@ -199,7 +199,7 @@ fn eviction_is_lru_and_skips_dirty_publishers() {
     rig.frame(&names[0], 1, 1);
     rig.frame(&names[1], 1, 1);
     rig.frame(&names[2], 1, 1);
-    assert_eq!(rig.marks.entries.len(), 3, "all of them move");
+    assert_eq!(rig.marks.entries.len(), 3, "all entries are dirty");
     rig.commit();
     assert!(rig.marks.committed("a").is_none());
     rig.frame(&names[1], 1, 1);
@@ -218,7 +218,7 @@ fn eviction_is_deferred_to_the_end_of_the_transaction() {
             rig.frame(name, 1, 1);
         }
     }
-    assert_eq!(rig.marks.entries.len(), 4, "only the first made room");
+    assert_eq!(rig.marks.entries.len(), 4, "only the first insert evicts");
     rig.commit();
     assert_eq!(rig.marks.entries.len(), 2);
 }

@@ -19,7 +19,12 @@ fn parse_both_ways(
 ) -> Result<Vec<String>, &'static str> {
     let parsed = PublishFrameParser::new().parse(schema, numbering, frame.as_ref());
     let strict = parse_strict(schema, numbering, frame.as_ref());
-    assert_eq!(parsed, strict, "the fast and the exact path differ on {}", String::from_utf8_lossy(frame.as_ref()));
+    assert_eq!(
+        parsed,
+        strict,
+        "the fast paths and the strict parser differ on {}",
+        String::from_utf8_lossy(frame.as_ref())
+    );
     match parsed {
         Ok(frame) => Ok(frame.rows.iter().map(|row| String::from_utf8(row.to_vec()).unwrap()).collect()),
         Err(PublishFrameError::BadFrame(_)) => Err("bad_frame"),

@@ -133,11 +133,11 @@ fn errors_are_reported_in_protocol_order() {
         (format!("/ x?bogus=1&where=nope&publish&offset=x&publisher={long}"), "bogus"),
         (format!("/ x?where=nope&publish&offset=x&publisher={long}"), "where"),
         (format!("/ x?where=[]&publish&offset=x&publisher={long}"), "where"),
-        (format!("/ x?publish&where={{}}&offset=x&publisher={long}"), "publish does not go with offset"),
-        (format!("/ x?publish&where={{}}&publisher={long}"), "publish does not go with where"),
+        (format!("/ x?publish&where={{}}&offset=x&publisher={long}"), "publish cannot be combined with offset"),
+        (format!("/ x?publish&where={{}}&publisher={long}"), "publish cannot be combined with where"),
         (format!("/ x?publish&publisher={long}"), "1 to 128 bytes"),
         ("/ x?publish&publisher=".to_owned(), "1 to 128 bytes"),
-        ("/ x?publisher=p&offset=x".to_owned(), "needs publish"),
+        ("/ x?publisher=p&offset=x".to_owned(), "requires publish"),
         ("/ x?offset=x".to_owned(), "offset must be an integer"),
         ("/ x?offset=-1".to_owned(), "offset must not be negative"),
     ];
@@ -157,15 +157,15 @@ fn parses_conflation_parameters() {
     assert_eq!(parsed("conflate=symbol"), conflate(&["symbol"], 100));
     assert_eq!(parsed("every_ms=%2060_000&conflate=a%20b,%C3%A9&offset=0"), conflate(&["a b", "\u{e9}"], 60_000));
     for (query, expected) in [
-        ("every_ms=5", "needs conflate"),
-        ("conflate=", "must name one column"),
-        ("conflate=a,,b", "must name one column"),
-        ("conflate=a,b,a", "must name one column"),
+        ("every_ms=5", "requires conflate"),
+        ("conflate=", "list of distinct columns"),
+        ("conflate=a,,b", "list of distinct columns"),
+        ("conflate=a,b,a", "list of distinct columns"),
         ("conflate=a&every_ms=0", "1 to 60000"),
-        (format!("conflate={}", "a".repeat(4_097)).as_str(), "4096 bytes at most"),
+        (format!("conflate={}", "a".repeat(4_097)).as_str(), "limited to 4096 bytes"),
         ("conflate=a&every_ms=60001", "1 to 60000"),
         ("conflate=a&every_ms=1.5", "1 to 60000"),
-        ("conflate=a&publish", "publish does not go with conflate"),
+        ("conflate=a&publish", "publish cannot be combined with conflate"),
     ] {
         assert!(detail(&format!("/d?{query}")).contains(expected), "{query}");
     }
