@@ -9,6 +9,7 @@
 //! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`MarkCache`] for exactly-once |
 //! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFramer`], [`FrameBlock`] |
 //! | Connection setup and close | [`GreetingRef`], [`CloseReason`] |
+//! | Decoding, for clients | [`Greeting`], [`DecodedRow`], [`PublishReply`], [`ReceivedClose`] |
 //! | Offsets | [`OffsetAllocator`], [`AssignedOffset`], [`DurableOffset`] |
 //! | JSON | [`json`]: strict parsing and canonical encoding |
 //!
@@ -85,13 +86,18 @@ pub use websocket::frame::{
     split_first_frame,
 };
 pub use wire::batch::RowBatch;
+pub use wire::close::decode::{CloseKind, NotReplayableReason, ReceivedClose};
 pub use wire::close::{CloseReason, MAX_CLOSE_REASON_BYTES};
-pub use wire::greeting::{GreetingRef, PublisherMarkRef};
+pub use wire::error::FrameDecodeError;
+pub use wire::greeting::{Greeting, GreetingRef, PublisherMark, PublisherMarkRef};
 pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, SequenceNumber};
 pub use wire::reply::{
-    push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply, truncate_detail,
+    PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply,
+    truncate_detail,
 };
-pub use wire::row::{RowFramer, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame};
+pub use wire::row::{
+    DecodedRow, RowFramer, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
+};
 pub use wire::run::{PublisherRun, RUN_HEADER};
 pub use wire::target::{
     ConflationParams, InvalidTarget, OffsetParam, RequestTarget, is_managed_name, parse_target, percent_decode,

@@ -1,8 +1,32 @@
 //! WebSocket close codes and reasons (docs/reference/protocol.md#close-codes).
+//!
+//! The broker encodes a [`CloseReason`], and clients decode it into a [`ReceivedClose`](decode::ReceivedClose).
+
+pub(crate) mod decode;
 
 use super::target::OffsetParam;
 use crate::json::{push_i64, push_string};
 use crate::websocket::frame::push_close_frame;
+
+/// WebSocket close codes of the protocol. Codes below 4000 are those of RFC 6455 section 7.4.
+mod code {
+    pub(super) const NORMAL: u16 = 1000;
+    pub(super) const GOING_AWAY: u16 = 1001;
+    pub(super) const PROTOCOL_ERROR: u16 = 1002;
+    pub(super) const INVALID_UTF8: u16 = 1007;
+    pub(super) const FORBIDDEN: u16 = 1008;
+    pub(super) const TOO_BIG: u16 = 1009;
+    pub(super) const INTERNAL_ERROR: u16 = 1011;
+    pub(super) const TRY_AGAIN_LATER: u16 = 1013;
+    pub(super) const BAD_REQUEST: u16 = 4400;
+    pub(super) const CREDENTIALS_EXPIRED: u16 = 4401;
+    pub(super) const NO_SUCH_STREAM: u16 = 4404;
+    pub(super) const SUPERSEDED: u16 = 4409;
+    pub(super) const STREAM_RETIRED: u16 = 4410;
+    pub(super) const EXACTLY_ONCE_UNAVAILABLE: u16 = 4412;
+    pub(super) const NOT_REPLAYABLE: u16 = 4416;
+    pub(super) const TOO_SLOW: u16 = 4429;
+}
 
 /// Maximum length of a close frame's reason, in bytes of UTF-8 (RFC 6455 section 5.5).
 pub const MAX_CLOSE_REASON_BYTES: usize = 123;
@@ -99,23 +123,25 @@ impl CloseReason {
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
-            CloseReason::StreamStopping => 1001,
-            CloseReason::ProtocolError => 1002,
-            CloseReason::InvalidUtf8 => 1007,
-            CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => 1009,
-            CloseReason::InternalError => 1011,
-            CloseReason::IncompleteMessage | CloseReason::FilterMemoryExhausted | CloseReason::TryAgainLater => 1013,
-            CloseReason::BadRequest { .. } => 4400,
-            CloseReason::CredentialsExpired => 4401,
-            CloseReason::NoSuchStream { .. } => 4404,
-            CloseReason::Superseded => 4409,
-            CloseReason::StreamRetired { .. } => 4410,
-            CloseReason::ExactlyOnceUnavailable => 4412,
+            CloseReason::StreamStopping => code::GOING_AWAY,
+            CloseReason::ProtocolError => code::PROTOCOL_ERROR,
+            CloseReason::InvalidUtf8 => code::INVALID_UTF8,
+            CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => code::TOO_BIG,
+            CloseReason::InternalError => code::INTERNAL_ERROR,
+            CloseReason::IncompleteMessage | CloseReason::FilterMemoryExhausted | CloseReason::TryAgainLater => {
+                code::TRY_AGAIN_LATER
+            }
+            CloseReason::BadRequest { .. } => code::BAD_REQUEST,
+            CloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
+            CloseReason::NoSuchStream { .. } => code::NO_SUCH_STREAM,
+            CloseReason::Superseded => code::SUPERSEDED,
+            CloseReason::StreamRetired { .. } => code::STREAM_RETIRED,
+            CloseReason::ExactlyOnceUnavailable => code::EXACTLY_ONCE_UNAVAILABLE,
             CloseReason::NotDurable
             | CloseReason::Ahead { .. }
             | CloseReason::TooOld { .. }
-            | CloseReason::Evicted { .. } => 4416,
-            CloseReason::TooSlow { .. } => 4429,
+            | CloseReason::Evicted { .. } => code::NOT_REPLAYABLE,
+            CloseReason::TooSlow { .. } => code::TOO_SLOW,
         }
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod close;
+pub(crate) mod error;
 pub(crate) mod greeting;
 pub(crate) mod publish;
 pub(crate) mod reply;

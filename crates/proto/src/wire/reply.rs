@@ -3,6 +3,9 @@
 
 use std::borrow::Cow;
 
+use serde::Deserialize;
+
+use super::error::FrameDecodeError;
 use super::publish::SequenceNumber;
 use crate::json::{push_i64, push_string};
 
@@ -92,6 +95,66 @@ pub fn truncate_detail(detail: &str) -> Cow<'_, str> {
     format!("{begin}…{end}").into()
 }
 
+/// The broker's reply to one publish frame (docs/reference/protocol.md#replies).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PublishReply {
+    /// The rows were stored, or forwarded to subscribers on a live-only stream.
+    Ok {
+        /// Offset of each row; `None` on a live-only stream, or for a duplicate whose offset the broker no longer
+        /// knows.
+        offsets: Vec<Option<u64>>,
+        /// Number of leading rows that were duplicates.
+        dup: u64,
+    },
+    /// The frame or one of its rows is invalid, and nothing was stored. Holds the broker's explanation.
+    Rejected(String),
+    /// The commit failed and nothing was stored. A retry may succeed.
+    CommitFailed(String),
+    /// An exactly-once frame skipped sequence numbers.
+    Gap {
+        /// Sequence number that the broker expected.
+        expected: u64,
+        /// Sequence number that the frame started with.
+        got: u64,
+    },
+}
+
+impl PublishReply {
+    /// Parses a reply frame.
+    ///
+    /// # Errors
+    /// [`FrameDecodeError`] if the frame is not a valid reply.
+    pub fn parse(frame: &str) -> Result<Self, FrameDecodeError> {
+        #[derive(Deserialize)]
+        struct RawReply {
+            ok: Option<Vec<Option<u64>>>,
+            #[serde(default)]
+            dup: u64,
+            error: Option<String>,
+            detail: Option<String>,
+            expected: Option<u64>,
+            /// Echoes the publisher's sequence number, which may exceed 64 bits.
+            got: Option<serde_json::Number>,
+        }
+        let invalid = |detail: String| FrameDecodeError::new("publish reply", detail);
+        if !frame.starts_with('{') {
+            return Err(invalid("not a JSON object".to_owned()));
+        }
+        let fields: RawReply = serde_json::from_str(frame).map_err(|error| invalid(error.to_string()))?;
+        let detail = |code: &str| fields.detail.clone().unwrap_or_else(|| code.to_owned());
+        match (fields.error.as_deref(), fields.ok) {
+            (Some("gap"), _) => match (fields.expected, fields.got.and_then(|got| got.as_u64())) {
+                (Some(expected), Some(got)) => Ok(Self::Gap { expected, got }),
+                _ => Err(invalid("gap without `expected` and `got`".to_owned())),
+            },
+            (Some("commit_failed"), _) => Ok(Self::CommitFailed(detail("commit_failed"))),
+            (Some(code), _) => Ok(Self::Rejected(detail(code))),
+            (None, Some(offsets)) => Ok(Self::Ok { offsets, dup: fields.dup }),
+            (None, None) => Err(invalid("neither `ok` nor `error` is present".to_owned())),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,5 +195,23 @@ mod tests {
         let reply = text(|out| push_rejected_reply(out, &format!("column {} is not declared", "€".repeat(300_000))));
         assert!(reply.len() < 2_100 && reply.contains("\"column €") && reply.contains("€…€"), "{reply}");
         assert!(reply.ends_with("€ is not declared\"}"));
+    }
+
+    #[test]
+    fn parses_every_reply_type() {
+        for (frame, reply) in [
+            (r#"{"ok":[1,2]}"#, PublishReply::Ok { offsets: vec![Some(1), Some(2)], dup: 0 }),
+            (r#"{"ok":[null,5],"dup":1}"#, PublishReply::Ok { offsets: vec![None, Some(5)], dup: 1 }),
+            (r#"{"error":"bad_frame","detail":"d"}"#, PublishReply::Rejected("d".into())),
+            (r#"{"error":"rejected"}"#, PublishReply::Rejected("rejected".into())),
+            (r#"{"error":"news"}"#, PublishReply::Rejected("news".into())),
+            (r#"{"error":"commit_failed","detail":"full"}"#, PublishReply::CommitFailed("full".into())),
+            (r#"{"error":"gap","expected":5,"got":6}"#, PublishReply::Gap { expected: 5, got: 6 }),
+        ] {
+            assert_eq!(PublishReply::parse(frame).ok(), Some(reply), "{frame}");
+        }
+        for bad in ["", "1", "{}", r#"{"ok":1}"#, r#"{"error":"gap"}"#, "[1,2,{}]"] {
+            assert!(PublishReply::parse(bad).is_err(), "{bad}");
+        }
     }
 }

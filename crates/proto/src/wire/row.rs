@@ -1,5 +1,10 @@
-//! Row frames: `[offset,ts,row]` (docs/reference/protocol.md#row-frames).
+//! Encoding and decoding of row frames, `[offset,ts,row]` (docs/reference/protocol.md#row-frames).
 
+use std::ops::Range;
+
+use serde_json::value::RawValue;
+
+use super::error::FrameDecodeError;
 use crate::FrameBlock;
 use crate::websocket::frame;
 use crate::websocket::frame::opcode;
@@ -139,6 +144,54 @@ pub fn frame_bytes_below(frames: &[u8], offset: i64) -> usize {
     frame::iter_frames(frames).take_while(is_below).map(<[u8]>::len).sum()
 }
 
+/// A row frame as decoded by a client. The row's JSON stays in the frame's buffer `B`, without a copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DecodedRow<B> {
+    /// Offset of the row; `None` on a live-only stream.
+    pub offset: Option<u64>,
+    /// Time at which the broker accepted the row, in microseconds since the Unix epoch.
+    pub ts: Option<i64>,
+    frame: B,
+    row: Range<usize>,
+}
+
+impl<B: AsRef<str>> DecodedRow<B> {
+    /// Parses the payload of a row frame.
+    ///
+    /// # Errors
+    /// [`FrameDecodeError`] if the payload is not of the form `[offset,ts,{…}]`.
+    pub fn parse(frame: B) -> Result<Self, FrameDecodeError> {
+        let invalid = |detail: String| FrameDecodeError::new("row frame", detail);
+        let text = frame.as_ref();
+        let (offset, ts, row): (Option<u64>, Option<i64>, &RawValue) =
+            serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
+        // Consumers compute `offset + 1`, so reject values that could overflow.
+        if let Some(offset) = offset.filter(|offset| i64::try_from(*offset).is_err()) {
+            return Err(invalid(format!("offset {offset} is out of range")));
+        }
+        let row = row.get();
+        if !row.starts_with('{') {
+            return Err(invalid("the row is not a JSON object".to_owned()));
+        }
+        // The raw value borrows from the frame, so store its range instead of copying it.
+        let start = row.as_ptr().addr() - text.as_ptr().addr();
+        let row = start..start + row.len();
+        Ok(Self { offset, ts, frame, row })
+    }
+
+    /// Returns the frame as received, `[offset,ts,row]`.
+    #[must_use]
+    pub fn frame(&self) -> &str {
+        self.frame.as_ref()
+    }
+
+    /// Returns the row as the text of a JSON object.
+    #[must_use]
+    pub fn json(&self) -> &str {
+        &self.frame.as_ref()[self.row.clone()]
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -151,11 +204,13 @@ mod tests {
         assert_eq!(out[0], 0x81, "one unfragmented text frame");
         assert_eq!(out[1] & 0x80, 0, "unmasked");
         assert_eq!(row_of_frame(&out), row.as_bytes());
+        let decoded = DecodedRow::parse(str::from_utf8(frame::frame_payload(&out)).unwrap()).unwrap();
+        assert_eq!((decoded.offset, decoded.ts, decoded.json()), (offset.map(i64::unsigned_abs), Some(ts_us), row));
         String::from_utf8(frame::frame_payload(&out).to_vec()).unwrap()
     }
 
     #[test]
-    fn frames() {
+    fn encodes_row_frames() {
         assert_eq!(payload(Some(1), 1_700_000_000_000_000, "{}"), "[1,1700000000000000,{}]");
         assert_eq!(payload(None, -1, "{\"a\":[1,2]}"), "[null,-1,{\"a\":[1,2]}]");
         assert_eq!(payload(Some(i64::MAX), i64::MIN, "{}"), "[9223372036854775807,-9223372036854775808,{}]");
@@ -235,5 +290,44 @@ mod tests {
         let mut frame = Vec::new();
         RowFramer::default().push(&mut frame, None, 1, b"{}");
         assert_eq!(offset_of_frame(&frame), None);
+    }
+
+    #[test]
+    fn parses_frame_and_preserves_row_text() {
+        for (frame, offset, ts, json) in [
+            ("[1,2,{\"a\":1.0}]", Some(1), Some(2), "{\"a\":1.0}"),
+            ("[null,-5,{}]", None, Some(-5), "{}"),
+            ("[7,null,{\"é\":[{}]}]", Some(7), None, "{\"é\":[{}]}"),
+            (" [ 9 , 1 , { } ] ", Some(9), Some(1), "{ }"),
+        ] {
+            let row = DecodedRow::parse(frame).unwrap_or_else(|error| panic!("{error}"));
+            assert_eq!((row.offset, row.ts, row.json(), row.frame()), (offset, ts, json, frame));
+        }
+        for bad in [
+            "",
+            "{}",
+            "[1,2]",
+            "[1,2,[]]",
+            "[1,2,{},3]",
+            "[1.0,2,{}]",
+            "[1,2.0,{}]",
+            "[-1,2,{}]",
+            "[1,2,{}",
+            "[\"1\",2,{}]",
+        ] {
+            assert!(DecodedRow::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn accepted_frames_contain_a_row_object(
+            frame in r#" ?\[(null|-?[0-9]{1,20}), ?[0-9], ?\{("é":[1-9]|["é\\:{}]{0,3})\} ?[\],]"#,
+        ) {
+            if let Ok(row) = DecodedRow::parse(frame) {
+                assert!(row.json().starts_with('{') && row.json().ends_with('}'));
+                assert!(row.offset.is_none_or(|offset| offset.checked_add(1).is_some()));
+            }
+        }
     }
 }

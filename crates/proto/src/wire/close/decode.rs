@@ -1,0 +1,325 @@
+//! Decoding of close frames from the broker (docs/reference/protocol.md#close-codes).
+//!
+//! Every detail is optional here, because the encoder drops the fields that do not fit in a close frame.
+
+use serde_json::{Map, Value};
+
+use super::code;
+use crate::json;
+
+/// A WebSocket close frame received from the broker.
+#[derive(Debug, Clone, PartialEq, thiserror::Error, miette::Diagnostic)]
+#[error("{kind}")]
+#[diagnostic(forward(kind))]
+pub struct ReceivedClose {
+    /// WebSocket close code.
+    pub code: u16,
+    /// Reason text, as received.
+    pub reason: String,
+    /// Decoded meaning of the code and reason.
+    pub kind: CloseKind,
+}
+
+/// Decoded meaning of a close frame from the broker.
+#[derive(Debug, Clone, PartialEq, thiserror::Error, miette::Diagnostic)]
+pub enum CloseKind {
+    /// 1000 or 1001: the broker or the stream is shutting down. Holds the reason text.
+    #[error("the broker closed the connection{}", reason_suffix(.0))]
+    #[diagnostic(code(broker_going_away))]
+    GoingAway(String),
+    /// 4400: the request is invalid. Holds the broker's explanation.
+    #[error("the broker rejected the request: {0}")]
+    #[diagnostic(code(request_rejected))]
+    BadRequest(String),
+    /// 4404: the stream does not exist or is stopped. Holds the names of the served streams, if the broker listed them.
+    #[error("no such stream{}", served_streams_suffix(.0))]
+    #[diagnostic(code(no_such_stream), help("Check the stream name in the URL, and that the stream is not stopped."))]
+    NoSuchStream(Vec<String>),
+    /// 4409: a newer connection claimed the same publisher id.
+    #[error("a newer connection claimed the same publisher id")]
+    #[diagnostic(code(publisher_superseded), help("Give each concurrent publisher its own id."))]
+    Superseded,
+    /// 4410: the stream is retired and accepts no publishers.
+    #[error("the stream is retired and read-only")]
+    #[diagnostic(code(publish_to_retired_stream))]
+    Retired {
+        /// Time of retirement, in microseconds since the Unix epoch.
+        at: Option<i64>,
+        /// Offset after the stream's last row.
+        end_offset: Option<u64>,
+    },
+    /// 4412: exactly-once publishing is not enabled for the stream.
+    #[error("exactly-once is not enabled for the stream")]
+    #[diagnostic(
+        code(exactly_once_unavailable),
+        help("Publish without a publisher id, or declare the stream with `exactly_once`.")
+    )]
+    ExactlyOnceUnavailable,
+    /// 4416: the requested offset cannot be replayed.
+    #[error("{0}")]
+    #[diagnostic(transparent)]
+    NotReplayable(NotReplayableReason),
+    /// 4429: the subscriber fell too far behind. Holds the stream's `max_backlog`, in frames.
+    #[error("the subscriber's backlog exceeded {} frames", number(.0))]
+    #[diagnostic(
+        code(subscriber_too_slow),
+        help("Consume faster, filter or conflate the subscription, or raise the stream's `max_backlog`.")
+    )]
+    TooSlow(Option<u64>),
+    /// 1009: a frame exceeds the broker's size limit.
+    #[error("frame of {} bytes exceeds the broker's limit of {} bytes", number(.size), number(.limit))]
+    #[diagnostic(
+        code(frame_too_big),
+        help("Send smaller frames, or raise the broker's `max_message_bytes` and `transport_max_bytes`.")
+    )]
+    TooBig {
+        /// Size of the frame, in bytes.
+        size: Option<u64>,
+        /// The broker's size limit, in bytes.
+        limit: Option<u64>,
+    },
+    /// A close code without a more specific variant.
+    #[error("the broker closed the connection with code {code}{}", reason_suffix(.reason))]
+    #[diagnostic(
+        code(connection_closed),
+        help("See docs/reference/protocol.md#close-codes for the meaning of the code.")
+    )]
+    Other {
+        /// WebSocket close code.
+        code: u16,
+        /// Reason text, as received.
+        reason: String,
+    },
+}
+
+/// Reason that the broker gave for refusing a replay (docs/reference/protocol.md#replay).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum NotReplayableReason {
+    /// The stream is live-only and stores no rows.
+    #[error("the stream is live-only and cannot be replayed")]
+    #[diagnostic(
+        code(replay_not_durable),
+        help("Subscribe without an offset, or declare the stream with `durable = true`.")
+    )]
+    NotDurable,
+    /// The requested offset is above the stream's frontier.
+    #[error("offset {} is beyond the end of the stream at {}", number(.offset), number(.end_offset))]
+    #[diagnostic(code(replay_offset_ahead))]
+    Ahead {
+        /// Offset that the subscriber requested.
+        offset: Option<u64>,
+        /// The stream's frontier.
+        end_offset: Option<u64>,
+    },
+    /// The replay would exceed the stream's `max_replay`.
+    #[error("offset {} is {} rows behind, the replay limit is {}", number(.offset), number(.behind), number(.max_replay))]
+    #[diagnostic(
+        code(replay_too_old),
+        help("Raise the stream's `max_replay`, or read the older rows with `GET /v1/streams/NAME/entries`.")
+    )]
+    TooOld {
+        /// Offset that the subscriber requested.
+        offset: Option<u64>,
+        /// Number of rows between the requested offset and the frontier.
+        behind: Option<u64>,
+        /// The stream's replay limit, in rows.
+        max_replay: Option<u64>,
+    },
+    /// The row at the requested offset is no longer available for replay.
+    #[error("offset {} is no longer available, the earliest is {}", number(.offset), number(.earliest))]
+    #[diagnostic(
+        code(replay_evicted),
+        help(
+            "The missing rows are in the stream's tables, unless retention removed them or a restore skipped \
+             their offsets. To continue without them, subscribe at the earliest offset with a new cursor file."
+        )
+    )]
+    Evicted {
+        /// Offset that the subscriber requested.
+        offset: Option<u64>,
+        /// Lowest offset from which a replay is possible.
+        earliest: Option<u64>,
+    },
+    /// A reason that this client does not know.
+    #[error("the offset cannot be replayed: {0}")]
+    #[diagnostic(code(replay_refused))]
+    Other(String),
+}
+
+impl ReceivedClose {
+    /// Decodes a close code and its reason. The code alone selects the kind; a malformed reason only loses the details.
+    #[must_use]
+    pub fn new(code: u16, reason: &str) -> Self {
+        let fields: Map<String, Value> = json::deserialize(reason).unwrap_or_default();
+        let text = |key: &str| fields.get(key).and_then(Value::as_str).map(str::to_owned);
+        let count = |key: &str| fields.get(key).and_then(Value::as_u64);
+        let kind = match code {
+            code::NORMAL | code::GOING_AWAY => CloseKind::GoingAway(reason.to_owned()),
+            code::TOO_BIG => CloseKind::TooBig { size: count("size"), limit: count("limit") },
+            code::BAD_REQUEST => CloseKind::BadRequest(text("detail").unwrap_or_else(|| "no detail given".to_owned())),
+            code::NO_SUCH_STREAM => CloseKind::NoSuchStream(served_streams(&fields)),
+            code::SUPERSEDED => CloseKind::Superseded,
+            code::STREAM_RETIRED => {
+                CloseKind::Retired { at: fields.get("at").and_then(Value::as_i64), end_offset: count("end_offset") }
+            }
+            code::EXACTLY_ONCE_UNAVAILABLE => CloseKind::ExactlyOnceUnavailable,
+            code::NOT_REPLAYABLE => CloseKind::NotReplayable(match text("why").as_deref() {
+                Some("not_durable") => NotReplayableReason::NotDurable,
+                Some("ahead") => {
+                    NotReplayableReason::Ahead { offset: count("offset"), end_offset: count("end_offset") }
+                }
+                Some("too_old") => NotReplayableReason::TooOld {
+                    offset: count("offset"),
+                    behind: count("behind"),
+                    max_replay: count("max_replay"),
+                },
+                Some("evicted") => {
+                    NotReplayableReason::Evicted { offset: count("offset"), earliest: count("earliest") }
+                }
+                other => NotReplayableReason::Other(other.unwrap_or("no reason given").to_owned()),
+            }),
+            code::TOO_SLOW => CloseKind::TooSlow(count("backlog")),
+            code => CloseKind::Other { code, reason: reason.to_owned() },
+        };
+        Self { code, reason: reason.to_owned(), kind }
+    }
+
+    /// Returns whether reconnecting can succeed, which is not the case if the broker refused the request itself.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match &self.kind {
+            CloseKind::GoingAway(_) | CloseKind::TooSlow(_) => true,
+            // The broker uses 1008 for "forbidden"; the other RFC 6455 codes indicate transient failures. After 4401
+            // the next connection may have fresh credentials.
+            CloseKind::Other { code, .. } => {
+                *code == code::CREDENTIALS_EXPIRED || (*code < 4000 && *code != code::FORBIDDEN)
+            }
+            CloseKind::BadRequest(_)
+            | CloseKind::NoSuchStream(_)
+            | CloseKind::Superseded
+            | CloseKind::Retired { .. }
+            | CloseKind::ExactlyOnceUnavailable
+            | CloseKind::NotReplayable(_)
+            | CloseKind::TooBig { .. } => false,
+        }
+    }
+}
+
+fn served_streams(fields: &Map<String, Value>) -> Vec<String> {
+    let list = fields.get("serves").and_then(Value::as_array);
+    list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+fn served_streams_suffix(names: &[String]) -> String {
+    if names.is_empty() { String::new() } else { format!(" (the broker serves {})", names.join(", ")) }
+}
+
+fn reason_suffix(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(": {reason}") }
+}
+
+fn number(value: &Option<u64>) -> String {
+    value.map_or_else(|| "?".to_owned(), |value| value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{CloseReason, OffsetParam};
+
+    #[test]
+    fn decodes_close_codes_and_reasons() {
+        let table: &[(u16, &str, CloseKind, bool)] = &[
+            (1000, "", CloseKind::GoingAway(String::new()), true),
+            (1001, "stream stopping", CloseKind::GoingAway("stream stopping".into()), true),
+            (1008, "forbidden", CloseKind::Other { code: 1008, reason: "forbidden".into() }, false),
+            (4401, "x", CloseKind::Other { code: 4401, reason: "x".into() }, true),
+            (1011, "x", CloseKind::Other { code: 1011, reason: "x".into() }, true),
+            (1012, "", CloseKind::Other { code: 1012, reason: String::new() }, true),
+            (4400, r#"{"error":"bad_request","detail":"d"}"#, CloseKind::BadRequest("d".into()), false),
+            (4400, "rubbish", CloseKind::BadRequest("no detail given".into()), false),
+            (
+                4404,
+                r#"{"error":"no_such_stream","serves":["a","b"]}"#,
+                CloseKind::NoSuchStream(vec!["a".into(), "b".into()]),
+                false,
+            ),
+            (4409, "{}", CloseKind::Superseded, false),
+            (4410, r#"{"at":5,"end_offset":6}"#, CloseKind::Retired { at: Some(5), end_offset: Some(6) }, false),
+            (4412, "", CloseKind::ExactlyOnceUnavailable, false),
+            (
+                4416,
+                r#"{"error":"not_replayable","why":"too_old","offset":1,"behind":4,"max_replay":3}"#,
+                CloseKind::NotReplayable(NotReplayableReason::TooOld {
+                    offset: Some(1),
+                    behind: Some(4),
+                    max_replay: Some(3),
+                }),
+                false,
+            ),
+            (
+                4416,
+                r#"{"why":"evicted","offset":1,"earliest":11}"#,
+                CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(1), earliest: Some(11) }),
+                false,
+            ),
+            (
+                4416,
+                r#"{"why":"ahead","offset":"x"}"#,
+                CloseKind::NotReplayable(NotReplayableReason::Ahead { offset: None, end_offset: None }),
+                false,
+            ),
+            (4416, "", CloseKind::NotReplayable(NotReplayableReason::Other("no reason given".into())), false),
+            (4429, r#"{"error":"too_slow","backlog":4}"#, CloseKind::TooSlow(Some(4)), true),
+            (
+                1009,
+                r#"{"error":"too_big","size":208,"limit":200}"#,
+                CloseKind::TooBig { size: Some(208), limit: Some(200) },
+                false,
+            ),
+            (4999, "new", CloseKind::Other { code: 4999, reason: "new".into() }, false),
+        ];
+        for (code, reason, kind, retryable) in table {
+            let closed = ReceivedClose::new(*code, reason);
+            assert_eq!((&closed.kind, closed.is_retryable()), (kind, *retryable), "{code} {reason}");
+            assert!(!closed.to_string().is_empty());
+        }
+    }
+
+    #[test]
+    fn encoded_reasons_decode() {
+        use NotReplayableReason as Replay;
+        let replay = CloseKind::NotReplayable;
+        for (reason, kind) in [
+            (CloseReason::BadRequest { detail: "d".into() }, CloseKind::BadRequest("d".into())),
+            (CloseReason::NoSuchStream { serves: Some(vec!["a".into()]) }, CloseKind::NoSuchStream(vec!["a".into()])),
+            (CloseReason::Superseded, CloseKind::Superseded),
+            (
+                CloseReason::StreamRetired { at_us: 5, end_offset: 6 },
+                CloseKind::Retired { at: Some(5), end_offset: Some(6) },
+            ),
+            (CloseReason::ExactlyOnceUnavailable, CloseKind::ExactlyOnceUnavailable),
+            (CloseReason::NotDurable, replay(Replay::NotDurable)),
+            (
+                CloseReason::Ahead { offset: OffsetParam::At(7), end_offset: 6 },
+                replay(Replay::Ahead { offset: Some(7), end_offset: Some(6) }),
+            ),
+            (
+                CloseReason::TooOld { offset: 1, behind: 4, max_replay: 3 },
+                replay(Replay::TooOld { offset: Some(1), behind: Some(4), max_replay: Some(3) }),
+            ),
+            (
+                CloseReason::Evicted { offset: 1, earliest: 9 },
+                replay(Replay::Evicted { offset: Some(1), earliest: Some(9) }),
+            ),
+            (CloseReason::TooSlow { backlog: 4 }, CloseKind::TooSlow(Some(4))),
+            (
+                CloseReason::TooBig { size: 2, limit: 1, stream: "s".into() },
+                CloseKind::TooBig { size: Some(2), limit: Some(1) },
+            ),
+            (CloseReason::FrameTooLarge, CloseKind::TooBig { size: None, limit: None }),
+        ] {
+            assert_eq!(ReceivedClose::new(reason.code(), &reason.reason()).kind, kind);
+        }
+    }
+}
