@@ -4,27 +4,61 @@
 use std::fmt;
 
 use streamcast_proto::percent_decode;
+use url::{Position, Url, form_urlencoded};
 
-use super::error::ClientError;
+use crate::error::ClientError;
 
 /// Maximum number of rows requested per page of an HTTP read.
 const PAGE_ROWS: u32 = 10_000;
+
+/// Reason why a stream URL or broker URL is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum UrlError {
+    /// A stream URL has a scheme other than `ws` or `wss`.
+    #[error("expected ws:// or wss://")]
+    #[diagnostic(code(stream_url_scheme), help("A stream URL looks like ws://127.0.0.1:8765/trades."))]
+    StreamScheme,
+    /// A broker URL has a scheme other than `http` or `https`.
+    #[error("expected http:// or https://")]
+    #[diagnostic(code(broker_url_scheme), help("A broker URL looks like http://127.0.0.1:8765."))]
+    BrokerScheme,
+    /// A broker URL has a path.
+    #[error("a broker URL must not have a path")]
+    #[diagnostic(code(broker_url_path), help("Behind a proxy, give the broker its own host name or port."))]
+    BrokerPath,
+    /// The URL contains `#`, or its password contains an unescaped delimiter.
+    #[error("unescaped reserved character")]
+    #[diagnostic(
+        code(url_reserved_character),
+        help("In a password, write / ? # @ as %2F %3F %23 %40. In a stream name or filter, write # as %23.")
+    )]
+    ReservedCharacter,
+    /// The host or port is invalid. Holds the parser's error.
+    #[error("{0}")]
+    #[diagnostic(code(url_host_or_port))]
+    Authority(#[from] url::ParseError),
+    /// The request, including its filter, exceeds 64 KiB. Holds its size in bytes.
+    #[error("the request has {0} bytes, the limit is 64 KiB")]
+    #[diagnostic(code(url_too_long), help("Split the filter among several subscriptions."))]
+    TooLong(usize),
+    /// The URL or token cannot be put in an HTTP request. Holds the HTTP library's error message.
+    #[error("{0}")]
+    #[diagnostic(code(url_not_sendable))]
+    Request(String),
+}
 
 /// A parsed `ws://` or `wss://` stream URL. The parameters `offset`, `where`, `publish` and `publisher` are removed
 /// from its query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamAddress {
-    /// Whether the scheme is `wss`.
-    secure: bool,
-    /// Host name or IP address, without IPv6 brackets.
-    host: String,
-    /// TCP port; defaults to 80, or 443 with TLS.
-    port: u16,
+    /// Scheme, host and port, as the `http://` or `https://` URL of the broker.
+    origin: Url,
     /// Percent-decoded `user:password`.
     credentials: Option<String>,
     /// Bearer token, which takes precedence over user and password.
     token: Option<String>,
-    /// Percent-encoded path, including the leading slash.
+    /// Percent-encoded path, including the leading slash. Kept outside of [`Url`], which would resolve `.` and `..`
+    /// segments and turn backslashes into slashes; all of these are valid in the name of a live-only stream.
     path: String,
     /// Remaining query parameters, passed on to the broker.
     query: Vec<String>,
@@ -42,13 +76,66 @@ impl StreamAddress {
     /// # Errors
     /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://` or `wss://` URL.
     pub fn parse(uri: &str) -> Result<Self, ClientError> {
-        parse(uri).map_err(|why| ClientError::InvalidUrl { uri: redact_credentials(uri), reason: why })
+        let parsed = match uri.split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("ws") => Self::parse_after_scheme("http", rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("wss") => Self::parse_after_scheme("https", rest),
+            _ => Err(UrlError::StreamScheme),
+        };
+        parsed.map_err(|reason| invalid_url(uri, reason))
+    }
+
+    /// Parses a broker URL, `http[s]://[user:password@]host[:port]`.
+    pub(crate) fn parse_broker(url: &str) -> Result<Self, ClientError> {
+        let parsed = match url.split_once("://") {
+            Some((scheme @ ("http" | "https"), rest)) => Self::parse_after_scheme(scheme, rest),
+            _ => Err(UrlError::BrokerScheme),
+        };
+        // Requests use absolute paths, so behind a proxy a path prefix would be dropped and another broker reached.
+        parsed
+            .and_then(|address| if address.stream().is_empty() { Ok(address) } else { Err(UrlError::BrokerPath) })
+            .map_err(|reason| invalid_url(url, reason))
+    }
+
+    /// Parses the part of a URL after `://`. `scheme` is `http` or `https`.
+    fn parse_after_scheme(scheme: &str, rest: &str) -> Result<Self, UrlError> {
+        if rest.contains('#') {
+            return Err(UrlError::ReservedCharacter);
+        }
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        // The credentials bypass `Url`, which would end the authority at a backslash in the password.
+        let (userinfo, server) =
+            authority.rsplit_once('@').map_or((None, authority), |(user, server)| (Some(user), server));
+        let origin = parse_origin(scheme, server).map_err(|error| {
+            if userinfo.is_none() && target.contains('@') { UrlError::ReservedCharacter } else { error.into() }
+        })?;
+        let mut address = Self {
+            origin,
+            credentials: userinfo.map(decode_credentials),
+            token: None,
+            path: if path.is_empty() { "/".to_owned() } else { encode_path(path) },
+            query: Vec::new(),
+            offset: None,
+            filter: None,
+            publisher: None,
+        };
+        for segment in query.split('&') {
+            let Some((key, value)) = form_urlencoded::parse(segment.as_bytes()).next() else { continue };
+            match &*key {
+                "offset" => address.offset = Some(value.into_owned()),
+                "where" => address.filter = Some(value.into_owned()),
+                "publisher" => address.publisher = Some(value.into_owned()),
+                "publish" => {}
+                _ => address.query.push(encode_query(segment)),
+            }
+        }
+        Ok(address)
     }
 
     /// Returns whether connections use TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
-        self.secure
+        self.origin.scheme() == "https"
     }
 
     /// Sets a bearer token, which is sent instead of the URL's user and password.
@@ -60,7 +147,27 @@ impl StreamAddress {
     /// Returns the host and port to connect to. An IPv6 address has no brackets.
     #[must_use]
     pub fn host_and_port(&self) -> (&str, u16) {
-        (&self.host, self.port)
+        // An HTTP URL always has a host and a default port.
+        let host = self.origin.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        (host, self.origin.port_or_known_default().unwrap_or_default())
+    }
+
+    /// Returns `host:port` for error messages, including a default port.
+    pub(crate) fn authority(&self) -> String {
+        format!("{}:{}", self.origin.host_str().unwrap_or_default(), self.host_and_port().1)
+    }
+
+    /// Returns the broker's HTTP URL for `target`, an absolute path with an optional query.
+    pub(crate) fn http_url(&self, target: &str) -> Result<Url, ClientError> {
+        let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+        // `Url` resolves dot segments, even escaped ones, so `/streams/./desired` would address the stream `desired`.
+        if path.split('/').any(|segment| matches!(&*percent_decode(segment.as_bytes(), false), "." | "..")) {
+            return Err(ClientError::DotSegment(path.to_owned()));
+        }
+        let mut url = self.origin.clone();
+        url.set_path(path);
+        url.set_query(query);
+        Ok(url)
     }
 
     /// Returns the stream name, percent-decoded as the broker does.
@@ -71,9 +178,8 @@ impl StreamAddress {
 
     /// Returns the value for the `Host` header.
     #[must_use]
-    pub fn host_header(&self) -> String {
-        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
-        if self.port == default_port(self.secure) { host } else { format!("{host}:{}", self.port) }
+    pub fn host_header(&self) -> &str {
+        &self.origin[Position::BeforeHost..Position::AfterPort]
     }
 
     /// Returns the value for the `Authorization` header, if there is a token or the URL has a user.
@@ -119,65 +225,30 @@ impl StreamAddress {
 impl fmt::Display for StreamAddress {
     /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.secure { "wss" } else { "ws" }, self.host_header(), self.path)
+        write!(f, "{}://{}{}", if self.is_secure() { "wss" } else { "ws" }, self.host_header(), self.path)
     }
 }
 
-fn parse(uri: &str) -> Result<StreamAddress, String> {
-    let (secure, rest) = match uri.split_once("://") {
-        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("ws") => (false, rest),
-        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("wss") => (true, rest),
-        _ => {
-            return Err("a stream's address begins with ws:// or wss://, such as ws://127.0.0.1:8765/trades".to_owned());
-        }
-    };
-    if uri.contains('#') {
-        return Err("a `#` cannot stand in an address; in a password or a stream name it is written %23".to_owned());
+/// Parses `host[:port]` into the URL of a broker.
+fn parse_origin(scheme: &str, server: &str) -> Result<Url, url::ParseError> {
+    // `Url` would repair these inputs: it drops whitespace, ends the host at a backslash and allows an empty port.
+    if !server.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\') {
+        return Err(url::ParseError::InvalidDomainCharacter);
     }
-    let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let (authority, rest) = rest.split_at(end);
-    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (user, server) = match authority.rsplit_once('@') {
-        Some((user, server)) => (Some(user), server),
-        None => (None, authority),
-    };
-    let is_torn = user.is_none() && rest.contains('@');
-    let torn = || "the characters / ? # and @ of a password are written %2F %3F %23 and %40".to_owned();
-    let (host, port) = parse_host_and_port(server).map_err(|why| if is_torn { torn() } else { why })?;
-    let mut address = StreamAddress {
-        secure,
-        host,
-        port: port.unwrap_or(default_port(secure)),
-        credentials: user.map(credentials),
-        token: None,
-        path: if path.is_empty() { "/".to_owned() } else { encode_path(path) },
-        query: Vec::new(),
-        offset: None,
-        filter: None,
-        publisher: None,
-    };
-    for segment in query.split('&').filter(|segment| !segment.is_empty()) {
-        let (key, value) = segment.split_once('=').unwrap_or((segment, ""));
-        let value = || Some(percent_decode(value.as_bytes(), true));
-        match percent_decode(key.as_bytes(), true).as_str() {
-            "offset" => address.offset = value(),
-            "where" => address.filter = value(),
-            "publisher" => address.publisher = value(),
-            "publish" => {}
-            _ => address.query.push(encode_query(segment)),
-        }
+    let origin = Url::parse(&format!("{scheme}://{server}"))?;
+    if server.ends_with(':') || origin.port() == Some(0) {
+        return Err(url::ParseError::InvalidPort);
     }
-    Ok(address)
+    Ok(origin)
 }
 
-fn default_port(secure: bool) -> u16 {
-    if secure { 443 } else { 80 }
+fn invalid_url(uri: &str, reason: UrlError) -> ClientError {
+    ClientError::InvalidUrl { uri: redact_credentials(uri), reason }
 }
 
 /// Redacts everything before the last `@` of a URL for an error message. The URL may be unparsable precisely because of
 /// its password.
-#[must_use]
-pub(super) fn redact_credentials(uri: &str) -> String {
+fn redact_credentials(uri: &str) -> String {
     match (uri.split_once("://"), uri.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://…@{rest}"),
         (None, Some((_, rest))) => format!("…@{rest}"),
@@ -185,27 +256,8 @@ pub(super) fn redact_credentials(uri: &str) -> String {
     }
 }
 
-fn parse_host_and_port(server: &str) -> Result<(String, Option<u16>), String> {
-    let (host, port) = match server.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
-        Some((host, rest)) => (host, rest),
-        None => server.split_at(server.rfind(':').unwrap_or(server.len())),
-    };
-    let plain = |c: char| c.is_ascii_graphic() && !matches!(c, '[' | ']' | '@' | '\\' | '"' | '<' | '>');
-    if host.is_empty() || !host.chars().all(plain) {
-        return Err(format!("`{server}` is no host and port"));
-    }
-    match port.strip_prefix(':') {
-        None if port.is_empty() => Ok((host.to_owned(), None)),
-        Some(digits) if digits.bytes().all(|byte| byte.is_ascii_digit()) => match digits.parse() {
-            Ok(port) if port != 0 => Ok((host.to_owned(), Some(port))),
-            _ => Err(format!("`{digits}` is no port; ports are 1 to 65535")),
-        },
-        _ => Err(format!("`{server}` is no host and port")),
-    }
-}
-
-fn credentials(user: &str) -> String {
-    let (user, password) = user.split_once(':').unwrap_or((user, ""));
+fn decode_credentials(userinfo: &str) -> String {
+    let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     format!("{}:{}", percent_decode(user.as_bytes(), false), percent_decode(password.as_bytes(), false))
 }
 
@@ -226,11 +278,11 @@ fn encode_query(text: &str) -> String {
     escape(text, |byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'<' | b'>'))
 }
 
-fn escape(text: &str, plain: impl Fn(u8) -> bool) -> String {
+fn escape(text: &str, is_literal: impl Fn(u8) -> bool) -> String {
     use fmt::Write as _;
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if plain(byte) {
+        if is_literal(byte) {
             out.push(char::from(byte));
         } else {
             // Writing to a `String` cannot fail.
@@ -287,6 +339,25 @@ mod tests {
     }
 
     #[test]
+    fn stream_names_and_passwords_are_not_normalized() {
+        for (path, target) in [("/a/../b", "/a/../b"), ("/.", "/."), ("/%2e%2E", "/%2e%2E"), ("/a\\b\tc", "/a%5Cb%09c")]
+        {
+            assert_eq!(address(&format!("ws://h{path}")).subscribe_target(None, None), target);
+        }
+        let address = address("ws://u:1\\2@h/r");
+        assert_eq!((address.host_and_port(), address.credentials.as_deref()), (("h", 80), Some("u:1\\2")));
+    }
+
+    #[test]
+    fn http_urls_keep_escapes_and_reject_dot_segments() {
+        let address = address("wss://u:p@h:1/r");
+        assert_eq!(address.http_url("/s/a%2Fb..?w=%7B..%7D").unwrap().as_str(), "https://h:1/s/a%2Fb..?w=%7B..%7D");
+        for target in ["/s/./desired", "/s/..", "/s/%2e%2E?x=1"] {
+            assert!(matches!(address.http_url(target), Err(ClientError::DotSegment(_))), "{target}");
+        }
+    }
+
+    #[test]
     fn display_omits_credentials() {
         let address = address("ws://me%3A:s%20cret@h:1/r?token=9");
         assert_eq!(address.to_string(), "ws://h:1/r");
@@ -313,6 +384,9 @@ mod tests {
             "ws://a b/",
             "ws://h/#x",
             "ws://[]:1/",
+            "ws://h:/",
+            "ws://h\\x/",
+            "ws://h\tx/",
         ] {
             assert!(StreamAddress::parse(uri).is_err(), "{uri}");
         }

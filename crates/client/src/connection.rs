@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use streamcast_proto::{PublisherRun, RUN_HEADER};
+use streamcast_proto::{Greeting, PublisherRun, RUN_HEADER, ReceivedClose};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
@@ -17,11 +17,10 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Bytes, Error, Message, Utf8Bytes};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
-use super::address::StreamAddress;
-use super::close::ReceivedClose;
-use super::error::ClientError;
-use super::greeting::Greeting;
-use super::transport::{BrokerSocket, SendProgress, TrustStore};
+use crate::address::{StreamAddress, UrlError};
+use crate::error::{ClientError, HttpStatusError};
+use crate::tls::TrustStore;
+use crate::transport::{BrokerSocket, SendProgress};
 
 /// Timeouts, size limit and TLS settings of a WebSocket connection to the broker.
 #[derive(Debug, Clone)]
@@ -122,12 +121,12 @@ impl BrokerConnection {
             self.write(cx)?;
             match Pin::new(&mut self.socket).poll_next(cx) {
                 Poll::Ready(None) => {
-                    return Poll::Ready(Err(ClientError::ConnectionLost("it ended without a close".to_owned())));
+                    return Poll::Ready(Err(ClientError::ConnectionLost("ended without a close frame".to_owned())));
                 }
                 Poll::Ready(Some(message)) => {
                     match message.map_err(map_websocket_error)? {
                         Message::Text(text) => return Poll::Ready(Ok(text)),
-                        Message::Binary(bytes) => return Poll::Ready(text(bytes)),
+                        Message::Binary(bytes) => return Poll::Ready(decode_utf8(bytes)),
                         Message::Close(frame) => {
                             // Flush the close reply on a best-effort basis; the broker may already be gone.
                             let _ = Pin::new(&mut self.socket).poll_flush(cx);
@@ -177,7 +176,7 @@ impl BrokerConnection {
             // On a slow link the ping may still be queued behind outgoing frames, so keep waiting while those make
             // progress.
             if !self.send_progress.is_draining(before) {
-                return Err(ClientError::ConnectionLost("no answer to a ping".to_owned()));
+                return Err(ClientError::ConnectionLost("no response to a ping".to_owned()));
             }
             now + self.options.pong_timeout
         } else {
@@ -197,54 +196,47 @@ async fn upgrade(
 ) -> Result<WebSocketStream<BrokerSocket>, ClientError> {
     let socket = BrokerSocket::open(address, &options.trust).await?;
     let uri = format!("ws://{}{target}", address.host_header());
-    let invalid_url = |reason: String| ClientError::InvalidUrl { uri: address.to_string(), reason };
+    let invalid_url = |reason| ClientError::InvalidUrl { uri: address.to_string(), reason };
     // The http crate rejects longer URIs with only "uri too long".
     if uri.len() >= usize::from(u16::MAX) {
-        let bytes = uri.len();
-        return Err(invalid_url(format!(
-            "the request has {bytes} bytes, and 64 KiB are taken; split the filter among several subscriptions"
-        )));
+        return Err(invalid_url(UrlError::TooLong(uri.len())));
     }
-    let mut request = uri.into_client_request().map_err(|error| invalid_url(error.to_string()))?;
+    let mut request = uri.into_client_request().map_err(|error| invalid_url(UrlError::Request(error.to_string())))?;
     if let Some(authorization) = address.authorization() {
-        let value = HeaderValue::try_from(authorization).map_err(|error| invalid_url(error.to_string()))?;
+        let value =
+            HeaderValue::try_from(authorization).map_err(|error| invalid_url(UrlError::Request(error.to_string())))?;
         request.headers_mut().insert("Authorization", value);
     }
     if let Some(run) = options.run {
-        let value = HeaderValue::try_from(run.to_header_value()).map_err(|error| invalid_url(error.to_string()))?;
+        let value = HeaderValue::try_from(run.to_header_value())
+            .map_err(|error| invalid_url(UrlError::Request(error.to_string())))?;
         request.headers_mut().insert(RUN_HEADER, value);
     }
     let limit = Some(options.max_message_bytes);
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
     match client_async_with_config(request, socket, Some(config)).await {
         Ok((socket, _)) => Ok(socket),
-        Err(Error::Http(response)) => {
-            Err(ClientError::Http { status: response.status().as_u16(), expected: "a WebSocket" })
-        }
+        Err(Error::Http(response)) => Err(HttpStatusError::from_status(response.status().as_u16()).into()),
         Err(error) => Err(map_websocket_error(error)),
     }
 }
 
 /// Decodes the payload of a binary frame, which carries the same UTF-8 JSON as a text frame.
-fn text(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
-    Utf8Bytes::try_from(bytes).map_err(|_| ClientError::Protocol("a frame that is not UTF-8".to_owned()))
+fn decode_utf8(bytes: Bytes) -> Result<Utf8Bytes, ClientError> {
+    Utf8Bytes::try_from(bytes).map_err(|_| ClientError::Protocol("a binary frame is not UTF-8".to_owned()))
 }
 
 fn map_websocket_error(error: Error) -> ClientError {
     match error {
-        Error::ConnectionClosed | Error::AlreadyClosed => ClientError::ConnectionLost("it was closed".to_owned()),
+        Error::ConnectionClosed | Error::AlreadyClosed => ClientError::ConnectionLost("already closed".to_owned()),
         Error::Io(error) => ClientError::ConnectionLost(error.to_string()),
         Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => {
-            ClientError::ConnectionLost("it was reset".to_owned())
+            ClientError::ConnectionLost("reset without a close frame".to_owned())
         }
-        Error::Protocol(ProtocolError::HandshakeIncomplete) => ClientError::ConnectionLost(
-            "it ended before the upgrade was answered (a broker with TLS wants wss://)".to_owned(),
-        ),
-        Error::Protocol(ProtocolError::HttparseError(_)) => {
-            ClientError::Protocol("its answer is not HTTP (a broker with TLS wants wss://)".to_owned())
-        }
+        Error::Protocol(ProtocolError::HandshakeIncomplete) => ClientError::NoResponse,
+        Error::Protocol(ProtocolError::HttparseError(_)) => ClientError::NotHttp,
         Error::Capacity(CapacityError::MessageTooLong { size, max_size }) => {
-            ClientError::Protocol(format!("a frame of {size} bytes, and at most {max_size} are taken"))
+            ClientError::Protocol(format!("frame of {size} bytes exceeds the limit of {max_size}"))
         }
         other => ClientError::Protocol(other.to_string()),
     }

@@ -1,33 +1,34 @@
-//! HTTP client for the broker's control API (docs/reference/http-api.md#control-api).
+//! HTTP client for the broker's control API (docs/reference/http-api.md#control-api), also used to read pages of rows.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_MATCH};
-use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
+use backon::{ConstantBuilder, Retryable as _};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use reqwest::{Method, RequestBuilder};
+use rustls::RootCertStore;
 use serde_json::Value;
 use streamcast_proto::json;
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
-use super::address::{StreamAddress, redact_credentials};
-use super::error::ClientError;
-use super::transport::{BrokerSocket, TrustStore};
+use crate::address::StreamAddress;
+use crate::error::ClientError;
+use crate::tls::{self, TlsError, TrustStore};
 
 /// Maximum size of a response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Timeout for each step of a request: connecting, the response head, and each body chunk. A large response may take
-/// longer as long as data keeps arriving.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for receiving the response head, and then for each body chunk. A large response may take longer as long as
+/// data keeps arriving.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay between attempts after a connection failure.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-const MAX_ATTEMPTS: usize = 5;
+
+/// Number of times that a control API request is retried after a connection failure.
+const MAX_RETRIES: usize = 4;
 
 /// Optimistic concurrency condition of a control API change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,26 +51,24 @@ pub struct ControlResponse {
 }
 
 /// An HTTP response with its body not yet parsed.
-struct RawResponse {
-    status: u16,
+pub(crate) struct RawResponse {
+    pub(crate) status: u16,
     revision: Option<u64>,
-    body: Bytes,
+    pub(crate) body: Vec<u8>,
 }
 
-impl TryFrom<RawResponse> for ControlResponse {
-    type Error = ClientError;
-
-    fn try_from(response: RawResponse) -> Result<Self, ClientError> {
-        let RawResponse { status, revision, body } = response;
+impl RawResponse {
+    fn parse(self) -> Result<ControlResponse, ClientError> {
+        let Self { status, revision, body } = self;
         // Schemas are echoed as submitted and may be accepted only by the broker's strict parser. That parser is the
         // fallback, because converting its output loses digits of large integers.
         let parse_strict = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
         let body: Value = json::deserialize(&body).unwrap_or_else(parse_strict);
         if (200..300).contains(&status) && !body.is_object() {
             // An unreadable body would otherwise be mistaken for "no stream" or "no pending operation".
-            return Err(ClientError::Protocol(format!("its answer with status {status} cannot be read")));
+            return Err(ClientError::Protocol(format!("the body of an HTTP {status} response is not a JSON object")));
         }
-        Ok(Self { status, revision, body })
+        Ok(ControlResponse { status, revision, body })
     }
 }
 
@@ -81,26 +80,15 @@ impl ControlResponse {
     }
 }
 
-/// Client for a broker's HTTP control API.
+/// Client for a broker's HTTP control API. Clones share one keep-alive connection.
+///
+/// The client connects directly: it ignores proxy environment variables and does not follow redirects.
 #[derive(Debug, Clone)]
 pub struct ControlClient {
     address: StreamAddress,
-    trust: TrustStore,
-    /// Idle connection kept for reuse, which avoids TCP slow start on every page.
-    kept: Arc<Mutex<Option<Line>>>,
-}
-
-/// An HTTP/1.1 connection, closed on drop.
-#[derive(Debug)]
-struct Line {
-    sender: SendRequest<Full<Bytes>>,
-    driver: JoinHandle<hyper::Result<()>>,
-}
-
-impl Drop for Line {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
+    http: reqwest::Client,
+    /// Whether the last request succeeded, so that the next one will probably reuse its connection.
+    has_idle_connection: Arc<AtomicBool>,
 }
 
 impl ControlClient {
@@ -108,40 +96,38 @@ impl ControlClient {
     /// token, and `trust` supplies the root certificates for HTTPS.
     ///
     /// # Errors
-    /// [`ClientError::InvalidUrl`] if `url` does not have that form.
+    /// [`ClientError::InvalidUrl`] if `url` does not have that form, or [`ClientError::Tls`] if the root certificates
+    /// cannot be loaded.
     pub fn new(url: &str, token: Option<String>, trust: TrustStore) -> Result<Self, ClientError> {
-        let wrong = |reason: &str| ClientError::InvalidUrl { uri: redact_credentials(url), reason: reason.to_owned() };
-        let (scheme, rest) = match url.split_once("://") {
-            Some(("http", rest)) => ("ws", rest),
-            Some(("https", rest)) => ("wss", rest),
-            _ => {
-                return Err(wrong("a broker's address begins with http:// or https://, such as http://127.0.0.1:8765"));
-            }
-        };
-        let address = StreamAddress::parse(&format!("{scheme}://{rest}")).map_err(|error| match error {
-            ClientError::InvalidUrl { reason, .. } => ClientError::InvalidUrl { uri: redact_credentials(url), reason },
-            other => other,
-        })?;
-        if !address.stream().is_empty() {
-            // Requests use absolute paths, so behind a proxy a path prefix would be dropped and another broker reached.
-            return Err(wrong(
-                "a broker's address has no path; behind a proxy give the broker a host name or a port of its own",
-            ));
-        }
-        Ok(Self::for_address(address.with_token(token), trust))
+        Self::for_address(StreamAddress::parse_broker(url)?.with_token(token), &trust)
     }
 
     /// Creates a client for the broker that serves the stream at `address`.
-    pub(super) fn for_address(address: StreamAddress, trust: TrustStore) -> Self {
-        Self { address, trust, kept: Arc::default() }
-    }
-
-    /// Sends a GET request and returns the status and raw body. Retries only if a reused connection fails, since the
-    /// broker may have closed it; other retries are up to the caller.
-    pub(super) async fn fetch(&self, path: &str) -> Result<(u16, Bytes), ClientError> {
-        let attempts = 1 + usize::from(self.kept.lock().unwrap_or_else(PoisonError::into_inner).is_some());
-        let response = self.send_with_retries(attempts, || self.request(Method::GET, path), &Bytes::new()).await?;
-        Ok((response.status, response.body))
+    pub(crate) fn for_address(address: StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+        let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
+        // reqwest needs a TLS configuration even for plain HTTP, where loading the system's roots would be wasted.
+        let tls = if address.is_secure() {
+            trust.config().map(Arc::unwrap_or_clone)
+        } else {
+            tls::client_config(RootCertStore::empty())
+        };
+        let http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls.map_err(|error| tls_error(error.into()))?)
+            .http1_only()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .retry(reqwest::retry::never())
+            .pool_max_idle_per_host(1)
+            .pool_idle_timeout(None)
+            .read_timeout(READ_TIMEOUT)
+            // The read timeout already detects a dead peer.
+            .tcp_keepalive(None)
+            .tcp_keepalive_interval(None)
+            .tcp_keepalive_retries(None)
+            .tcp_user_timeout(None)
+            .build()
+            .map_err(|error| tls_error(TlsError::Other(root_cause(&error).to_string())))?;
+        Ok(Self { address, http, has_idle_connection: Arc::default() })
     }
 
     /// Returns whether requests use TLS.
@@ -156,7 +142,7 @@ impl ControlClient {
     /// [`ClientError`] if the broker is unreachable, does not speak HTTP, or sends a success response that is not a
     /// JSON object.
     pub async fn get(&self, path: &str) -> Result<ControlResponse, ClientError> {
-        self.send_with_retries(MAX_ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await?.try_into()
+        self.send_with_retries(MAX_RETRIES, || self.request(Method::GET, path)).await?.parse()
     }
 
     /// Sends a mutating request. Retries after a connection failure reuse one idempotency key, so the change is applied
@@ -172,92 +158,99 @@ impl ControlClient {
         body: &Value,
     ) -> Result<ControlResponse, ClientError> {
         let key = uuid::Uuid::new_v4().hyphenated().to_string();
-        let body = Bytes::from(body.to_string());
         let request = || {
-            let request = self.request(method.clone(), path);
+            let request = self.request(method.clone(), path)?.body(body.to_string());
             let request = request.header("idempotency-key", &key).header(CONTENT_TYPE, "application/json");
-            match precondition {
+            Ok(match precondition {
                 RevisionPrecondition::New => request.header(IF_NONE_MATCH, "*"),
                 RevisionPrecondition::Revision(revision) => request.header(IF_MATCH, format!("\"{revision}\"")),
-            }
+            })
         };
-        self.send_with_retries(MAX_ATTEMPTS, request, &body).await?.try_into()
+        self.send_with_retries(MAX_RETRIES, request).await?.parse()
     }
 
-    fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
-        let mut request = Request::builder().method(method).uri(path).header(HOST, self.address.host_header());
-        if let Some(authorization) = self.address.authorization() {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        request
+    /// Sends a GET request and returns the unparsed response. Retries only on a reused connection, since the broker may
+    /// have closed it; other retries are up to the caller.
+    pub(crate) async fn fetch(&self, path: &str) -> Result<RawResponse, ClientError> {
+        let retries = usize::from(self.has_idle_connection.load(Ordering::Relaxed));
+        self.send_with_retries(retries, || self.request(Method::GET, path)).await
+    }
+
+    fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ClientError> {
+        let request = self.http.request(method, self.address.http_url(path)?);
+        Ok(match self.address.authorization() {
+            Some(authorization) => request.header(AUTHORIZATION, authorization),
+            None => request,
+        })
     }
 
     async fn send_with_retries(
         &self,
-        attempts: usize,
-        request: impl Fn() -> hyper::http::request::Builder,
-        body: &Bytes,
+        retries: usize,
+        request: impl Fn() -> Result<RequestBuilder, ClientError>,
     ) -> Result<RawResponse, ClientError> {
-        let mut attempt = 1;
-        loop {
-            let request = request()
-                .body(Full::new(body.clone()))
-                .map_err(|error| ClientError::Protocol(format!("the request cannot be made: {error}")))?;
-            match self.call(request).await {
-                Err(error) if error.is_retryable() && attempt < attempts => {
-                    attempt += 1;
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                outcome => return outcome,
-            }
-        }
+        let backoff = ConstantBuilder::new().with_delay(RETRY_DELAY).with_max_times(retries);
+        let attempt = || async { self.send(request()?).await };
+        attempt.retry(backoff).sleep(tokio::time::sleep).when(ClientError::is_retryable).await
     }
 
-    async fn call(&self, request: Request<Full<Bytes>>) -> Result<RawResponse, ClientError> {
-        let mut line = self.line().await?;
-        let response = in_time(line.sender.send_request(request)).await?.map_err(|error| self.lost(&error))?;
-        let status = response.status().as_u16();
+    async fn send(&self, request: RequestBuilder) -> Result<RawResponse, ClientError> {
+        self.has_idle_connection.store(false, Ordering::Relaxed);
+        let mut response = request.send().await.map_err(|error| self.classify(&error))?;
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
         let revision = tag.and_then(|tag| tag.trim_matches('"').parse().ok());
-        let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_RESPONSE_BYTES), Vec::new());
-        while let Some(piece) = in_time(coming.frame()).await? {
-            let piece = piece.map_err(|error| ClientError::ConnectionLost(error.to_string()))?;
-            body.extend_from_slice(&piece.into_data().unwrap_or_default());
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.classify(&error))? {
+            if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                return Err(ClientError::ConnectionLost(format!("response exceeds {MAX_RESPONSE_BYTES} bytes")));
+            }
+            body.extend_from_slice(&chunk);
         }
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(line);
-        Ok(RawResponse { status, revision, body: body.into() })
+        self.has_idle_connection.store(true, Ordering::Relaxed);
+        Ok(RawResponse { status: response.status().as_u16(), revision, body })
     }
 
-    /// Returns the idle connection, or opens a new one.
-    async fn line(&self) -> Result<Line, ClientError> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(mut line) = kept
-            && in_time(line.sender.ready()).await?.is_ok()
-        {
-            return Ok(line);
+    /// Maps a reqwest error to the error that a WebSocket connection reports for the same cause.
+    fn classify(&self, error: &reqwest::Error) -> ClientError {
+        let cause = root_cause(error);
+        if error.is_timeout() {
+            return ClientError::TimedOut { operation: "waiting for the broker's response", after: READ_TIMEOUT };
         }
-        let socket = in_time(BrokerSocket::open(&self.address, &self.trust)).await??;
-        let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(|error| self.lost(&error))?;
-        Ok(Line { sender, driver: tokio::spawn(connection) })
-    }
-
-    fn lost(&self, error: &hyper::Error) -> ClientError {
-        let is_mute = !self.is_secure() && (error.is_incomplete_message() || error.is_parse());
-        ClientError::ConnectionLost(format!(
-            "{error}{}",
-            if is_mute { " (a broker with TLS wants https://)" } else { "" }
-        ))
+        if error.is_builder() {
+            return ClientError::Protocol(format!("cannot build the request: {cause}"));
+        }
+        let authority = self.address.authority();
+        let io_kind = causes(error).find_map(|cause| cause.downcast_ref().map(io::Error::kind));
+        match (cause.downcast_ref::<rustls::Error>(), io_kind) {
+            (Some(tls), _) if error.is_connect() => ClientError::Tls { authority, reason: tls.into() },
+            (_, kind) if error.is_connect() => {
+                let source = io::Error::new(kind.unwrap_or(io::ErrorKind::Other), cause.to_string());
+                ClientError::Connect { authority, source }
+            }
+            // Without an I/O error, the response head was incomplete or not HTTP. A TLS listener causes either.
+            (_, None) if error.is_request() && !self.is_secure() => ClientError::NoResponse,
+            _ => ClientError::ConnectionLost(cause.to_string()),
+        }
     }
 }
 
-async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, ClientError> {
-    timeout(STEP_TIMEOUT, step)
-        .await
-        .map_err(|_| ClientError::TimedOut { operation: "the broker's answer", after: STEP_TIMEOUT })
+/// Iterates over `error` and its causes, including errors wrapped in an [`io::Error`], which `source` skips.
+fn causes(error: &reqwest::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(Some(error as &(dyn Error + 'static)), |&error| match error.downcast_ref::<io::Error>() {
+        Some(wrapper) => wrapper.get_ref().map(|inner| inner as &(dyn Error + 'static)),
+        None => error.source(),
+    })
+}
+
+/// Returns the innermost cause of `error`. reqwest's own message names only the URL.
+fn root_cause(error: &reqwest::Error) -> &(dyn Error + 'static) {
+    causes(error).last().unwrap_or(error)
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
 
     #[test]
@@ -272,11 +265,11 @@ mod tests {
             assert_eq!(control.is_secure(), secure, "{good}");
         }
         for (bad, reason) in [
-            ("ftp://h", "begins with http://"),
-            ("ws://h", "begins with http://"),
-            ("h:1", "begins with http://"),
-            ("http://h:x", "no host and port"),
-            ("http://h:1/staging", "has no path"),
+            ("ftp://h", "expected http://"),
+            ("ws://h", "expected http://"),
+            ("h:1", "expected http://"),
+            ("http://h:x", "invalid port"),
+            ("http://h:1/staging", "must not have a path"),
         ] {
             let error = ControlClient::new(bad, None, TrustStore::default()).expect_err(bad).to_string();
             assert!(error.contains(reason), "{error}");
@@ -285,7 +278,6 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_reused_until_closed() {
-        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
         tokio::spawn(async move {
@@ -301,7 +293,7 @@ mod tests {
         });
         let control = ControlClient::new(&url, None, TrustStore::default()).expect("an address");
         for number in [1, 1, 2, 2, 3] {
-            assert_eq!(control.clone().get("/").await.expect("an answer").body["n"], number);
+            assert_eq!(control.clone().get("/").await.expect("a response").body["n"], number);
         }
     }
 
@@ -309,10 +301,54 @@ mod tests {
     fn token_takes_precedence_over_password() {
         let control =
             ControlClient::new("http://u:p@h", Some("t".to_owned()), TrustStore::default()).expect("an address");
-        let sent = control.request(Method::GET, "/control/v1").body(()).expect("a request");
+        let sent = control.request(Method::GET, "/control/v1").expect("a URL").build().expect("a request");
         assert_eq!(sent.headers()["authorization"], "Bearer t");
         let control = ControlClient::new("http://u:p@h", None, TrustStore::default()).expect("an address");
-        let sent = control.request(Method::GET, "/control/v1").body(()).expect("a request");
+        let sent = control.request(Method::GET, "/control/v1").expect("a URL").build().expect("a request");
         assert_eq!(sent.headers()["authorization"], "Basic dTpw");
+    }
+
+    /// Fetches `/` over `scheme` from a server that accepts one connection, sends `response` and closes.
+    async fn fetch_from(scheme: &str, response: Vec<u8>) -> Result<RawResponse, ClientError> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("{scheme}://{}", listener.local_addr().expect("an address"));
+        tokio::spawn(async move {
+            let (mut socket, _) = listener.accept().await.expect("a connection");
+            drop(listener);
+            let _ = socket.read(&mut [0; 4096]).await;
+            let _ = socket.write_all(&response).await;
+        });
+        ControlClient::new(&url, None, TrustStore::default())?.fetch("/").await
+    }
+
+    #[tokio::test]
+    async fn redirects_are_not_followed() {
+        let redirect = b"HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
+        assert_eq!(fetch_from("http", redirect.to_vec()).await.expect("a response").status, 307);
+    }
+
+    #[tokio::test]
+    async fn oversized_response_is_an_error() {
+        let mut response = b"HTTP/1.1 200 OK\r\n\r\n".to_vec();
+        response.resize(response.len() + MAX_RESPONSE_BYTES + 1, b' ');
+        let error = fetch_from("http", response).await.err();
+        assert!(matches!(&error, Some(ClientError::ConnectionLost(detail)) if detail.contains("exceeds")), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn transport_errors_are_classified() {
+        const TLS_ALERT: &[u8] = b"\x15\x03\x03\x00\x02\x02\x32";
+        for response in [b"", TLS_ALERT] {
+            let error = fetch_from("http", response.to_vec()).await.err();
+            assert!(matches!(error, Some(ClientError::NoResponse)), "{error:?}");
+        }
+        let error = fetch_from("http", b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{".to_vec()).await.err();
+        assert!(matches!(error, Some(ClientError::ConnectionLost(_))), "{error:?}");
+        let error = fetch_from("https", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()).await.err();
+        assert!(matches!(error, Some(ClientError::Tls { reason: TlsError::NotTls, .. })), "{error:?}");
+        let closed_port = ControlClient::new("http://127.0.0.1:1", None, TrustStore::default()).expect("an address");
+        let error = closed_port.fetch("/").await.err();
+        let Some(ClientError::Connect { authority, source }) = error else { panic!("{error:?}") };
+        assert_eq!((authority.as_str(), source.kind()), ("127.0.0.1:1", io::ErrorKind::ConnectionRefused));
     }
 }

@@ -1,23 +1,32 @@
-//! The client's error type.
+//! The client's error types.
 
 use std::io;
 use std::time::Duration;
 
-use super::close::{CloseKind, ReceivedClose};
+use streamcast_proto::{CloseKind, FrameDecodeError, ReceivedClose};
+
+use crate::address::UrlError;
+use crate::tls::TlsError;
 
 /// Error from connecting to a broker or using the connection.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ClientError {
     /// The broker or stream URL is invalid.
-    #[error("`{uri}`: {reason}")]
+    #[error("invalid URL `{uri}`: {reason}")]
+    #[diagnostic(forward(reason))]
     InvalidUrl {
         /// The URL, with credentials redacted.
         uri: String,
-        /// Description of the problem.
-        reason: String,
+        /// Reason why the URL is invalid.
+        reason: UrlError,
     },
+    /// An HTTP request path has a `.` or `..` segment, which would resolve to a different resource.
+    #[error("request path {0} has a `.` or `..` segment")]
+    #[diagnostic(code(dot_segment_in_path), help("The name of a managed stream must start with a letter or digit."))]
+    DotSegment(String),
     /// The TCP connection to the broker failed.
-    #[error("cannot reach {authority}: {source}{}", hint(.source))]
+    #[error("cannot connect to {authority}: {source}")]
+    #[diagnostic(code(broker_unreachable), help("Check that a broker is running and listening on this address."))]
     Connect {
         /// The broker's `host:port`.
         authority: String,
@@ -25,15 +34,17 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The TLS handshake with the broker failed.
-    #[error("no secure connection to {authority}: {reason}")]
+    #[error("TLS handshake with {authority} failed: {reason}")]
+    #[diagnostic(forward(reason))]
     Tls {
         /// The broker's `host:port`.
         authority: String,
-        /// Description of the TLS failure.
-        reason: String,
+        /// Cause of the TLS failure.
+        reason: TlsError,
     },
     /// An operation timed out.
-    #[error("{operation} took longer than {} s", .after.as_secs_f64())]
+    #[error("{operation} timed out after {} s", .after.as_secs_f64())]
+    #[diagnostic(code(broker_timeout))]
     TimedOut {
         /// Description of the operation that timed out.
         operation: &'static str,
@@ -41,26 +52,48 @@ pub enum ClientError {
         after: Duration,
     },
     /// The server answered a WebSocket upgrade or a page request with an unexpected HTTP status.
-    #[error("the server answered HTTP {status} instead of {expected}{}", status_hint(*.status))]
-    Http {
-        /// HTTP status code.
-        status: u16,
-        /// Description of the expected response.
-        expected: &'static str,
-    },
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Http(#[from] HttpStatusError),
+    /// The connection ended before a complete HTTP response arrived.
+    #[error("the connection ended without an HTTP response")]
+    #[diagnostic(code(no_http_response), help("If the broker uses TLS, connect with wss:// or https://."))]
+    NoResponse,
+    /// The response to a WebSocket upgrade is not HTTP.
+    #[error("the server's response is not HTTP")]
+    #[diagnostic(code(response_not_http), help("If the broker uses TLS, connect with wss://."))]
+    NotHttp,
     /// The connection ended without a close frame.
-    #[error("the connection was lost: {0}")]
+    #[error("connection lost: {0}")]
+    #[diagnostic(code(connection_lost))]
     ConnectionLost(String),
     /// The broker closed the connection with a close frame.
     #[error("{0}")]
+    #[diagnostic(transparent)]
     Closed(#[from] ReceivedClose),
-    /// The server violated the protocol.
-    #[error("not a streamcast broker, or a newer one: {0}")]
+    /// A greeting, row frame or publish reply cannot be decoded.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Decode(#[from] FrameDecodeError),
+    /// The server violated the protocol in another way.
+    #[error("protocol violation: {0}")]
+    #[diagnostic(
+        code(protocol_violation),
+        help("Check that the URL points to a streamcast broker, and that the client is not older than the broker.")
+    )]
     Protocol(String),
-    /// The stream's id differs from the id that the offset belongs to.
-    #[error(
-        "another stream: it is {found}, and the offset is of {expected}. Either it was made anew, or the cursor is of another \
-         one; offsets mean other rows here"
+    /// Consecutive pages of an HTTP read do not advance through the stream.
+    #[error("HTTP catch-up makes no progress: {0}")]
+    #[diagnostic(code(catch_up_stalled), help("Check for an HTTP cache that ignores the query string."))]
+    CatchUpStalled(String),
+    /// The stream's id differs from the id that the subscriber's offset belongs to.
+    #[error("the offset belongs to stream {expected}, but the broker serves stream {found}")]
+    #[diagnostic(
+        code(subscriber_stream_mismatch),
+        help(
+            "The stream was deleted and created again, or the cursor file belongs to another stream. Start with a \
+             new cursor file."
+        )
     )]
     StreamIdMismatch {
         /// Stream id that the offset belongs to.
@@ -69,11 +102,13 @@ pub enum ClientError {
         found: String,
     },
     /// The broker kept failing to commit rows until the retry timeout elapsed.
-    #[error("the broker could not store rows: {0}")]
+    #[error("the broker failed to commit rows: {0}")]
+    #[diagnostic(code(broker_commit_failed), help("Check the broker's log and its free disk space."))]
     CommitFailed(String),
     /// The broker's mark for an exactly-once publisher is inconsistent with the rows that were sent.
-    #[error("{0}")]
-    MarkMismatch(String),
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    MarkMismatch(#[from] MarkMismatch),
 }
 
 impl ClientError {
@@ -81,13 +116,21 @@ impl ClientError {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Connect { .. } | Self::TimedOut { .. } | Self::ConnectionLost(_) | Self::CommitFailed(_) => true,
+            Self::Connect { .. }
+            | Self::TimedOut { .. }
+            | Self::NoResponse
+            | Self::ConnectionLost(_)
+            | Self::CommitFailed(_) => true,
             Self::Closed(closed) => closed.is_retryable(),
             // These statuses come from a proxy, or from a broker that is overloaded, starting or stopping.
-            Self::Http { status, .. } => matches!(status, 429 | 502 | 503 | 504),
+            Self::Http(error) => matches!(error.status(), 429 | 502 | 503 | 504),
             Self::InvalidUrl { .. }
+            | Self::DotSegment(_)
             | Self::Tls { .. }
+            | Self::NotHttp
+            | Self::Decode(_)
             | Self::Protocol(_)
+            | Self::CatchUpStalled(_)
             | Self::StreamIdMismatch { .. }
             | Self::MarkMismatch(_) => false,
         }
@@ -101,22 +144,115 @@ impl ClientError {
     }
 }
 
-fn hint(error: &io::Error) -> &'static str {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => " (is a broker running there?)",
-        _ => "",
+/// An unexpected HTTP status in response to a WebSocket upgrade or a page request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum HttpStatusError {
+    /// 401: the credentials are missing or invalid.
+    #[error("HTTP 401: authentication required")]
+    #[diagnostic(
+        code(http_unauthorized),
+        help(
+            "Put valid credentials in the URL (ws://USER:PASSWORD@HOST/STREAM), or set STREAMCAST_TOKEN, which \
+             takes precedence."
+        )
+    )]
+    Unauthorized,
+    /// 403: the principal lacks the grant for this action.
+    #[error("HTTP 403: access denied")]
+    #[diagnostic(
+        code(http_forbidden),
+        help("Grant the action on this stream to the principal in the broker's policy.")
+    )]
+    Forbidden,
+    /// 404: the server has no such route.
+    #[error("HTTP 404: not found")]
+    #[diagnostic(
+        code(http_not_found),
+        help("Another service may be listening on this address, or a proxy may be dropping the `Upgrade` header.")
+    )]
+    NotFound,
+    /// 414 or 431: the request line or headers exceed the server's limit. Holds the status.
+    #[error("HTTP {0}: request too large")]
+    #[diagnostic(
+        code(http_request_too_large),
+        help(
+            "Shorten the filter or the token. The broker accepts 64 KiB of request head, and many proxies only 8 KiB."
+        )
+    )]
+    RequestTooLarge(u16),
+    /// Any other status.
+    #[error("unexpected HTTP {0} response")]
+    #[diagnostic(code(http_unexpected_status))]
+    Other(u16),
+}
+
+impl HttpStatusError {
+    pub(crate) fn from_status(status: u16) -> Self {
+        match status {
+            401 => Self::Unauthorized,
+            403 => Self::Forbidden,
+            404 => Self::NotFound,
+            414 | 431 => Self::RequestTooLarge(status),
+            _ => Self::Other(status),
+        }
+    }
+
+    /// Returns the HTTP status code.
+    #[must_use]
+    pub fn status(self) -> u16 {
+        match self {
+            Self::Unauthorized => 401,
+            Self::Forbidden => 403,
+            Self::NotFound => 404,
+            Self::RequestTooLarge(status) | Self::Other(status) => status,
+        }
     }
 }
 
-fn status_hint(status: u16) -> &'static str {
-    match status {
-        401 => {
-            "; it wants a user and password that are good, ws://user:password@host/name, or such a token in STREAMCAST_TOKEN, \
-             which is used instead if it is set"
-        }
-        403 => "; this user may not do that",
-        404 => "; something else listens there, or a proxy does not pass `Upgrade` on",
-        414 | 431 => "; filter and token are too long: the broker takes 64 KiB of a request, a proxy often only 8",
-        _ => "",
-    }
+/// Inconsistency between the broker's mark for an exactly-once publisher and the rows that the publisher sent.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+pub enum MarkMismatch {
+    /// The mark belongs to a different stream of the same name.
+    #[error("the rows were numbered for stream {expected}, but the broker serves stream {found}")]
+    #[diagnostic(
+        code(publisher_stream_mismatch),
+        help(
+            "If the stream was deleted and created again, publish the input from its beginning, with a new file \
+             for rejected rows."
+        )
+    )]
+    DifferentStream {
+        /// Stream id that the sequence numbers belong to.
+        expected: String,
+        /// Stream id in the broker's greeting.
+        found: String,
+    },
+    /// The mark is below rows that the broker had already acknowledged.
+    #[error("the broker has {last_seq} rows from this publisher, but had acknowledged {acknowledged}")]
+    #[diagnostic(
+        code(acknowledged_rows_lost),
+        help("The broker has lost rows, for example through a restore from backup. Publish the missing rows again.")
+    )]
+    RowsLost {
+        /// Sequence number of the broker's mark.
+        last_seq: u64,
+        /// Last sequence number that the broker had acknowledged.
+        acknowledged: u64,
+    },
+    /// The mark is above the last row that this publisher sent.
+    #[error("the broker has {last_seq} rows from this publisher, but at most {sent} were sent")]
+    #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
+    AheadOfSent {
+        /// Sequence number of the broker's mark.
+        last_seq: u64,
+        /// Highest sequence number that may have reached the broker.
+        sent: u64,
+    },
+    /// The mark falls inside one of this publisher's frames, although frames are stored atomically.
+    #[error("the broker has {last_seq} rows from this publisher, but no batch of this run ends there")]
+    #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
+    InsideBatch {
+        /// Sequence number of the broker's mark.
+        last_seq: u64,
+    },
 }

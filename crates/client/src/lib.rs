@@ -1,34 +1,87 @@
-//! Client for the streamcast protocol.
+//! Async Rust client for streamcast brokers, built on Tokio.
+//!
+//! | Task | With reconnects | Single connection |
+//! |---|---|---|
+//! | Subscribe | [`ResumingSubscriber`] | [`SubscriberConnection`] |
+//! | Publish | [`feed`], over an [`InputBatcher`] | [`PublisherConnection`] |
+//! | Manage streams | [`ControlClient`] | |
+//!
+//! A [`ResumingSubscriber`] yields each offset of a durable stream at most once, in order and without gaps, and a
+//! [`CursorFile`] carries its position across restarts. With a publisher id, [`feed`] stores each row exactly once.
+//! [`ClientError::is_retryable`] separates transient from permanent errors.
+//!
+//! Among the streamcast crates, this one depends only on `streamcast-proto`.
+//!
+//! # Examples
+//!
+//! Print a stream from its earliest row, resuming after broker restarts:
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use streamcast_client::{ConnectionOptions, ResumingSubscriber, StreamAddress, SubscribeOptions, SubscriberEvent};
+//!
+//! # async fn example() -> Result<(), streamcast_client::ClientError> {
+//! let mut subscriber = ResumingSubscriber::new(SubscribeOptions {
+//!     address: StreamAddress::parse("ws://127.0.0.1:8765/trades")?,
+//!     offset: Some(0),
+//!     filter: Some(r#"{"symbol":"ABC"}"#.to_owned()),
+//!     stream_id: None,
+//!     connect_retry_timeout: Duration::from_secs(10),
+//!     reconnect_timeout: None,
+//!     connection: ConnectionOptions::default(),
+//! });
+//! loop {
+//!     if let SubscriberEvent::Row(row) = subscriber.next().await? {
+//!         println!("{:?} {}", row.offset, row.json());
+//!     }
+//! }
+//! # }
+//! ```
+//!
+//! Publish one row and wait for its acknowledgement:
+//!
+//! ```no_run
+//! use streamcast_client::{ConnectionOptions, PublishReply, PublisherConnection, StreamAddress};
+//!
+//! # async fn example() -> Result<(), streamcast_client::ClientError> {
+//! let address = StreamAddress::parse("ws://127.0.0.1:8765/trades")?;
+//! let mut publisher = PublisherConnection::open(&address, &ConnectionOptions::default(), None).await?;
+//! publisher.send(r#"{"symbol":"ABC","price":2.5}"#.to_owned());
+//! match publisher.reply().await? {
+//!     PublishReply::Ok { offsets, .. } => println!("stored at {offsets:?}"),
+//!     other => eprintln!("not stored: {other:?}"),
+//! }
+//! publisher.close().await;
+//! # Ok(())
+//! # }
+//! ```
 
 mod address;
 mod backoff;
-mod close;
 mod connection;
 mod control;
 mod error;
-mod greeting;
 mod publish;
-mod roots;
-mod row;
 mod subscribe;
+mod tls;
 mod transport;
 
-pub use address::{StreamAddress, percent_encode};
-pub use backoff::RetryBackoff;
-pub use close::{CloseKind, NotReplayableReason, ReceivedClose};
+pub use address::{StreamAddress, UrlError, percent_encode};
 pub use connection::ConnectionOptions;
 pub use control::{ControlClient, ControlResponse, RevisionPrecondition};
-pub use error::ClientError;
-pub use greeting::{Greeting, PublisherMark};
-pub use hyper::Method;
+pub use error::{ClientError, HttpStatusError, MarkMismatch};
 pub use publish::batch::{BatchEvent, BatchLimits, DeadLetterLines, InputBatcher};
-pub use publish::connection::{PublishReply, PublisherConnection};
+pub use publish::connection::PublisherConnection;
 pub use publish::input::{InputItem, MAX_LINE_BYTES, read_lines};
 pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, feed};
 pub use publish::window::{InputLine, PublishWindow, RejectedLine, ReplyOutcome};
-pub use roots::TrustError;
-pub use row::RowFrame;
-pub use subscribe::connection::SubscriberConnection;
+pub use reqwest::Method;
+pub use streamcast_proto::{
+    CloseKind, FrameDecodeError, Greeting, NotReplayableReason, PublishReply, PublisherMark, PublisherRun,
+    ReceivedClose,
+};
+pub use subscribe::connection::{RowFrame, SubscriberConnection};
 pub use subscribe::cursor::{CursorError, CursorFile, CursorLock, CursorPosition, sync_parent_directory};
 pub use subscribe::resuming::{ResumingSubscriber, SubscribeOptions, SubscriberEvent};
-pub use transport::TrustStore;
+pub use tls::{TlsError, TrustError, TrustStore};

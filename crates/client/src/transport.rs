@@ -2,12 +2,9 @@
 
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -15,45 +12,9 @@ use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::address::StreamAddress;
-use super::error::ClientError;
-use super::roots::{self, TrustError};
-
-/// Root certificates for TLS: those of the system, plus an optional CA file. Loaded once, on first use; clones share
-/// the result.
-#[derive(Debug, Clone, Default)]
-pub struct TrustStore(Arc<TrustStoreState>);
-
-#[derive(Debug, Default)]
-struct TrustStoreState {
-    ca: Option<PathBuf>,
-    config: OnceLock<Arc<ClientConfig>>,
-}
-
-impl TrustStore {
-    /// Creates a trust store that also trusts the certificates in the PEM file `ca`.
-    #[must_use]
-    pub fn with_ca_file(ca: &Path) -> Self {
-        Self(Arc::new(TrustStoreState { ca: Some(ca.to_owned()), config: OnceLock::new() }))
-    }
-
-    /// Loads the certificates now rather than on the first connection.
-    ///
-    /// # Errors
-    /// [`TrustError`] if the CA file is unreadable or contains no certificate.
-    pub fn load(&self) -> Result<(), TrustError> {
-        self.config().map(drop)
-    }
-
-    fn config(&self) -> Result<Arc<ClientConfig>, TrustError> {
-        if let Some(config) = self.0.config.get() {
-            return Ok(Arc::clone(config));
-        }
-        let mut config = roots::client_config(self.0.ca.as_deref())?;
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Arc::clone(self.0.config.get_or_init(|| Arc::new(config))))
-    }
-}
+use crate::address::StreamAddress;
+use crate::error::ClientError;
+use crate::tls::{TlsError, TrustStore};
 
 /// A TCP or TLS connection to the broker that records the time of its last read.
 pub(super) struct BrokerSocket {
@@ -87,21 +48,21 @@ enum MaybeTlsStream {
 impl BrokerSocket {
     /// Connects to the broker, with a TLS handshake for `wss://`.
     pub(crate) async fn open(address: &StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+        let connect_error = |source| ClientError::Connect { authority: address.authority(), source };
         let (host, port) = address.host_and_port();
-        let at = || if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let unreachable = |source| ClientError::Connect { authority: at(), source };
-        let socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
-        socket.set_nodelay(true).map_err(unreachable)?;
+        let socket = TcpStream::connect((host, port)).await.map_err(connect_error)?;
+        socket.set_nodelay(true).map_err(connect_error)?;
         if !address.is_secure() {
             return Ok(Self { socket: MaybeTlsStream::Plain(socket), last_read: Instant::now() });
         }
-        let insecure = |reason: String| ClientError::Tls { authority: at(), reason };
-        let config = trust.config().map_err(|error| insecure(error.to_string()))?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|error| insecure(error.to_string()))?;
+        let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
+        let config = trust.config().map_err(|error| tls_error(error.into()))?;
+        let name =
+            ServerName::try_from(host.to_owned()).map_err(|error| tls_error(TlsError::Other(error.to_string())))?;
         match TlsConnector::from(config).connect(name, socket).await {
-            Ok(secured) => Ok(Self { socket: MaybeTlsStream::Tls(Box::new(secured)), last_read: Instant::now() }),
+            Ok(socket) => Ok(Self { socket: MaybeTlsStream::Tls(Box::new(socket)), last_read: Instant::now() }),
             Err(error) => match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                Some(error) => Err(insecure(describe_tls_error(error))),
+                Some(error) => Err(tls_error(error.into())),
                 None => Err(ClientError::ConnectionLost(error.to_string())),
             },
         }
@@ -131,31 +92,6 @@ impl BrokerSocket {
             acked_bytes: info.tcpi_bytes_acked,
             has_backlog: info.tcpi_unacked > 1 || info.tcpi_notsent_bytes > 0,
         }
-    }
-}
-
-/// Describes a TLS handshake error, with specific texts for common misconfigurations.
-fn describe_tls_error(error: &rustls::Error) -> String {
-    match error {
-        rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => {
-            "nobody that this host trusts has signed the broker's certificate; name its authority with --ca FILE"
-                .to_owned()
-        }
-        rustls::Error::InvalidMessage(_) => "the other side does not speak TLS; try ws:// or http://".to_owned(),
-        // `openssl req -x509` marks a certificate as a CA by default.
-        rustls::Error::InvalidCertificate(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
-            "the broker's certificate is marked as an authority's (CA:TRUE), and a server needs one of its own: make it \
-             with -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:HOST"
-                .to_owned()
-        }
-        // A different certificate with the same subject is trusted, such as Debian's for `localhost`.
-        rustls::Error::InvalidCertificate(
-            rustls::CertificateError::BadSignature
-            | rustls::CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
-        ) => "the broker's certificate is not signed by the authority of that name which this host trusts; name its own \
-              with --ca FILE"
-            .to_owned(),
-        other => other.to_string(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
+use streamcast_proto::CloseKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::accept_async;
@@ -10,7 +11,6 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use super::super::close::CloseKind;
 use super::*;
 
 const GREETING: &str = r#"{"streamcast":4,"stream":"r","end_offset":null}"#;
@@ -96,7 +96,7 @@ async fn a_frame_over_the_limit_is_an_error() {
     .await;
     let mut connection = open(&address, &fast_ping_options()).await.expect("open");
     let error = connection.next().await.expect_err("too large").to_string();
-    assert!(error.contains("at most 8388608"), "{error}");
+    assert!(error.contains("limit of 8388608"), "{error}");
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn pings_are_answered_and_sent() {
                 other => panic!("{other:?}"),
             }
         }
-        sender.send(()).expect("somebody waits");
+        sender.send(()).expect("the receiver is alive");
         peer.send(Message::text("done")).await.expect("sent");
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
@@ -198,7 +198,7 @@ async fn tcp_acks_of_small_writes_do_not_count_as_liveness() {
             );
         }
     }
-    panic!("it waits on");
+    panic!("the connection did not time out");
 }
 
 #[tokio::test]
@@ -234,8 +234,8 @@ async fn failed_upgrades_are_classified() {
         .await;
         let error = open(&address, &fast_ping_options()).await.err().expect("no connection");
         match (&error, status) {
-            (ClientError::Http { status, .. }, Some(expected)) => assert_eq!(*status, expected),
-            (ClientError::ConnectionLost(_), None) => {}
+            (ClientError::Http(error), Some(expected)) => assert_eq!(error.status(), expected),
+            (ClientError::NoResponse, None) => {}
             _ => panic!("{error}"),
         }
         assert_eq!(error.is_retryable(), status != Some(401), "{error}");
@@ -262,7 +262,7 @@ async fn first_frame_must_be_a_greeting() {
         while peer.next().await.is_some_and(|message| message.is_ok()) {}
     })
     .await;
-    assert!(matches!(open(&address, &fast_ping_options()).await, Err(ClientError::Protocol(_))));
+    assert!(matches!(open(&address, &fast_ping_options()).await, Err(ClientError::Decode(_))));
 }
 
 /// The fake broker stops reading until its replies are consumed, so the client must read and write concurrently.
@@ -309,7 +309,7 @@ async fn received_replies_are_read_after_a_reset() {
     opened.send(()).expect("awaited");
     is_gone.await.expect("reset");
     connection.queue("{}".to_owned());
-    assert_eq!(connection.next().await.expect("it had come").as_str(), "reply");
+    assert_eq!(connection.next().await.expect("the buffered reply").as_str(), "reply");
     assert!(matches!(connection.next().await, Err(ClientError::ConnectionLost(_))));
 }
 
@@ -321,5 +321,5 @@ async fn close_handshake_times_out() {
     })
     .await;
     let connection = open(&address, &fast_ping_options()).await.expect("open");
-    timeout(Duration::from_secs(60), connection.close()).await.expect("it does not wait for ever");
+    timeout(Duration::from_secs(60), connection.close()).await.expect("close is bounded");
 }

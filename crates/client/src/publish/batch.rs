@@ -25,9 +25,9 @@ pub struct BatchLimits {
 pub type DeadLetterLines = HashMap<u64, Vec<String>>;
 
 /// Rejection detail for a dead-lettered line whose text has changed since the earlier run.
-const DEAD_LETTER_CHANGED: &str = "it was another row when it was set aside, and rows behind it may be stored: the numbers leave no \
-                           place for it; publish it apart, without this publisher id. But if lines were added or taken out, \
-                           the input is another one: rows are skipped or stored twice";
+const DEAD_LETTER_CHANGED: &str = "this line has changed since an earlier run rejected it, and later rows may already hold its \
+    sequence number; publish it separately, without this publisher id. If lines were added or removed, rows will be \
+    skipped or stored twice";
 
 /// The next item produced by an [`InputBatcher`].
 #[derive(Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum BatchEvent {
     /// A non-empty batch of rows.
     Batch(Vec<InputLine>),
     /// An input line that is not a valid row.
-    Refused(RejectedLine),
+    Rejected(RejectedLine),
     /// Number of an invalid line among the already published rows that is missing from the dead-letter file. The input
     /// probably differs from the earlier run's.
     Unlisted(u64),
@@ -148,12 +148,12 @@ impl InputBatcher {
                 }
                 // The input differs from the earlier run's. Dead-lettering this line would shift the sequence numbers
                 // and skip the wrong rows.
-                InputItem::Refused(RejectedLine { line, .. })
+                InputItem::Rejected(RejectedLine { line, .. })
                     if self.skip > 0 && !self.dead_letters.contains_key(&line.number) =>
                 {
                     return Some(BatchEvent::Unlisted(line.number));
                 }
-                InputItem::Refused(refused) => return Some(BatchEvent::Refused(refused)),
+                InputItem::Rejected(rejected) => return Some(BatchEvent::Rejected(rejected)),
                 InputItem::Failed(error) => return Some(BatchEvent::Failed(error)),
             }
         }
@@ -166,13 +166,15 @@ impl InputBatcher {
 
     /// Drops a line that was dead-lettered with the same text, and rejects one whose text has changed.
     fn filter_dead_letter(&self, input: InputItem) -> Option<InputItem> {
-        let (InputItem::Row(line) | InputItem::Refused(RejectedLine { line, .. })) = &input else { return Some(input) };
+        let (InputItem::Row(line) | InputItem::Rejected(RejectedLine { line, .. })) = &input else {
+            return Some(input);
+        };
         match self.dead_letters.get(&line.number) {
             None => Some(input),
             Some(texts) if texts.contains(&line.text) => None,
             Some(_) => Some(match input {
                 InputItem::Row(line) => {
-                    InputItem::Refused(RejectedLine { line, detail: DEAD_LETTER_CHANGED.to_owned() })
+                    InputItem::Rejected(RejectedLine { line, detail: DEAD_LETTER_CHANGED.to_owned() })
                 }
                 other => other,
             }),
@@ -194,8 +196,8 @@ mod tests {
         InputItem::Row(InputLine { number, text: "{}".to_owned() })
     }
 
-    fn refused(number: u64) -> InputItem {
-        InputItem::Refused(RejectedLine { line: InputLine { number, text: String::new() }, detail: "bad".to_owned() })
+    fn rejected(number: u64) -> InputItem {
+        InputItem::Rejected(RejectedLine { line: InputLine { number, text: String::new() }, detail: "bad".to_owned() })
     }
 
     async fn all(mut batches: InputBatcher) -> Vec<String> {
@@ -205,7 +207,7 @@ mod tests {
                 BatchEvent::Batch(lines) => {
                     lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" ")
                 }
-                BatchEvent::Refused(refused) => format!("!{}", refused.line.number),
+                BatchEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
                 BatchEvent::Unlisted(line) => format!("?{line}"),
                 BatchEvent::Failed(error) => error,
                 BatchEvent::End => return seen,
@@ -225,8 +227,8 @@ mod tests {
             (100, 1, vec!["1", "2", "3", "4", "5"]),
         ] {
             let (sender, receiver) = mpsc::channel(4);
-            sender.send((1..=3).map(row).collect()).await.expect("room");
-            sender.send((4..=5).map(row).collect()).await.expect("room");
+            sender.send((1..=3).map(row).collect()).await.expect("capacity");
+            sender.send((4..=5).map(row).collect()).await.expect("capacity");
             drop(sender);
             assert_eq!(all(InputBatcher::new(receiver, limits(rows, bytes), DeadLetterLines::new())).await, expected);
         }
@@ -235,9 +237,17 @@ mod tests {
     #[tokio::test]
     async fn skips_and_rejections_preserve_order() {
         let (sender, receiver) = mpsc::channel(4);
-        let chunk =
-            vec![row(1), row(2), refused(3), row(4), refused(5), row(6), row(7), InputItem::Failed("gone".to_owned())];
-        sender.send(chunk).await.expect("room");
+        let chunk = vec![
+            row(1),
+            row(2),
+            rejected(3),
+            row(4),
+            rejected(5),
+            row(6),
+            row(7),
+            InputItem::Failed("gone".to_owned()),
+        ];
+        sender.send(chunk).await.expect("capacity");
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{}".to_owned()]), (3, vec![String::new()])]);
         let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
@@ -249,7 +259,7 @@ mod tests {
     #[tokio::test]
     async fn changed_dead_letter_line_is_rejected() {
         let (sender, receiver) = mpsc::channel(4);
-        sender.send((1..=4).map(row).collect()).await.expect("room");
+        sender.send((1..=4).map(row).collect()).await.expect("capacity");
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{\"a\":1}".to_owned()])]);
         let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
@@ -260,7 +270,7 @@ mod tests {
     #[tokio::test]
     async fn invalid_line_in_skipped_range_must_be_a_known_dead_letter() {
         let (sender, receiver) = mpsc::channel(4);
-        sender.send(vec![refused(1), refused(2), row(3), refused(4)]).await.expect("room");
+        sender.send(vec![rejected(1), rejected(2), row(3), rejected(4)]).await.expect("capacity");
         drop(sender);
         let mut batches =
             InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::from([(1, vec!["junk".to_owned()])]));
@@ -272,7 +282,7 @@ mod tests {
     async fn partial_batch_is_flushed_after_linger() {
         let (sender, receiver) = mpsc::channel(4);
         let mut batches = InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::new());
-        sender.send(vec![row(1)]).await.expect("room");
+        sender.send(vec![row(1)]).await.expect("capacity");
         assert!(matches!(batches.next().await, BatchEvent::Batch(lines) if lines.len() == 1));
         drop(sender);
         assert_eq!(batches.next().await, BatchEvent::End);

@@ -22,7 +22,7 @@ pub enum InputItem {
     /// A line that holds one JSON object.
     Row(InputLine),
     /// A line that is too long, not UTF-8 or not a JSON object.
-    Refused(RejectedLine),
+    Rejected(RejectedLine),
     /// Reading failed with this error message. No further items follow.
     Failed(String),
 }
@@ -59,7 +59,7 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
             Ok(0) => return (chunk, false),
             Ok(_) if line.len() > MAX_LINE_BYTES && line.last() != Some(&b'\n') => {
                 let detail = format!("longer than {MAX_LINE_BYTES} bytes");
-                chunk.push(InputItem::Refused(RejectedLine {
+                chunk.push(InputItem::Rejected(RejectedLine {
                     line: InputLine { number: *number, text: String::new() },
                     detail,
                 }));
@@ -87,12 +87,12 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
 /// Classifies a line as a row or a rejection; `None` for a blank line. A row must be exactly one JSON object, because
 /// rows are concatenated into arrays.
 fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
-    let refused = |text: String, detail: &str| {
-        Some(InputItem::Refused(RejectedLine { line: InputLine { number, text }, detail: detail.to_owned() }))
+    let rejected = |text: String, detail: &str| {
+        Some(InputItem::Rejected(RejectedLine { line: InputLine { number, text }, detail: detail.to_owned() }))
     };
     let text = match String::from_utf8(line) {
         Ok(text) => text,
-        Err(error) => return refused(String::from_utf8_lossy(error.as_bytes()).into_owned(), "not UTF-8"),
+        Err(error) => return rejected(String::from_utf8_lossy(error.as_bytes()).into_owned(), "not UTF-8"),
     };
     // Trim JSON whitespace, and a byte order mark on the first line.
     let row = text.trim_matches(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
@@ -101,11 +101,11 @@ fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
         return None;
     }
     if !row.starts_with('{') {
-        return refused(row.to_owned(), "not a JSON object");
+        return rejected(row.to_owned(), "not a JSON object");
     }
     match serde_json::from_str::<IgnoredAny>(row) {
         Ok(_) => Some(InputItem::Row(InputLine { number, text: row.to_owned() })),
-        Err(error) => refused(row.to_owned(), &format!("not valid JSON: {error}")),
+        Err(error) => rejected(row.to_owned(), &format!("not valid JSON: {error}")),
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
     fn describe(text: &[u8]) -> Vec<String> {
         let show = |input| match input {
             InputItem::Row(line) => format!("{} {}", line.number, line.text),
-            InputItem::Refused(refused) => format!("{} ! {}", refused.line.number, refused.detail),
+            InputItem::Rejected(rejected) => format!("{} ! {}", rejected.line.number, rejected.detail),
             InputItem::Failed(error) => format!("failed {error}"),
         };
         read(text).into_iter().map(show).collect()

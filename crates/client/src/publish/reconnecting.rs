@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_proto::PublisherRun;
+use streamcast_proto::{CloseKind, ErrorExt as _, Greeting, PublisherRun, ReceivedClose};
 use tokio::time::{Instant, sleep_until};
 
 use super::batch::{BatchEvent, InputBatcher};
@@ -13,11 +13,8 @@ use super::connection::PublisherConnection;
 use super::window::{PublishWindow, RejectedLine, ReplyOutcome};
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
-use crate::close::{CloseKind, ReceivedClose};
 use crate::connection::ConnectionOptions;
-use crate::error::ClientError;
-use crate::greeting::Greeting;
-use crate::subscribe::resuming::seed;
+use crate::error::{ClientError, MarkMismatch};
 
 /// Run id shared by all runs that publish the input from its first row. Such runs assign the same sequence numbers to
 /// the same rows, so one may resume another. A run that continues with new rows needs its own id.
@@ -63,7 +60,7 @@ pub enum PublishEvent<'e> {
     Refused(&'e RejectedLine),
     /// A commit failed or the connection was lost, and the publisher will retry.
     Retrying {
-        /// Description of the failure.
+        /// Message and code of the error.
         error: &'e str,
         /// Delay before the next attempt.
         delay: Duration,
@@ -105,9 +102,15 @@ pub enum PublishError {
     },
 }
 
+/// Returns a random run id that is neither 0, which means "no run", nor [`FROM_START_RUN_ID`].
+fn random_run_id() -> u64 {
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    (high ^ low).clamp(1, FROM_START_RUN_ID - 1)
+}
+
 /// State of one publishing run across reconnects.
 struct ReconnectingPublisher<'f, F> {
-    feed: &'f PublishOptions,
+    options: &'f PublishOptions,
     batches: &'f mut InputBatcher,
     window: PublishWindow,
     backoff: RetryBackoff,
@@ -134,7 +137,7 @@ struct ReconnectingPublisher<'f, F> {
 /// [`PublishError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
 /// stored.
 pub async fn feed<F>(
-    feed: &PublishOptions,
+    options: &PublishOptions,
     batches: &mut InputBatcher,
     interrupted: impl Future<Output = ()>,
     report: F,
@@ -142,16 +145,16 @@ pub async fn feed<F>(
 where
     F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    let window = PublishWindow::new(feed.publisher.is_some(), feed.window_frames);
-    let backoff = RetryBackoff::new(Some(feed.connect_retry_timeout), seed());
-    let mut publisher_run = ReconnectingPublisher {
-        feed,
+    let window = PublishWindow::new(options.publisher.is_some(), options.window_frames);
+    let backoff = RetryBackoff::new(Some(options.connect_retry_timeout));
+    let mut run = ReconnectingPublisher {
+        options,
         batches,
         window,
         backoff,
         has_connected: false,
-        run_id: if feed.continued { seed().max(1) } else { FROM_START_RUN_ID },
-        stream_id: feed.stream_id.clone(),
+        run_id: if options.continued { random_run_id() } else { FROM_START_RUN_ID },
+        stream_id: options.stream_id.clone(),
         idle_since: None,
         ended: false,
         stopped: None,
@@ -159,7 +162,7 @@ where
     };
     let mut interrupted = pin!(interrupted);
     let ended = tokio::select! {
-        ended = publisher_run.run_to_completion() => ended,
+        ended = run.run_to_completion() => ended,
         () = &mut interrupted => return None,
     };
     match ended {
@@ -170,7 +173,7 @@ where
         Ok(None) => {}
         Err(error) => return Some(Err(error)),
     }
-    Some(publisher_run.stopped.map_or(Ok(()), Err))
+    Some(run.stopped.map_or(Ok(()), Err))
 }
 
 impl<F> ReconnectingPublisher<'_, F>
@@ -194,36 +197,29 @@ where
     }
 
     async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
-        let PublishOptions { address, connection: options, publisher, .. } = self.feed;
+        let PublishOptions { address, connection, publisher, .. } = self.options;
         let after = self.has_connected.then_some(self.window.last_acked_seq());
         let run = publisher.is_some().then_some(PublisherRun { id: self.run_id, after });
-        let options = ConnectionOptions { run, ..options.clone() };
+        let options = ConnectionOptions { run, ..connection.clone() };
         let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
             && let expected = self.stream_id.get_or_insert_with(|| found.clone())
             && expected != found
         {
-            return Err(ClientError::MarkMismatch(format!(
-                "another stream: it is {found}, and the rows were numbered for {expected}. If it was made anew, publish the input from \
-                 its beginning, and set refused rows aside in another file"
-            )));
+            return Err(MarkMismatch::DifferentStream { expected: expected.clone(), found: found.clone() }.into());
         }
         let _ = (self.report)(PublishEvent::Connected(publisher.greeting()));
         match (publisher.mark(), self.has_connected) {
             (Some(mark), false) => {
                 self.window.begin(mark.last_seq);
-                if mark.last_seq > 0 && !self.feed.continued {
+                if mark.last_seq > 0 && !self.options.continued {
                     self.batches.skip(mark.last_seq);
                     let _ = (self.report)(PublishEvent::AlreadyStored(mark.last_seq));
                 }
             }
             // Detect a competing publisher here, because not every broker supports the run header.
-            (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
-                return Err(ClientError::MarkMismatch(format!(
-                    "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \
-                     under the same id",
-                    mark.last_seq
-                )));
+            (Some(mark), true) if self.options.continued && self.window.is_inside_batch(mark.last_seq) => {
+                return Err(MarkMismatch::InsideBatch { last_seq: mark.last_seq }.into());
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
@@ -237,7 +233,7 @@ where
         }
         if !self.has_connected {
             self.has_connected = true;
-            self.backoff = RetryBackoff::new(self.feed.reconnect_timeout, seed());
+            self.backoff = RetryBackoff::new(self.options.reconnect_timeout);
         }
         self.idle_since = self.window.is_drained().then(Instant::now);
         Ok(publisher)
@@ -271,10 +267,10 @@ where
     fn accept(&mut self, next: BatchEvent) {
         match next {
             BatchEvent::Batch(lines) => {
-                let refused = self.window.push(lines);
-                self.report_rejected(&refused);
+                let rejected = self.window.push(lines);
+                self.report_rejected(&rejected);
             }
-            BatchEvent::Refused(refused) => self.report_rejected(&[refused]),
+            BatchEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
             BatchEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
             BatchEvent::End => self.ended = true,
             BatchEvent::Failed(error) => self.stop(PublishError::Input(error)),
@@ -297,29 +293,32 @@ where
                 let _ = (self.report)(PublishEvent::Stored { rows, dup });
                 Ok(None)
             }
-            ReplyOutcome::Rejected(refused) => {
+            ReplyOutcome::Rejected(rejected) => {
                 self.backoff.reset();
-                self.report_rejected(&[refused]);
+                self.report_rejected(&[rejected]);
                 Ok(None)
             }
             ReplyOutcome::Requeued => Ok(None),
             ReplyOutcome::RetryLater(detail) => {
-                let error = format!("the broker could not store rows: {detail}");
+                let error = ClientError::CommitFailed(detail);
                 let now = Instant::now();
-                let Some(pause) = self.backoff.next_delay(now.into_std()) else {
-                    return Err(ClientError::CommitFailed(detail));
+                let Some(delay) = self.backoff.next_delay(now.into_std()) else {
+                    return Err(error);
                 };
-                let _ = (self.report)(PublishEvent::Retrying { error: &error, delay: pause, possible_duplicates: 0 });
-                Ok(Some(now + pause))
+                let error = error.coded().to_string();
+                let _ = (self.report)(PublishEvent::Retrying { error: &error, delay, possible_duplicates: 0 });
+                Ok(Some(now + delay))
             }
             ReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
         }
     }
 
     /// Reports rejected rows in line order, and stops the run at the first for which the callback returns `Break`.
-    fn report_rejected(&mut self, refused: &[RejectedLine]) {
-        if let Some(refused) = refused.iter().find(|refused| (self.report)(PublishEvent::Refused(refused)).is_break()) {
-            let line = refused.line.number;
+    fn report_rejected(&mut self, rejected: &[RejectedLine]) {
+        if let Some(rejected) =
+            rejected.iter().find(|rejected| (self.report)(PublishEvent::Refused(rejected)).is_break())
+        {
+            let line = rejected.line.number;
             self.window.discard_unsent_after(line);
             self.stop(PublishError::Stopped { line });
         }
@@ -331,17 +330,17 @@ where
         if let Some(since) = self.idle_since.take() {
             self.backoff.record_uptime(since.elapsed());
         }
-        let unsure = self.window.disconnected();
-        let is_settled = self.has_connected && self.window.is_drained();
-        if is_settled && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
+        let in_doubt = self.window.disconnected();
+        let is_drained = self.has_connected && self.window.is_drained();
+        if is_drained && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
             return Ok(ControlFlow::Break(()));
         }
         if let ClientError::Closed(ReceivedClose { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
             if self.window.is_drained() {
                 return Err(error.into());
             }
-            let refused = self.window.shrink(*limit);
-            self.report_rejected(&refused);
+            let rejected = self.window.shrink(*limit);
+            self.report_rejected(&rejected);
             return Ok(ControlFlow::Continue(()));
         }
         self.window.reset_frame_limit();
@@ -349,16 +348,12 @@ where
             return Err(error.into());
         }
         let now = Instant::now();
-        let Some(pause) = self.backoff.next_delay(now.into_std()) else { return Err(error.into()) };
-        let unsure = if self.feed.publisher.is_none() { unsure } else { 0 };
-        let _ = (self.report)(PublishEvent::Retrying {
-            error: &error.to_string(),
-            delay: pause,
-            possible_duplicates: unsure,
-        });
+        let Some(delay) = self.backoff.next_delay(now.into_std()) else { return Err(error.into()) };
+        let possible_duplicates = if self.options.publisher.is_none() { in_doubt } else { 0 };
+        let _ = (self.report)(PublishEvent::Retrying { error: &error.coded().to_string(), delay, possible_duplicates });
         tokio::select! {
-            () = sleep_until(now + pause) => Ok(ControlFlow::Continue(())),
-            () = self.batches.exhausted(), if is_settled => Ok(ControlFlow::Break(())),
+            () = sleep_until(now + delay) => Ok(ControlFlow::Continue(())),
+            () = self.batches.exhausted(), if is_drained => Ok(ControlFlow::Break(())),
         }
     }
 }

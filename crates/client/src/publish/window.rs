@@ -7,8 +7,9 @@
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
-use super::connection::PublishReply;
-use crate::error::ClientError;
+use streamcast_proto::PublishReply;
+
+use crate::error::{ClientError, MarkMismatch};
 
 /// One line of JSON Lines input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +100,7 @@ impl PublishWindow {
     /// # Panics
     /// If a batch is already queued.
     pub fn begin(&mut self, last_seq: u64) {
-        assert!(self.queue.is_empty(), "numbering begins before rows are queued");
+        assert!(self.queue.is_empty(), "batches were queued before the first mark");
         self.acked_seq = last_seq;
     }
 
@@ -124,12 +125,12 @@ impl PublishWindow {
     /// Queues a batch, splitting it if it exceeds the broker's frame size limit. Returns the rows that exceed the limit
     /// on their own.
     pub fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut pieces = Vec::new();
         let mut number = self.sequence_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
-        split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
+        split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut rejected);
         self.queue.extend(pieces);
-        refused
+        rejected
     }
 
     /// Discards the unsent batches that contain input line `line` or later lines.
@@ -157,7 +158,7 @@ impl PublishWindow {
     /// [`ClientError::Protocol`] if no reply is outstanding, or the reply has the wrong number of offsets.
     pub fn handle_reply(&mut self, reply: PublishReply) -> Result<ReplyOutcome, ClientError> {
         if self.awaited_replies == 0 {
-            return Err(ClientError::Protocol("a reply although every frame is answered".to_owned()));
+            return Err(ClientError::Protocol("unexpected reply with no frame outstanding".to_owned()));
         }
         self.awaited_replies -= 1;
         if self.draining {
@@ -199,7 +200,7 @@ impl PublishWindow {
                 Ok(ReplyOutcome::RetryLater(detail))
             }
             PublishReply::Gap { expected, got } => {
-                Ok(ReplyOutcome::Reconnect(format!("the broker expects row number {expected} and got {got}")))
+                Ok(ReplyOutcome::Reconnect(format!("the broker expected sequence number {expected}, got {got}")))
             }
         }
     }
@@ -235,20 +236,13 @@ impl PublishWindow {
     /// rows.
     ///
     /// # Errors
-    /// If the mark is below the acknowledged rows or above the rows that were sent.
-    pub fn resume(&mut self, last_seq: u64) -> Result<u64, ClientError> {
+    /// [`MarkMismatch`] if the mark is below the acknowledged rows or above the rows that were sent.
+    pub fn resume(&mut self, last_seq: u64) -> Result<u64, MarkMismatch> {
         let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
-            return Err(ClientError::MarkMismatch(format!(
-                "the broker knows {last_seq} rows of this publisher and had acknowledged {}: it has lost rows",
-                self.acked_seq
-            )));
+            return Err(MarkMismatch::RowsLost { last_seq, acknowledged: self.acked_seq });
         };
         if stored > self.in_doubt_rows {
-            return Err(ClientError::MarkMismatch(format!(
-                "the broker knows {last_seq} rows of this publisher and at most {} were sent: somebody else publishes \
-                 under the same id",
-                self.acked_seq + self.in_doubt_rows
-            )));
+            return Err(MarkMismatch::AheadOfSent { last_seq, sent: self.acked_seq + self.in_doubt_rows });
         }
         let mut remaining = stored;
         while remaining > 0
@@ -278,14 +272,14 @@ impl PublishWindow {
         // Ignore a limit that every frame already meets, and assume that the largest frame was the cause.
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
         self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut pieces = Vec::new();
         let mut number = self.sequence_after(0);
         for batch in std::mem::take(&mut self.queue) {
-            split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut refused);
+            split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut rejected);
         }
         self.queue = pieces.into();
-        refused
+        rejected
     }
 
     /// Clears the learned frame size limit, since a restarted broker may have a different one.
@@ -334,7 +328,7 @@ impl PublishWindow {
         self.draining = self.awaited_replies > 0;
         match reply {
             PublishReply::Ok { .. } => {
-                ReplyOutcome::Reconnect("the broker stored a row behind one it had refused".to_owned())
+                ReplyOutcome::Reconnect("the broker accepted a frame that follows a rejected one".to_owned())
             }
             PublishReply::Rejected(_) | PublishReply::CommitFailed(_) | PublishReply::Gap { .. } => {
                 ReplyOutcome::Requeued
@@ -358,21 +352,19 @@ fn split_to_fit(
     number: &mut Option<u64>,
     max_frame_bytes: usize,
     pieces: &mut Vec<Vec<InputLine>>,
-    refused: &mut Vec<RejectedLine>,
+    rejected: &mut Vec<RejectedLine>,
 ) {
     if frame_size(&batch, *number) <= max_frame_bytes {
         *number = number.map(|first| first + batch.len() as u64);
         pieces.push(batch);
     } else if batch.len() > 1 {
         let rest = batch.split_off(batch.len() / 2);
-        split_to_fit(batch, number, max_frame_bytes, pieces, refused);
-        split_to_fit(rest, number, max_frame_bytes, pieces, refused);
+        split_to_fit(batch, number, max_frame_bytes, pieces, rejected);
+        split_to_fit(rest, number, max_frame_bytes, pieces, rejected);
     } else if let Some(line) = batch.pop() {
-        let detail = format!(
-            "a row of {} bytes is larger than a frame may be, by the broker's max_message_bytes or transport_max_bytes",
-            line.text.len()
-        );
-        refused.push(RejectedLine { line, detail });
+        let detail =
+            format!("a row of {} bytes exceeds the broker's max_message_bytes or transport_max_bytes", line.text.len());
+        rejected.push(RejectedLine { line, detail });
     }
 }
 

@@ -1,10 +1,14 @@
 //! A single subscriber connection.
 
+use streamcast_proto::{DecodedRow, Greeting};
+use tokio_tungstenite::tungstenite::Utf8Bytes;
+
 use crate::address::StreamAddress;
 use crate::connection::{BrokerConnection, ConnectionOptions};
 use crate::error::ClientError;
-use crate::greeting::Greeting;
-use crate::row::RowFrame;
+
+/// A row frame received from the broker.
+pub type RowFrame = DecodedRow<Utf8Bytes>;
 
 /// A WebSocket connection that receives a stream's rows in offset order. It does not reconnect.
 pub struct SubscriberConnection {
@@ -28,7 +32,7 @@ impl SubscriberConnection {
         let target = address.subscribe_target(offset, filter);
         let (connection, greeting) = BrokerConnection::open(address, &target, options).await?;
         if offset.is_some() && greeting.replay.is_none() {
-            return Err(ClientError::Protocol("an offset was asked for and the greeting has no replay".to_owned()));
+            return Err(ClientError::Protocol("the greeting has no replay range for the requested offset".to_owned()));
         }
         Ok(Self { connection, greeting, last_offset: None })
     }
@@ -48,7 +52,7 @@ impl SubscriberConnection {
         if let (Some(last), Some(offset)) = (self.last_offset, row.offset)
             && offset <= last
         {
-            return Err(ClientError::Protocol(format!("offset {offset} came after {last}")));
+            return Err(ClientError::Protocol(format!("offset {offset} follows {last}")));
         }
         self.last_offset = row.offset.or(self.last_offset);
         Ok(row)

@@ -3,23 +3,22 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::Pin;
 
-use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use streamcast_proto::json;
 
+use super::connection::RowFrame;
 use crate::address::StreamAddress;
-use crate::control::ControlClient;
-use crate::error::ClientError;
-use crate::row::RowFrame;
-use crate::transport::TrustStore;
+use crate::control::{ControlClient, RawResponse};
+use crate::error::{ClientError, HttpStatusError};
+use crate::tls::TrustStore;
 
 /// Maximum number of consecutive pages whose cursor does not advance. A broker that stalls for seconds can return such
 /// a page.
 const MAX_IDLE_PAGES: usize = 5;
 
-type PageFuture = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Send>>;
+type PageFuture = Pin<Box<dyn Future<Output = Result<RawResponse, ClientError>> + Send>>;
 
 /// Reads a stream's rows over HTTP, page by page, from an offset up to the frontier.
 pub(crate) struct PageReader {
@@ -68,9 +67,9 @@ impl PageReader {
         id: &str,
         (offset, end): (u64, u64),
         filter: Option<&str>,
-    ) -> Self {
-        Self {
-            control: ControlClient::for_address(address.clone(), trust.clone()),
+    ) -> Result<Self, ClientError> {
+        Ok(Self {
+            control: ControlClient::for_address(address.clone(), trust)?,
             target: StreamAddress::page_target(id, filter),
             fetch: None,
             rows: VecDeque::new(),
@@ -80,7 +79,7 @@ impl PageReader {
             idle_pages: 0,
             earliest: None,
             conflate: None,
-        }
+        })
     }
 
     /// Keeps only the last row per conflation key within each page, like a conflated replay
@@ -123,21 +122,24 @@ impl PageReader {
         let fetched = fetch.await;
         self.fetch = None;
         match fetched? {
-            (200, body) => self.accept_page(&body),
-            (status, body) => {
+            RawResponse { status: 200, body, .. } => self.accept_page(&body),
+            RawResponse { status, body, .. } => {
                 let error_body: Value = json::deserialize(&body).unwrap_or_default();
                 self.earliest = error_body["error"]["details"]["earliestOffset"].as_u64();
-                Err(ClientError::Http { status, expected: "a page of rows" })
+                Err(HttpStatusError::from_status(status).into())
             }
         }
     }
 
     fn accept_page(&mut self, body: &[u8]) -> Result<(), ClientError> {
         let page: PageResponse<'_> = serde_json::from_slice(body)
-            .map_err(|error| ClientError::Protocol(format!("no page of rows ({error})")))?;
+            .map_err(|error| ClientError::Protocol(format!("invalid page of rows: {error}")))?;
         for PageEntry { offset, ts, entry } in &page.entries {
             if *offset < self.min_offset {
-                return Err(no_progress_error(&format!("offset {offset} came where {} was due", self.min_offset)));
+                return Err(ClientError::CatchUpStalled(format!(
+                    "got offset {offset}, expected at least {}",
+                    self.min_offset
+                )));
             }
             self.rows.push_back(RowFrame::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
             self.min_offset = offset + 1;
@@ -149,7 +151,7 @@ impl PageReader {
         let next = (!is_last).then(|| format!("after={}", page.cursor));
         self.idle_pages = if next == self.next { self.idle_pages + 1 } else { 0 };
         if self.idle_pages > MAX_IDLE_PAGES {
-            return Err(no_progress_error("the cursor stays the same"));
+            return Err(ClientError::CatchUpStalled("the cursor does not advance".to_owned()));
         }
         self.next = next;
         Ok(())
@@ -168,10 +170,4 @@ fn keep_latest(rows: &mut VecDeque<RowFrame>, columns: &[String]) {
             rows.push_front(row);
         }
     }
-}
-
-fn no_progress_error(detail: &str) -> ClientError {
-    ClientError::Protocol(format!(
-        "pages of rows do not get on: {detail} (is there a cache that leaves out the query?)"
-    ))
 }

@@ -2,15 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use super::connection::SubscriberConnection;
+use streamcast_proto::{CloseKind, Greeting, NotReplayableReason, ReceivedClose};
+
+use super::connection::{RowFrame, SubscriberConnection};
 use super::pages::PageReader;
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
-use crate::close::{CloseKind, NotReplayableReason, ReceivedClose};
 use crate::connection::ConnectionOptions;
 use crate::error::ClientError;
-use crate::greeting::Greeting;
-use crate::row::RowFrame;
 
 /// Stream, start position and retry settings of a [`ResumingSubscriber`].
 #[derive(Debug, Clone)]
@@ -84,11 +83,11 @@ pub struct ResumingSubscriber {
 impl ResumingSubscriber {
     /// Creates a subscriber. It connects on the first call to [`ResumingSubscriber::next`].
     #[must_use]
-    pub fn new(follow: SubscribeOptions) -> Self {
-        let backoff = RetryBackoff::new(Some(follow.connect_retry_timeout), seed());
-        let next = follow.offset;
+    pub fn new(options: SubscribeOptions) -> Self {
+        let backoff = RetryBackoff::new(Some(options.connect_retry_timeout));
+        let next = options.offset;
         Self {
-            options: follow,
+            options,
             subscription: None,
             pages: None,
             has_connected: false,
@@ -121,8 +120,8 @@ impl ResumingSubscriber {
                         return self.on_error(match error {
                             // The stream was stopped, migrated or trimmed during the catch-up. Resubscribing reveals
                             // which.
-                            ClientError::Http { status: status @ (404 | 410), .. } => {
-                                ClientError::ConnectionLost(format!("no further rows come over HTTP (status {status})"))
+                            ClientError::Http(error) if matches!(error.status(), 404 | 410) => {
+                                ClientError::ConnectionLost(format!("catch-up ended with HTTP {}", error.status()))
                             }
                             other => other,
                         });
@@ -173,8 +172,8 @@ impl ResumingSubscriber {
             tokio::time::sleep_until(until).await;
             self.retry_at = None;
         }
-        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
-        let opened = SubscriberConnection::open(address, options, self.next, filter.as_deref()).await;
+        let SubscribeOptions { address, connection, filter, .. } = &self.options;
+        let opened = SubscriberConnection::open(address, connection, self.next, filter.as_deref()).await;
         match opened.and_then(|subscription| self.accept_subscription(subscription)) {
             Ok(greeting) => Ok(SubscriberEvent::Connected(Box::new(greeting))),
             Err(ClientError::Closed(refusal @ ReceivedClose { kind: CloseKind::NotReplayable(_), .. })) => {
@@ -191,7 +190,7 @@ impl ResumingSubscriber {
             Ok(greeting) => greeting,
             Err(error) => return self.on_error(error),
         };
-        let SubscribeOptions { address, connection: options, filter, .. } = &self.options;
+        let SubscribeOptions { address, connection, filter, .. } = &self.options;
         let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayableReason::TooOld { .. }));
         // At the frontier an HTTP read returns nothing, and the same refusal would repeat in a busy loop.
         let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
@@ -200,13 +199,13 @@ impl ResumingSubscriber {
         else {
             return Err(refusal.into());
         };
-        let mut pages =
-            PageReader::new(address, &options.trust, id, (from, end), filter.as_deref()).conflated(greeting.conflate);
+        let mut pages = PageReader::new(address, &connection.trust, id, (from, end), filter.as_deref())?
+            .conflated(greeting.conflate);
         match pages.fetch_page().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.on_error(error),
             Err(_) => {
-                // The broker also reports evicted rows as too old if many rows follow them. Report the eviction, since
+                // The broker also reports evicted rows as too old if many rows options them. Report the eviction, since
                 // raising `max_replay` would not help.
                 if let earliest @ Some(_) = pages.earliest() {
                     refusal.kind =
@@ -237,9 +236,7 @@ impl ResumingSubscriber {
         if let (Some(requested), Some((start, _))) = (requested, greeting.replay)
             && start > requested
         {
-            return Err(ClientError::Protocol(format!(
-                "offset {requested} was asked for and the replay begins at {start}"
-            )));
+            return Err(ClientError::Protocol(format!("the replay starts at offset {start}, requested {requested}")));
         }
         if self.next.is_none() {
             self.next = greeting.end_offset;
@@ -254,7 +251,7 @@ impl ResumingSubscriber {
     fn on_connected(&mut self) {
         if !self.has_connected {
             self.has_connected = true;
-            self.backoff = RetryBackoff::new(self.options.reconnect_timeout, seed());
+            self.backoff = RetryBackoff::new(self.options.reconnect_timeout);
         }
         self.connected_at = Some(Instant::now());
     }
@@ -274,9 +271,9 @@ impl ResumingSubscriber {
             return Err(error);
         }
         let now = Instant::now();
-        let Some(pause) = self.backoff.next_delay(now) else { return Err(error) };
-        self.retry_at = Some((now + pause).into());
-        Ok(SubscriberEvent::Retrying { error, delay: pause })
+        let Some(delay) = self.backoff.next_delay(now) else { return Err(error) };
+        self.retry_at = Some((now + delay).into());
+        Ok(SubscriberEvent::Retrying { error, delay })
     }
 }
 
@@ -288,12 +285,6 @@ fn check_stream_id(expected: Option<&str>, greeting: &Greeting) -> Result<(), Cl
         }
         _ => Ok(()),
     }
-}
-
-/// Returns a seed that differs between processes, derived from the clock and the process id.
-pub(crate) fn seed() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    now.as_nanos() as u64 ^ (u64::from(std::process::id()) << 32)
 }
 
 #[cfg(test)]

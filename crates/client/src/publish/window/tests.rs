@@ -22,11 +22,11 @@ fn frame_limit_accounts_for_each_sequence_number() {
     let mut window = PublishWindow::new(true, 4);
     window.begin(8);
     assert!(window.push(lines(1..=2)).is_empty());
-    let refused = window.shrink(Some(r#"[9,{"n":1}]"#.len() as u64));
+    let rejected = window.shrink(Some(r#"[9,{"n":1}]"#.len() as u64));
     assert_eq!(
-        refused.iter().map(|refused| refused.line.number).collect::<Vec<_>>(),
+        rejected.iter().map(|rejected| rejected.line.number).collect::<Vec<_>>(),
         [2],
-        "its number has a digit more"
+        "its sequence number has one more digit"
     );
     assert_eq!(window.next_frame().as_deref(), Some(r#"[9,{"n":1}]"#));
 }
@@ -41,14 +41,17 @@ fn rejected_batch_is_split_to_isolate_the_row() {
     assert_eq!(window.next_frame().as_deref(), Some("[6,[{\"n\":1},{\"n\":2}]]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
     assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(ReplyOutcome::Requeued));
-    assert_eq!(window.next_frame(), None, "a gap is owed");
+    assert_eq!(window.next_frame(), None, "a gap reply is outstanding");
     assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[6,{\"n\":1}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":2}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
     assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
-    let refused = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
-    assert_eq!(window.handle_reply(PublishReply::Rejected("worse".into())).ok(), Some(ReplyOutcome::Rejected(refused)));
+    let rejected = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
+    assert_eq!(
+        window.handle_reply(PublishReply::Rejected("worse".into())).ok(),
+        Some(ReplyOutcome::Rejected(rejected))
+    );
     assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":3}]"));
     assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
@@ -122,8 +125,8 @@ fn resume_rejects_inconsistent_marks() {
     window.next_frame();
     assert_eq!(window.disconnected(), 3);
     assert_eq!(window.disconnected(), 0, "an attempt to connect failed");
-    assert!(matches!(window.resume(9), Err(ClientError::MarkMismatch(_))));
-    assert!(matches!(window.resume(14), Err(ClientError::MarkMismatch(_))));
+    assert!(matches!(window.resume(9), Err(MarkMismatch::RowsLost { .. })));
+    assert!(matches!(window.resume(14), Err(MarkMismatch::AheadOfSent { .. })));
     assert_eq!(window.resume(12).ok(), Some(2));
     assert_eq!(window.next_frame().as_deref(), Some("[13,{\"n\":3}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[14,[{\"n\":4},{\"n\":5}]]"));
@@ -137,8 +140,8 @@ fn frames_shrink_to_the_broker_limit() {
     window.push(batch);
     window.next_frame();
     window.disconnected();
-    let refused = window.shrink(Some(120));
-    assert_eq!(refused.iter().map(|refused| refused.line.number).collect::<Vec<_>>(), [8]);
+    let rejected = window.shrink(Some(120));
+    assert_eq!(rejected.iter().map(|rejected| rejected.line.number).collect::<Vec<_>>(), [8]);
     assert!(window.push(lines(21..=60)).is_empty());
     let mut seen = 0;
     while let Some(frame) = window.next_frame() {
@@ -223,7 +226,7 @@ struct Simulation {
     frames_in_flight: VecDeque<String>,
     replies_in_flight: VecDeque<PublishReply>,
     pushed: u64,
-    refused: Vec<u64>,
+    rejected: Vec<u64>,
     /// Whether a row may have been stored twice or out of order.
     may_duplicate: bool,
 }
@@ -247,8 +250,8 @@ impl Simulation {
             }
             SimulationStep::Reply => {
                 let Some(reply) = self.replies_in_flight.pop_front() else { return };
-                match self.window.handle_reply(reply).expect("a reply that fits") {
-                    ReplyOutcome::Rejected(refused) => self.refused.push(refused.line.number),
+                match self.window.handle_reply(reply).expect("a consistent reply") {
+                    ReplyOutcome::Rejected(rejected) => self.rejected.push(rejected.line.number),
                     ReplyOutcome::Reconnect(reason) => panic!("{reason}"),
                     ReplyOutcome::Stored { .. } | ReplyOutcome::Requeued | ReplyOutcome::RetryLater(_) => {}
                 }
@@ -258,7 +261,7 @@ impl Simulation {
                 self.frames_in_flight.clear();
                 self.replies_in_flight.clear();
                 if self.model.exactly_once {
-                    self.window.resume(self.model.last_seq).expect("an own mark");
+                    self.window.resume(self.model.last_seq).expect("a consistent mark");
                 }
             }
         }
@@ -274,7 +277,7 @@ fn run(exactly_once: bool, bad: Vec<u64>, steps: &[SimulationStep]) -> Simulatio
         frames_in_flight: VecDeque::new(),
         replies_in_flight: VecDeque::new(),
         pushed: 0,
-        refused: Vec::new(),
+        rejected: Vec::new(),
         may_duplicate: false,
     };
     for step in steps {
@@ -288,7 +291,7 @@ fn run(exactly_once: bool, bad: Vec<u64>, steps: &[SimulationStep]) -> Simulatio
             run.step(step);
         }
     }
-    assert!(run.window.is_drained(), "the window never settles");
+    assert!(run.window.is_drained(), "the window never drains");
     run
 }
 
@@ -298,8 +301,8 @@ proptest! {
         let run = run(true, bad.clone(), &steps);
         let expected: Vec<u64> = (1..=run.pushed).filter(|n| !bad.contains(n)).collect();
         prop_assert_eq!(&run.model.stored, &expected);
-        let refused: Vec<u64> = (1..=run.pushed).filter(|n| bad.contains(n)).collect();
-        prop_assert_eq!(&run.refused, &refused);
+        let rejected: Vec<u64> = (1..=run.pushed).filter(|n| bad.contains(n)).collect();
+        prop_assert_eq!(&run.rejected, &rejected);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests of the resuming subscriber against a scripted broker, for races that a real broker cannot reproduce on demand.
 
 use futures_util::{SinkExt, StreamExt};
+use streamcast_proto::ErrorExt as _;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::accept_async;
@@ -68,7 +69,7 @@ async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
         reconnect_timeout: None,
         connection: options,
     };
-    ResumingSubscriber::new(follow).next().await.expect_err("it cannot go on")
+    ResumingSubscriber::new(follow).next().await.expect_err("a permanent error")
 }
 
 #[tokio::test]
@@ -87,14 +88,14 @@ async fn evicted_rows_are_not_reported_as_too_old() {
     let error = catch_up_error([ScriptedResponse::HttpError(410, expired), ScriptedResponse::Greeting("one")])
         .await
         .to_string();
-    assert!(error.starts_with("offset 1 is no longer in the broker's log, which goes on at 7."), "{error}");
-    let error = error_after_page_404(ScriptedResponse::Greeting("one")).await.to_string();
-    assert!(error.contains("raise its max_replay"), "{error}");
+    assert!(error.starts_with("offset 1 is no longer available, the earliest is 7"), "{error}");
+    let error = error_after_page_404(ScriptedResponse::Greeting("one")).await.coded().to_string();
+    assert!(error.contains("[replay_too_old]"), "{error}");
 }
 
 #[tokio::test]
 async fn page_request_is_not_retried_with_zero_timeout() {
     let error = catch_up_error([ScriptedResponse::Disconnect, ScriptedResponse::Greeting("one")]).await;
     // With retries, the third request would find no listener and the error would be `Connect`.
-    assert!(matches!(error, ClientError::ConnectionLost(_)), "{error}");
+    assert!(matches!(error, ClientError::NoResponse | ClientError::ConnectionLost(_)), "{error}");
 }
