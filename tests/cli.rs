@@ -44,7 +44,7 @@ fn invalid_arguments_exit_2() {
         (&["serve", "--listen", "8765"], "write ADDRESS:PORT"),
         (&["--cores", "3-1"], "runs backwards"),
         (&["--log", "loud"], "no log level"),
-        (&["subscribe", "http://127.0.0.1/r"], "begins with ws://"),
+        (&["subscribe", "http://127.0.0.1/r"], "[stream_url_scheme]"),
         (&["subscribe", "ws://127.0.0.1/r", "--ca", "ca.pem"], "--ca is for addresses"),
         (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], "not valid JSON"),
         (&["subscribe", "ws://127.0.0.1/r?where=[1]"], "a filter is a JSON object"),
@@ -91,7 +91,7 @@ fn check_validates_the_configuration() {
         "0.0.0.0:0 (insecure)",
         "",
     );
-    check(&[("streamcast.toml", "[[stream]]\nname = \"_console\"\n")], &["--check"], 2, "", "the broker's own");
+    check(&[("streamcast.toml", "[[stream]]\nname = \"_console\"\n")], &["--check"], 2, "", "is reserved");
     for path in ["/metrics", "/healthz", "/readyz", "/openapi.json", "/v1/streams", "/v1/access", "/control/v1/keys"] {
         let moved = format!("stats = \"{path}\"\n");
         check(&[("streamcast.toml", &moved)], &["--check"], 2, "", &format!("`stats` is {path}, and something else"));
@@ -227,9 +227,9 @@ fn streams_are_created_and_listed() {
     assert_eq!(run("create b --schema s.json").0, 0);
     for (line, code, err) in [
         ("create a --schema s.json", 2, "sort_by"),
-        ("create c --schema s.json --sort-by nope", 2, "no column"),
-        ("create c --schema s.json --sort-by id,id", 2, "there twice"),
-        ("create a/b --schema s.json", 2, "must not"),
+        ("create c --schema s.json --sort-by nope", 2, "not a column"),
+        ("create c --schema s.json --sort-by id,id", 2, "listed twice"),
+        ("create a/b --schema s.json", 2, "invalid character '/'"),
         ("create c --schema none.json", 2, "cannot be read"),
         ("streams nope", 1, "no stream `nope`"),
     ] {
@@ -407,9 +407,9 @@ fn unreachable_broker_exits_3() {
     let port =
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
     let uri = format!("ws://127.0.0.1:{port}/r");
-    check(&[], &["subscribe", &uri], 3, "", "is a broker running there?");
-    check(&[], &["subscribe", "ws://[::1]:1/r"], 3, "", "cannot reach [::1]:1: ");
-    check(&[("rows", "{}\n")], &["publish", &uri, "rows"], 3, "", "is a broker running there?");
+    check(&[], &["subscribe", &uri], 3, "", "[broker_unreachable]");
+    check(&[], &["subscribe", "ws://[::1]:1/r"], 3, "", "cannot connect to [::1]:1:  ");
+    check(&[("rows", "{}\n")], &["publish", &uri, "rows"], 3, "", "[broker_unreachable]");
     check(&[], &["subscribe", &uri, "--wait", "0.3"], 3, "", "trying again");
 }
 
@@ -418,7 +418,7 @@ fn unusable_value_is_reported_with_its_line() {
     let second = |keys: &str| format!("[[stream]]\nname = 'a'\n[[stream]]\ndurable = true\n{keys}\n");
     for (text, expected) in [
         ("\n[auth]\npolicy = 'none'\n", "3:10: none: No such file"),
-        ("[auth]\nkeys = 'none'\n", "2:8: none: there is no such file of keys"),
+        ("[auth]\nkeys = 'none'\n", "2:8: none: key file does not exist"),
         ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
         ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: no certificate found"),
         ("\nroot = 'file'\n", "2:8: file: the data root is no directory"),
@@ -519,7 +519,7 @@ fn file_errors_exit_4() {
     check(&[], &["publish", uri, "none"], 4, "", "none: No such file");
     check(&[("rows", "{}\n")], &["publish", uri, "rows", "--refused", "./rows"], 2, "", "names the input");
     check(&[], &["publish", uri, "--publisher", "p", "--refused", "/dev/null"], 2, "", "so name a file");
-    check(&[("c", "no cursor")], &["subscribe", uri, "--cursor", "c"], 4, "", "c is no cursor file");
+    check(&[("c", "no cursor")], &["subscribe", uri, "--cursor", "c"], 4, "", "c is not a cursor file");
     check(
         &[("f", "?\n"), ("rows", "{}\n")],
         &["publish", uri, "rows", "--publisher", "p", "--refused", "f"],
@@ -527,7 +527,7 @@ fn file_errors_exit_4() {
         "",
         "f:1:",
     );
-    check(&[("s.json", SCHEMA)], &["create", "_console", "--schema", "s.json"], 2, "", "the broker's own");
+    check(&[("s.json", SCHEMA)], &["create", "_console", "--schema", "s.json"], 2, "", "is reserved");
     check(&[("data", "")], &["create", "a", "--schema", "none", "--root", "data"], 2, "", "none");
     check(&[("data", ""), ("s.json", SCHEMA)], &["create", "a", "--schema", "s.json", "--root", "data"], 4, "", "data");
 }
@@ -547,7 +547,7 @@ fn key_is_not_stored_if_it_cannot_be_printed() {
 fn misplaced_secret_is_redacted() {
     for (option, file, err) in [
         ("--policy", "principal = ['ops:$argon2id$v=19$x']", r#"line 1: invalid type: string "ops:…", expected"#),
-        ("--policy", "[[principal]]\nname = 'ops:$argon2id$v=19$x'", r#"principal "ops:…": a name has"#),
+        ("--policy", "[[principal]]\nname = 'ops:$argon2id$v=19$x'", r#"principal "ops:…": the name must"#),
         ("--keys", r#"{"keys":["sck_1_secret"]}"#, r#"invalid type: string "…", expected"#),
     ] {
         check(&[("f", file)], &["--check", option, "f"], 2, "", err);

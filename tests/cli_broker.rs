@@ -228,7 +228,7 @@ fn exactly_once_reruns_store_no_duplicates() {
     assert_eq!(broker.ids("once", 360), (1..=360).collect::<Vec<_>>());
     let (code, stderr) = broker.publish("r", &["--publisher", "p"], &rows(1..=1));
     assert_eq!(code, 3, "{stderr}");
-    assert!(stderr.contains("takes no numbered rows"), "{stderr}");
+    assert!(stderr.contains("[exactly_once_unavailable]"), "{stderr}");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn exactly_once_run_stops_at_a_rejected_row_without_a_dead_letter_file() {
     let input = rows(1..=150) + "{\"id\":\"bad\"}\n" + &rows(151..=250) + "junk\n" + &rows(251..=300);
     let (code, stderr) = broker.publish("once", &["--publisher", "p"], &input);
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 151: refused: ") && stderr.contains("stopped at the refused row"), "{stderr}");
+    assert!(stderr.contains("line 151: refused: ") && stderr.contains("stopped at the rejected row"), "{stderr}");
     let dead_letters = ["--publisher", "p", "--refused", "aside"];
     let (code, stderr) = broker.publish("once", &dead_letters, &input);
     assert_eq!(code, 1, "{stderr}");
@@ -328,10 +328,10 @@ fn closed_stdout_exits_0() {
 fn broker_rejections_exit_3() {
     let broker = BrokerProcess::start();
     for (stream, options, stderr) in [
-        ("nope", &[][..], "no such stream; the broker serves live, once, r, small"),
-        ("r", &["--offset", "99"], "offset 99 lies beyond the end of the stream, 1"),
-        ("live", &["--offset", "earliest"], "keeps no rows"),
-        ("r", &["--where", r#"{"nope":1}"#], "refused the request"),
+        ("nope", &[][..], "no such stream (the broker serves live, once, r, small)"),
+        ("r", &["--offset", "99"], "offset 99 is beyond the end of the stream at 1"),
+        ("live", &["--offset", "earliest"], "[replay_not_durable]"),
+        ("r", &["--where", r#"{"nope":1}"#], "[request_rejected]"),
         ("r?bogus=1", &[], "bogus"),
     ] {
         let (code, _, err) = broker.subscribe(stream, options);
@@ -339,7 +339,7 @@ fn broker_rejections_exit_3() {
         assert!(err.contains(stderr), "{stream} {options:?}: {err}");
     }
     let (code, _, err) = broker.subscribe("r", &["--where", &format!(r#"{{"id":[{}1]}}"#, "1,".repeat(20_000))]);
-    assert!(code == 2 && err.contains("64 KiB are taken"), "{code}: {err}");
+    assert!(code == 2 && err.contains("[url_too_long]"), "{code}: {err}");
     let (code, stderr) = broker.publish("nope", &[], &rows(1..=1));
     assert_eq!(code, 3, "{stderr}");
 }

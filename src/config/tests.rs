@@ -264,15 +264,15 @@ fn errors_have_position_message_and_help() {
         ),
         (
             "[registry.profiles.a]\nrevision = \"1\"\npublished = \"s3://buck et/x\"".into(),
-            "3:13: `published` cannot be \"s3://buck et/x\": a bucket's name has letters",
+            "3:13: `published` cannot be \"s3://buck et/x\": a bucket name may contain only letters",
         ),
         (
             in_stream("published = \"s3://b/a//b\""),
-            "4:13: `published` cannot be \"s3://b/a//b\": a key has no empty parts",
+            "4:13: `published` cannot be \"s3://b/a//b\": an object key must not have an empty",
         ),
         (
             in_stream("published = \"s3://b/../up\""),
-            "4:13: `published` cannot be \"s3://b/../up\": a key has no empty parts",
+            "4:13: `published` cannot be \"s3://b/../up\": an object key must not have an empty",
         ),
         (
             in_stream("published = \"file:///a/../b\""),
@@ -322,7 +322,7 @@ fn errors_have_position_message_and_help() {
         (in_stream("\n[[stream]]\nname = \"r\""), "6:8: the stream `r` is already declared in line 2"),
         (
             in_stream("\n[[stream]]\nname = \"a/b\"\nschema.properties.i.type = \"string\""),
-            "6:8: the stream name \"a/b\" contains '/'",
+            "6:8: stream name \"a/b\" contains the invalid character '/'",
         ),
         ("[[stream]]\nname = \"\"\nschema.properties.i.type = \"string\"".into(), "2:8: a durable stream needs a name"),
         ("[[stream]]\nname = \"/a\"".into(), "2:8: requests lose the slashes in front of a name; call the stream `a`"),
@@ -330,8 +330,8 @@ fn errors_have_position_message_and_help() {
         ("[[stream]]\nname = \"r\"\nexactly_once = true".into(), "3:16: `exactly_once` needs a durable stream"),
         ("[[stream]]\nname = \"r\"\nslow = \"replay\"".into(), "3:8: `slow = \"replay\"` needs a durable stream"),
         (in_stream("slow = \"stop\""), "4:8: `slow` must be \"drop\" or \"replay\", not the string \"stop\""),
-        (in_stream("sort_by = [\"j\"]"), "4:12: `j` in `sort_by` is no column of the schema"),
-        (in_stream("sort_by = [\"i\", \"i\"]"), "4:17: `i` in `sort_by` is there twice"),
+        (in_stream("sort_by = [\"j\"]"), "4:12: `j` in `sort_by` is not a column of the schema"),
+        (in_stream("sort_by = [\"i\", \"i\"]"), "4:17: `i` in `sort_by` is listed twice"),
         (
             "[[stream]]\nname = \"t\"\ndurable = true\nsort_by = [\"i\"]".to_owned(),
             "4:12: `i` in `sort_by` is no column: the",
@@ -369,7 +369,7 @@ fn errors_have_position_message_and_help() {
         (json("{\"properties\": {}}"), "3:10: this schema is refused: "),
         (
             json("{\"a\": 1,\n \"a\": 2}"),
-            "3:10: this schema is not valid JSON (its line 2, column 4): the key \"a\" is there twice",
+            "3:10: this schema is not valid JSON (its line 2, column 4): the key \"a\" is listed twice",
         ),
         (json("{"), "3:10: this schema is not valid JSON (its line 1, column 1): EOF"),
     ];

@@ -138,7 +138,7 @@ class ShardFilterLimit(AsyncTestCase):
                 while len(peers) < 100:
                     peers.append((await broker.attach("r", where(f"c{len(peers)}", 5_000)))[0])
             self.assertEqual(end.exception.code, 1013)
-            self.assertIn("fewer values", end.exception.reason)
+            self.assertIn("smaller filter", end.exception.reason)
             self.assertGreater(await settled(broker, "filter_bytes"), 29 << 20)
             self.assertLess(broker.resident_bytes() - before, 48 << 20, "they take much more than is counted")
             short, _ = await broker.attach("r", where("c", 50))
@@ -157,7 +157,7 @@ class ShardFilterLimit(AsyncTestCase):
             with self.assertRaises(Closed) as end:
                 await broker.attach("r", query)
             self.assertEqual(end.exception.code, 4400)
-            self.assertIn("fewer values", end.exception.reason)
+            self.assertIn("smaller filter", end.exception.reason)
 
     async def test_subscriber_whose_filter_uses_most_of_the_limit_can_reconnect(self):
         query = "?where=" + quote(json.dumps({"c": list(range(2_000))}, separators=(",", ":")), safe=",")
@@ -175,4 +175,4 @@ class ShardFilterLimit(AsyncTestCase):
             with self.assertRaises(Closed) as end:
                 for _ in range(5):
                     await broker.attach("r", query)
-            self.assertIn("fewer values", end.exception.reason)
+            self.assertIn("smaller filter", end.exception.reason)

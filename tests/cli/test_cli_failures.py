@@ -48,7 +48,7 @@ class PublishCommand(CliTestCase):
     async def through_failed_commits(self, *options) -> list[int]:
         with failing_commits(self.broker):
             process = await self.begin("publish", self.broker.uri("r"), self.input, *options)
-            await wait_for_stderr(process, "could not store rows")
+            await wait_for_stderr(process, "[broker_commit_failed]")
         await self.end(process)
         return await ids(self.broker)
 
@@ -78,7 +78,7 @@ class PublishCommand(CliTestCase):
         with failing_commits(self.broker):
             # Use a window of 1: further in-flight frames would be stored once the broker recovers.
             said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
-        self.assertIn("error: the broker could not store rows", said)
+        self.assertIn("error: the broker failed to commit rows", said)
         self.assertIn("given up; rows that were on their way may be stored as well", said)
         self.assertEqual(await ids(self.broker), [])
 
@@ -114,7 +114,7 @@ class PublishCommand(CliTestCase):
 
         # Only the broker's run ids detect another run that stored exactly one batch, including after a restart. Without run ids,
         # a different row count still reveals it.
-        for header, count, why in (b"streamcast-run:", 100, "only the newest may"), (b"x:", 3, "somebody else publishes"):
+        for header, count, why in (b"streamcast-run:", 100, "[publisher_superseded]"), (b"x:", 3, "[publisher_id_in_use]"):
             is_greeted = is_over = False
             async with proxy(self.broker, meddle) as uri:
                 process = await self.begin("publish", uri, self.input, *how)
@@ -132,7 +132,7 @@ class PublishCommand(CliTestCase):
                 await wait_for_stderr(process, "trying again")
                 await self.command("publish", self.broker.uri("r"), *how, *more, given=lines(3))
                 is_over = True
-                self.assertEqual("only the newest may" in await self.end(process, code), code == 3)
+                self.assertEqual("[publisher_superseded]" in await self.end(process, code), code == 3)
 
     async def test_retry_timeout_resets_whenever_rows_are_stored_or_rejected(self):
         """The timeout is shorter than one backoff, so two consecutive failures would end the run."""
@@ -224,7 +224,7 @@ class SubscribeCommand(CliTestCase):
             self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, count + 1)))
             self.assertEqual(troubles, [])
             troubles.append(b"500")
-            self.assertIn("HTTP 500 instead of a page of rows", await self.command("subscribe", uri, "--offset", 1, code=3))
+            self.assertIn("unexpected HTTP 500 response", await self.command("subscribe", uri, "--offset", 1, code=3))
 
     async def test_filter_yields_each_match_once_across_empty_pages_new_rows_and_reconnects(self):
         def insert(*names: str) -> None:
@@ -275,9 +275,9 @@ class RemoteCommand(CliTestCase):
             publish = "publish", broker.uri("r"), "--publisher", "p"
             (broker.home / "schema").write_text(json.dumps(A))
             create = *remote, "create", "r", "--schema", broker.home / "schema"
-            self.assertIn("`no`, which is no column", await self.command(*create, "--sort-by", "no", code=3))
+            self.assertIn("`no`, which is not a column", await self.command(*create, "--sort-by", "no", code=3))
             await self.command(*create)
-            self.assertIn("takes no numbered rows", await self.command(*publish, code=3))
+            self.assertIn("[exactly_once_unavailable]", await self.command(*publish, code=3))
             await self.command(*remote, "stop", "r")
             view = json.loads(await self.command(*remote, "streams", "r"))
             self.assertEqual((await revise(broker, "r", view["revision"], view["definition"] | {"exactly_once": True})).code, 202)
@@ -304,7 +304,7 @@ class RemoteCommand(CliTestCase):
     async def test_unparsable_stream_list_is_an_error(self):
         async with Broker(registry={}) as broker, proxy(broker, lambda data, _: data.replace(b'{"revision"', b'<"revision"')) as uri:
             address = uri.replace("ws:", "http:").removesuffix("/r")
-            self.assertIn("cannot be read", await self.command("remote", "--broker", address, "streams", code=3))
+            self.assertIn("is not a JSON object", await self.command("remote", "--broker", address, "streams", code=3))
 
     async def test_schema_is_printed_with_full_64_bit_integers(self):
         async with Broker(registry={}) as broker:

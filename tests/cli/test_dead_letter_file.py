@@ -69,7 +69,7 @@ class SharedDeadLetterFile(CliTestCase):
         await self.command(*self.words, given=lines(5))
         said = await self.command(*self.words, code=1, given=b"id\n1\n2\n")
         self.assertEqual(self.file.read_bytes(), b"")
-        self.assertIn("line 1 is no row", said)
+        self.assertIn("line 1 is not a valid row", said)
         await self.command(*self.words, given=lines(10))
         self.assertEqual(await ids(self.broker), list(range(10)))
 

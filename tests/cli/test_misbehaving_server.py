@@ -33,7 +33,7 @@ async def too_old(peer):
 class MisbehavingServer(CliTestCase):
     async def test_subscribe_fails_on_pages_that_make_no_progress(self):
         first = [{"offset": 1, "ts": 1, "entry": {}}]
-        for entries, head, why in (first, "z", "offset 1 came where 2"), ([], "z", "stays the same"), ([], "a", "rows back"):
+        for entries, head, why in (first, "z", "got offset 1, expected at least 2"), ([], "z", "does not advance"), ([], "a", "[replay_too_old]"):
             with self.subTest(why):
                 async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
                     self.assertIn(why, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
@@ -65,5 +65,5 @@ class MisbehavingServer(CliTestCase):
         async with server(boast) as at:
             with self.subTest("mark"):
                 said = await self.command("publish", f"ws://{at}/r", "--publisher", "p", "--continue", given=b"{}\n", code=3)
-                self.assertIn("no row has the number", said)
-            self.assertIn("no row has the offset", await self.command("subscribe", f"ws://{at}/r", "--limit", 1, code=3))
+                self.assertIn(f"last_seq {2**64 - 1} is out of range", said)
+            self.assertIn(f"offset {2**64 - 1} is out of range", await self.command("subscribe", f"ws://{at}/r", "--limit", 1, code=3))

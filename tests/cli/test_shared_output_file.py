@@ -23,7 +23,7 @@ class SharedOutputFile(CliTestCase):
                 self.assertEqual(await other.wait(), 0)
             printed = path.read_bytes()
             await asyncio.to_thread(cursor.with_suffix(".new").read_bytes)
-            self.assertIn("cannot be written", await self.end(process, 4))
+            self.assertIn("cannot write cursor file", await self.end(process, 4))
             self.assertEqual(path.read_bytes(), printed)
 
     async def test_rollback_works_after_the_file_was_truncated(self):
@@ -38,5 +38,5 @@ class SharedOutputFile(CliTestCase):
                     os.truncate(path, 0)
                     cursor.with_suffix(".new").mkdir()
                     await broker.publish("r", rows(0, 1))
-                    self.assertIn("cannot be written", await self.end(process, 4))
+                    self.assertIn("cannot write cursor file", await self.end(process, 4))
                     self.assertEqual(path.read_bytes().strip(b"\0"), b"")

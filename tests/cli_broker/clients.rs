@@ -40,7 +40,7 @@ fn dead_lettered_line_is_skipped_only_in_its_own_input() {
     let corrected = with("{\"id\":2}");
     let (code, stderr) = broker.publish("once", &dead_letters("q"), &corrected);
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 2: refused: it was another row"), "{stderr}");
+    assert!(stderr.contains("line 2: refused: this line has changed"), "{stderr}");
     let (code, stderr) = broker.publish("once", &dead_letters("q"), &corrected);
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(broker.ids("once", 7), [1, 3, 11, 12, 13, 1, 3]);
@@ -130,7 +130,7 @@ fn cursor_file_is_locked_by_one_client() {
     wait_for(&mut messages, "connected to r");
     let (code, _, err) = broker.subscribe("r", &options);
     assert_eq!(code, 4, "{err}");
-    assert!(err.contains("another client keeps its place in it"), "{err}");
+    assert!(err.contains("[cursor_in_use]"), "{err}");
     // Interrupt the subscriber before it reaches `--limit`.
     signal(&first, libc::SIGINT);
     assert_eq!(wait_for_exit(&mut first).code(), Some(130));
@@ -157,7 +157,7 @@ fn recreated_stream_is_detected_by_its_id() {
     broker.child = serve(broker.directory.path(), broker.port).0;
     let (code, _, err) = broker.subscribe("r", &options);
     assert_eq!(code, 3, "{err}");
-    assert!(err.contains("another stream: "), "{err}");
+    assert!(err.contains("but the broker serves stream "), "{err}");
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn exactly_once_run_stores_all_lines_before_the_rejected_one() {
                 BrokerProcess::with(&CONFIG.replace("name = \"small\"", "name = \"small\"\nexactly_once = true"));
             let options = ["--publisher", "p", "--continue", "--batch", batch];
             let (code, stderr) = broker.publish("small", &options, &(rows(1..=7) + first + &rows(9..=10) + second));
-            assert!(code == 1 && stderr.contains("stopped at the refused row in line 8,"), "{stderr}");
+            assert!(code == 1 && stderr.contains("stopped at the rejected row in line 8"), "{stderr}");
             assert_eq!(broker.publish("small", &options, &rows(8..=20)).0, 0);
             assert_eq!(broker.ids("small", 12), (1..=12).collect::<Vec<_>>(), "{stderr}");
         }

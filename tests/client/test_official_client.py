@@ -166,4 +166,4 @@ class OfficialClientApi(AsyncTestCase):
         with self.assertRaises(websockets.ConnectionClosed) as closed:
             async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"gt":1}}')) as refused:
                 await refused.recv()
-        self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: takes a scalar or an array of them, no object")
+        self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: expected a scalar or an array of scalars")

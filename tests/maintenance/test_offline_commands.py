@@ -201,7 +201,7 @@ class OfflineCommandTests(unittest.TestCase):
             self.assertEqual(len(broker.published()), 600_000)
 
     def test_keys_password_rejects_unusable_passwords(self):
-        refused = {"p" * 1_025: "1024 bytes at most", "secret\t": "no control characters", "sck_a_b": "taken for a key", "\ufeff\n": "no password"}
+        refused = {"p" * 1_025: "exceeds 1024 bytes", "secret\t": "control character", "sck_a_b": "form of an API key", "\ufeff\n": "no password"}
         for password, why in refused.items():
             done = subprocess.run([BINARY, "keys", "password"], input=password, capture_output=True, text=True, timeout=60)
             self.assertEqual((done.returncode, done.stdout), (2, ""))
@@ -216,7 +216,7 @@ class OfflineCommandTests(unittest.TestCase):
             command = [BINARY, "ingest", "t", good, bad, "--root", broker.root]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60)
             self.assertEqual(done.returncode, 4, done.stderr)
-            for part in ("nothing was loaded", f"row 2 of {bad}", "column id takes an integer of 64 bits"):
+            for part in ("nothing was loaded", f"row 2 of {bad}", "column id must be a 64-bit integer"):
                 self.assertIn(part, done.stderr)
             bad.write_text(bad.read_text().replace('"x"', "3"))
             call("ingest", "t", good, bad, "--skip-rows", "1", "--root", broker.root)

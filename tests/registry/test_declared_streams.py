@@ -460,5 +460,5 @@ class DeclaredStreams(CliTestCase):
         async with Broker() as broker:
             body = b'{"name":"s","schema":{"properties":{"a":{"type":"integer"},"a":{"type":"string"}},"required":["a"]}}'
             answer = await http(broker.port, "POST", "/v1/streams", body=body)
-            self.assertEqual((answer.code, "a key twice" in answer.text), (400, True))
+            self.assertEqual((answer.code, "duplicate key" in answer.text), (400, True))
             self.assertEqual(json.loads((await http(broker.port, "GET", "/v1/streams")).text)["streams"], [])

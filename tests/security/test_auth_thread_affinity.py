@@ -38,7 +38,7 @@ class AuthThreadAffinity(AuthTestCase):
         how = {"ssl": ssl.create_default_context(cafile=self.cert), "server_hostname": "localhost"}
         self.assertEqual(codes(await answers(self.port, upgrade("/r", basic()), **how)), [101])
         # Wait for the initial JWKS read, which could otherwise open the FIFO before the reload thread does.
-        await eventually(lambda: "keys of a token issuer cannot be read" in self.log(), "the keys are not looked for")
+        await eventually(lambda: "cannot load a token issuer's JWKS" in self.log(), "the keys are not looked for")
         await self.hold_a_reload()
 
         def beside_the_shard() -> set[str]:

@@ -31,7 +31,7 @@ class IneffectiveSettingWarnings(unittest.TestCase):
         heard = ["warn", "warning", "info ", "streamcast_uring::journal=debug", "off, streamcast_uring::auth=warn"]
         for value in [*heard, "off", "error", "streamcast_uring=error"]:
             with self.subTest(value):
-                self.assertEqual("cannot be read" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
+                self.assertEqual("cannot load a token issuer's JWKS" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
 
     def test_config_keys_misplaced_in_a_schema_table_cause_a_warning(self):
         schema = '[[stream]]\nname = "r"\n[stream.schema]\n"$schema" = "x"\nrequired = ["a"]\n'
@@ -48,10 +48,10 @@ class IneffectiveSettingWarnings(unittest.TestCase):
         self.assertNotIn("warning", self.stderr_of("keys", "add", "etl"))
         self.assertEqual(self.check_policy(policy(), "--keys", "keys.json"), "")
         for text, says in [
-            (policy(origin="https://app.example:443"), "without :443"),
+            (policy(origin="https://app.example:443"), "default port :443"),
             (policy(streams="*.eu"), "*.eu"),
             (policy(streams="a,b"), "a,b"),
-            (policy(name="ETL"), "may do nothing"),
+            (policy(name="ETL"), "grants nothing"),
         ]:
             with self.subTest(says):
                 self.assertIn(says, self.check_policy(text, "--keys", "keys.json"))

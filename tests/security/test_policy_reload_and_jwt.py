@@ -44,7 +44,7 @@ class PolicyReload(AuthTestCase):
         self.rules.unlink()
         os.mkfifo(self.rules)
         tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
-        await self.reload("it is not a regular file")
+        await self.reload("not a regular file")
         self.assertEqual(await self.metric("streamcast_reload_unfinished"), 1)
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [401])
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])

@@ -139,7 +139,7 @@ mod tests {
         {
             assert_eq!(
                 check_durable_name(bad),
-                Err(StreamNameError::Character { name: bad.to_owned(), character: character })
+                Err(StreamNameError::Character { name: bad.to_owned(), character })
             );
         }
     }
