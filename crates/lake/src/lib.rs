@@ -1,8 +1,8 @@
 //! Stream metadata, table maintenance and stream lifecycle for streamcast-uring.
 //!
 //! The *lake* is the storage behind the journal. Rows are *sealed* from the journal into Parquet files, and the files
-//! are *published* to an Iceberg table on a local disk or in a bucket. A stream consists of one or more *logs*; each has
-//! one schema and its own table.
+//! are *published* to an Iceberg table on a local disk or in a bucket. A stream consists of one or more *logs*; each
+//! has one schema and its own table.
 //!
 //! # Main types
 //!
@@ -19,8 +19,8 @@
 //! - A row leaves the journal only after the catalog has durably recorded the file that contains it.
 //! - A write intent is recorded before a Parquet file gets its final name, so recovery can complete or delete the file.
 //! - Each lifecycle operation has one commit point and can be repeated after a crash.
-//! - Offsets are never reused. A restore skips 2^40 offsets and fences the previous owner, and a data root that is found
-//!   to be older than its tables is rejected.
+//! - Offsets are never reused. A restore skips 2^40 offsets and fences the previous owner, and a data root that is
+//!   found to be older than its tables is rejected.
 //!
 //! The crate depends on `streamcast-table`, `streamcast-journal`, `streamcast-proto` and `streamcast-sys`. It knows
 //! nothing of connections, HTTP or the configuration file.

@@ -288,10 +288,11 @@ where
         // A `JoinSet` aborts the running pass if this task is aborted.
         let mut running = JoinSet::new();
         while !stream.stopped.load(SeqCst) {
+            // Wake early at most once per interval; each pass handles all pending erasures.
+            let may_wake_early = task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                // Wake early at most once per interval; each pass handles all pending erasures.
-                () = stream.purge_wakeup.notified(), if task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every) => {}
+                () = stream.purge_wakeup.notified(), if may_wake_early => {}
                 () = &mut unregistered => return,
                 () = &mut stopped => return,
             }

@@ -258,8 +258,8 @@ impl OfflineDataRoot {
     /// interrupted restore can be repeated.
     ///
     /// # Errors
-    /// Fails if the source is missing, inconsistent or not writable, the name is invalid, or the data root has rows or a
-    /// pending deletion under that name.
+    /// Fails if the source is missing, inconsistent or not writable, the name is invalid, or the data root has rows or
+    /// a pending deletion under that name.
     pub fn restore(&mut self, options: &RestoreOptions<'_>) -> Result<RestoreOutcome, LifecycleError> {
         // Validate up front: the journal would reject the name only after the previous owner was fenced.
         check_durable_name(options.stream).map_err(JournalError::from)?;

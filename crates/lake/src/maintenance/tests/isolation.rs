@@ -267,13 +267,15 @@ fn awaited_seal_overtakes_queued_background_seals() {
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(async {
         let taken = context.seal_permits.try_acquire_many(2).expect("nothing is sealed");
-        let mut seals = [false, false, false, false, true].map(|awaited| Box::pin(sealing::seal_all(&context, &state, i64::MAX, awaited)));
+        let mut seals = [false, false, false, false, true]
+            .map(|awaited| Box::pin(sealing::seal_all(&context, &state, i64::MAX, awaited)));
         assert!(seals.iter_mut().all(|seal| seal.now_or_never().is_none()));
         drop(taken);
         let [first, second, _third, _fourth, awaited] = seals;
+        let background = async { tokio::join!(first, second, tokio::time::sleep(Duration::from_secs(60))) };
         tokio::select! {
             sealed = awaited => assert!(sealed.is_ok(), "{sealed:?}"),
-            _ = async { tokio::join!(first, second, tokio::time::sleep(Duration::from_secs(60))) } => panic!("background seals ran first"),
+            _ = background => panic!("background seals ran first"),
         }
     });
 }

@@ -1,7 +1,7 @@
 //! Ownership markers: the records that decide which data root may write a stream.
 //!
-//! Two data roots writing one stream would assign the same offsets to different rows. No single record prevents that; each
-//! marker below detects one way in which it can happen.
+//! Two data roots writing one stream would assign the same offsets to different rows. No single record prevents that;
+//! each marker below detects one way in which it can happen.
 //!
 //! | Marker | Stored in | Detects | Checked by |
 //! |---|---|---|---|

@@ -53,10 +53,8 @@ fn copy_is_rejected_while_original_exists() {
         }
         for mut copied in copies {
             let error = relocate(&mut copied, &copy).expect_err("refused");
-            assert!(
-                matches!(&error, MetadataError::DataRootCopied { original: original_root, current, .. } if *original_root == original && *current == copy),
-                "{error}"
-            );
+            let MetadataError::DataRootCopied { original: found, current, .. } = &error else { panic!("{error}") };
+            assert_eq!((found, current), (&original, &copy));
         }
         assert!(!relocate(&mut metadata.clone(), &original).expect("the original goes on"));
         // Decommission the original data root.
@@ -122,9 +120,8 @@ fn restored_tables_keep_their_location() {
     // A copy of the restored data root is rejected too.
     let copy = dir.path().join("copy");
     fs::create_dir(&copy).expect("created");
-    assert!(
-        matches!(relocate(&mut metadata.clone(), &copy), Err(MetadataError::DataRootCopied { original: original_root, .. }) if original_root == here)
-    );
+    let result = relocate(&mut metadata.clone(), &copy);
+    assert!(matches!(result, Err(MetadataError::DataRootCopied { original, .. }) if original == here));
     // The restored data root can move without changing the table location.
     fs::remove_dir_all(&here).expect("gone");
     let mut moved = metadata.clone();
@@ -139,9 +136,8 @@ fn symlink_at_old_path_allows_a_move() {
     let metadata = create_stream(&old, &default_prefix_of(&old));
     make_table(&default_prefix_of(&old));
     fs::rename(&old, &new).expect("moved");
-    assert!(
-        matches!(relocate(&mut metadata.clone(), &new), Err(MetadataError::DataRootMoved { original: original_root, .. }) if original_root == old)
-    );
+    let result = relocate(&mut metadata.clone(), &new);
+    assert!(matches!(result, Err(MetadataError::DataRootMoved { original, .. }) if original == old));
     std::os::unix::fs::symlink(&new, &old).expect("linked");
     assert!(!relocate(&mut metadata.clone(), &new).expect("served"));
 }
