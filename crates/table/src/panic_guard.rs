@@ -12,7 +12,7 @@ pub(crate) fn catch_decode_panic<T, E: Display>(work: impl FnOnce() -> Result<T,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            Err(format!("it is damaged ({})", text.unwrap_or("no reason given")))
+            Err(format!("corrupt data (decoder panicked: {})", text.unwrap_or("no message")))
         }
     }
 }

@@ -31,7 +31,7 @@ fn missing_column(field: &Field, rows: usize) -> Result<ArrayRef, String> {
     if field.is_nullable() {
         Ok(new_null_array(field.data_type(), rows))
     } else {
-        Err(format!("the column {:?} is missing", field.name()))
+        Err(format!("column {:?} is missing", field.name()))
     }
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
     if array.data_type() == field.data_type() {
         return Ok(array.clone());
     }
-    let column_error = |error: ArrowError| format!("the column {:?}: {error}", field.name());
+    let column_error = |error: ArrowError| format!("column {:?}: {error}", field.name());
     let is_bytes = |kind: &DataType| {
         matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
     };
@@ -92,7 +92,7 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
 }
 
 fn cast_unsupported(array: &ArrayRef, field: &Field) -> String {
-    format!("the column {:?} is {} and does not become {}", field.name(), array.data_type(), field.data_type())
+    format!("column {:?} cannot be cast from {} to {}", field.name(), array.data_type(), field.data_type())
 }
 
 /// Drops the list items that `offsets` does not reference; a sliced list array still holds the items of the whole
@@ -141,11 +141,11 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     if matches!(from, DataType::Duration(_))
         && converted.as_string_opt::<i32>().is_some_and(|texts| texts.iter().any(|text| text == Some("<invalid>")))
     {
-        return Err(ArrowError::CastError("a duration is too long to become a text".to_owned()));
+        return Err(ArrowError::CastError("duration is too long to format as a string".to_owned()));
     }
     let is_rounded = from.is_decimal() && to.is_integer() || from.is_numeric() && *to == DataType::Boolean;
     if is_rounded && strict(&converted, from)?.to_data() != array.to_data() {
-        return Err(ArrowError::CastError(format!("a value has no equal among {to}")));
+        return Err(ArrowError::CastError(format!("value has no exact representation as {to}")));
     }
     if (from.is_floating() && to.is_integer()) || (from.is_integer() && to.is_floating()) {
         let back = strict(&converted, from)?;
@@ -155,7 +155,7 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
             .is_integer()
             .then(|| Ok::<_, ArrowError>(strict(array, &DataType::Int64)? == strict(&back, &DataType::Int64)?));
         if !pairs.into_iter().all(|(before, after)| before == after) || !integers.transpose()?.unwrap_or(true) {
-            return Err(ArrowError::CastError(format!("a value has no equal among {to}")));
+            return Err(ArrowError::CastError(format!("value has no exact representation as {to}")));
         }
     }
     Ok(converted)
@@ -200,10 +200,10 @@ fn format_timestamps(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Re
 fn conform_struct(array: &StructArray, fields: &Fields, field: &Field) -> Result<ArrayRef, String> {
     let mut names = array.column_names().into_iter().enumerate();
     if let Some((_, unknown)) = names.find(|(at, name)| find_field(fields, name, *at).is_none()) {
-        return Err(format!("the column {:?} has no field {unknown:?}", field.name()));
+        return Err(format!("column {:?} has no field {unknown:?}", field.name()));
     }
     if array.column_names().into_iter().collect::<HashSet<_>>().len() < array.num_columns() {
-        return Err(format!("the column {:?} has two fields of one name", field.name()));
+        return Err(format!("column {:?} has duplicate field names", field.name()));
     }
     let columns = fields.iter().enumerate().map(|(at, field)| match find_field(array.fields(), field.name(), at) {
         Some(index) => self::array(array.column(index), field),
@@ -211,12 +211,12 @@ fn conform_struct(array: &StructArray, fields: &Fields, field: &Field) -> Result
     });
     let columns = columns.collect::<Result<_, _>>()?;
     let array = StructArray::try_new_with_length(fields.clone(), columns, array.nulls().cloned(), array.len());
-    Ok(Arc::new(array.map_err(|error| format!("the column {:?}: {error}", field.name()))?))
+    Ok(Arc::new(array.map_err(|error| format!("column {:?}: {error}", field.name()))?))
 }
 
 fn to_fixed_size(array: &ArrayRef, width: i32, field: &Field) -> Result<ArrayRef, String> {
     let values = array.as_binary::<i32>();
-    let column_error = |error: ArrowError| format!("the column {:?}: {error}", field.name());
+    let column_error = |error: ArrowError| format!("column {:?}: {error}", field.name());
     let array = FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), width).map_err(column_error)?;
     Ok(Arc::new(array))
 }

@@ -52,20 +52,17 @@ impl TableLayout {
     pub fn new(schema: &Schema) -> Result<Self, ParquetCodecError> {
         for column in schema.columns() {
             if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&column.name.as_str()) {
-                return Err(ParquetCodecError::InvalidLayout(format!(
-                    "the column name {:?} is taken by the log",
-                    column.name
-                )));
+                return Err(ParquetCodecError::InvalidLayout(format!("column name {:?} is reserved", column.name)));
             }
             if depth(&column.kind) > MAX_TABLE_NESTING {
                 return Err(ParquetCodecError::InvalidLayout(format!(
-                    "the column {:?} is nested more than {MAX_TABLE_NESTING} levels deep",
+                    "column {:?} is nested more than {MAX_TABLE_NESTING} levels deep",
                     column.name
                 )));
             }
             if let Some(width) = oversized_width(&column.kind) {
                 return Err(ParquetCodecError::InvalidLayout(format!(
-                    "the column {:?} has values of {width} bytes; up to {MAX_WIDTH_BYTES} are possible",
+                    "column {:?} has a fixed width of {width} bytes, over the limit of {MAX_WIDTH_BYTES}",
                     column.name
                 )));
             }
@@ -89,19 +86,15 @@ impl TableLayout {
     /// NUL.
     pub fn for_new_log(schema: &Schema) -> Result<Self, ParquetCodecError> {
         if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
-            return Err(ParquetCodecError::InvalidLayout(format!(
-                "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
-            )));
+            return Err(ParquetCodecError::InvalidLayout(format!("total column width exceeds {MAX_SLOT_BYTES} bytes")));
         }
         if total_path_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
             return Err(ParquetCodecError::InvalidLayout(format!(
-                "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
+                "total length of the field paths exceeds {MAX_PATH_BYTES} bytes"
             )));
         }
         if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
-            return Err(ParquetCodecError::InvalidLayout(format!(
-                "readers end the name {name:?} at its NUL; choose another"
-            )));
+            return Err(ParquetCodecError::InvalidLayout(format!("field name {name:?} contains NUL")));
         }
         Self::new(schema)
     }
@@ -149,12 +142,8 @@ impl TableLayout {
             .iter()
             .map(|name| match self.column_index(name) {
                 Some(index) if !self.arrow.field(index).data_type().is_nested() => Ok(index),
-                Some(_) => {
-                    Err(ParquetCodecError::InvalidLayout(format!("it cannot be sorted by {name:?}, which is nested")))
-                }
-                None => Err(ParquetCodecError::InvalidLayout(format!(
-                    "it cannot be sorted by {name:?}, which is no column"
-                ))),
+                Some(_) => Err(ParquetCodecError::InvalidLayout(format!("cannot sort by nested column {name:?}"))),
+                None => Err(ParquetCodecError::InvalidLayout(format!("cannot sort by unknown column {name:?}"))),
             })
             .collect()
     }

@@ -56,11 +56,10 @@ impl TableLayout {
     /// [`ParquetCodecError::InvalidStoredSchema`] if the value is corrupt or has types that streams do not support.
     pub fn from_arrow_schema_hex(hex: &str) -> Result<Self, ParquetCodecError> {
         let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(hex.trim().as_bytes()).map_err(|error| {
-            invalid_stored_schema(format!("the property litelink.arrow_schema is not hexadecimal: {error}"))
+            invalid_stored_schema(format!("property litelink.arrow_schema is not hexadecimal: {error}"))
         })?;
-        let schema = catch_decode_panic(|| parse_schema_message(&bytes)).map_err(|reason| {
-            invalid_stored_schema(format!("the property litelink.arrow_schema is damaged: {reason}"))
-        })?;
+        let schema = catch_decode_panic(|| parse_schema_message(&bytes))
+            .map_err(|reason| invalid_stored_schema(format!("property litelink.arrow_schema is corrupt: {reason}")))?;
         let layout = Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
         let any_object = Self::new(&Schema::any_object())?;
         Ok(if schema.metadata().contains_key(ANY_OBJECT_KEY) && layout == any_object { any_object } else { layout })
@@ -86,9 +85,7 @@ impl TableLayout {
     /// [`ParquetCodecError::InvalidStoredSchema`] if the schema is invalid or the log has no timestamp column.
     pub fn from_stream_metadata(schema: &Value, system_schema: &Value) -> Result<Self, ParquetCodecError> {
         if system_schema["properties"].get(TIMESTAMP_COLUMN).is_none() {
-            return Err(invalid_stored_schema(format!(
-                "the log has no column {TIMESTAMP_COLUMN:?}; its rows were never stamped"
-            )));
+            return Err(invalid_stored_schema(format!("the log has no timestamp column {TIMESTAMP_COLUMN:?}")));
         }
         let schema = Schema::compile(schema, true).map_err(|error| invalid_stored_schema(error.to_string()))?;
         TableLayout::new(&schema)
@@ -107,13 +104,13 @@ impl TableLayout {
 /// maps.
 fn parse_schema_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
     let (length, message) =
-        bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).split_first_chunk().ok_or("it is too short")?;
+        bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).split_first_chunk().ok_or("missing length prefix")?;
     if u32::from_le_bytes(*length) as usize > message.len() {
-        return Err("it is shorter than it says".to_owned());
+        return Err("truncated IPC message".to_owned());
     }
     let options = VerifierOptions { max_depth: 128, ..verifier_options(message) };
     let message = root_as_message_with_opts(&options, message).map_err(|error| error.to_string())?;
-    Ok(convert::fb_to_schema(message.header_as_schema().ok_or("it is no schema")?))
+    Ok(convert::fb_to_schema(message.header_as_schema().ok_or("the IPC message is not a schema")?))
 }
 
 /// Flatbuffer verifier limits proportional to the input size. Flatbuffer tables can be referenced repeatedly, so the
@@ -132,7 +129,7 @@ fn iceberg_field(field: &Field) -> Result<NestedFieldRef, ParquetCodecError> {
 }
 
 fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
-    let unknown = || ParquetCodecError::InvalidLayout(format!("{} is no type of a table", field.data_type()));
+    let unknown = || ParquetCodecError::InvalidLayout(format!("type {} has no Iceberg equivalent", field.data_type()));
     Ok(match field.data_type() {
         DataType::Boolean => Type::Primitive(PrimitiveType::Boolean),
         DataType::Int32 => Type::Primitive(PrimitiveType::Int),
@@ -201,16 +198,13 @@ fn field_json_schema(field: &Field) -> Result<Value, ParquetCodecError> {
             }
             _ => {
                 return Err(invalid_stored_schema(format!(
-                    "the column {:?} is a map whose keys are not strings",
+                    "column {:?} is a map whose keys are not strings",
                     field.name()
                 )));
             }
         },
         other => {
-            return Err(invalid_stored_schema(format!(
-                "the column {:?} has the type {other}, which no stream has",
-                field.name()
-            )));
+            return Err(invalid_stored_schema(format!("column {:?} has unsupported type {other}", field.name())));
         }
     };
     if field.is_nullable() {

@@ -39,7 +39,7 @@ pub fn merge_files(
     described.sort_by_key(|(_, file)| file.start);
     for pair in described.windows(2) {
         if pair[1].1.start < pair[0].1.end {
-            let reason = format!("it has the offset {}, and so has {}", pair[1].1.start, pair[0].0.name());
+            let reason = format!("offset {} overlaps with {}", pair[1].1.start, pair[0].0.name());
             return Err(ParquetCodecError::file(pair[1].0.name(), reason));
         }
     }
@@ -168,7 +168,7 @@ pub(crate) fn verify_outputs(
         if file != *output.file() {
             return Err(ParquetCodecError::file(
                 &output.temp_path().display().to_string(),
-                "it is not what was written",
+                "the footer read back differs from the one written",
             ));
         }
         found.push(file);
@@ -184,7 +184,7 @@ pub(crate) fn verify_outputs(
     } else {
         let name = outputs.first().map(|output| output.temp_path().display().to_string()).unwrap_or_default();
         let reason = match expected == written {
-            true => "the rows that were written have other offsets than the merged files tell of".to_owned(),
+            true => "the offset range of the output differs from that of the inputs".to_owned(),
             false => format!("{written} rows were written instead of {expected}"),
         };
         Err(ParquetCodecError::file(&name, reason))

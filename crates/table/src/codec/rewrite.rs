@@ -66,14 +66,17 @@ pub fn rewrite_without_rows(
             if found != *output.file() || found.start < before.start || found.end > before.end {
                 return Err(ParquetCodecError::file(
                     &output.temp_path().display().to_string(),
-                    "it is not what was written",
+                    "the footer read back differs from the one written",
                 ));
             }
             found.rows
         }
     };
     if written + omitted != before.rows {
-        return Err(unreadable(format!("{written} of its {} rows were written and {omitted} left out", before.rows)));
+        return Err(unreadable(format!(
+            "row count mismatch: {written} of {} rows were written and {omitted} omitted",
+            before.rows
+        )));
     }
     Ok(RewrittenFile { file, omitted })
 }

@@ -93,28 +93,25 @@ impl SnapshotFileIndex {
         }
         let overlapped = &self.files[self.overlapping(&(start..end))];
         let (Some(first), Some(last)) = (overlapped.first(), overlapped.last()) else {
-            return AppendCheck::Conflict("it is before files that are there, and its offsets are in none of them");
+            return AppendCheck::Conflict("the file precedes committed files but is not covered by any");
         };
         if overlapped.iter().any(|existing| *existing.uri == file.uri) {
             return AppendCheck::Covered;
         }
         let gapless = overlapped.windows(2).all(|pair| pair[0].end == pair[1].start);
         if first.start > start || end > last.end || !gapless {
-            return AppendCheck::Conflict("some of its offsets are there already and some are not");
+            return AppendCheck::Conflict("the file partly overlaps committed files");
         }
         let timestamps = (first.ts_us.0, overlapped.iter().map(|existing| existing.ts_us.1).max().unwrap_or(i64::MAX));
         if file.ts_us.0 < timestamps.0 || file.ts_us.1 > timestamps.1 {
-            return AppendCheck::Conflict(
-                "its offsets are there with rows of another time: the data root was put back from an older copy, and has given \
-                 them out again",
-            );
+            return AppendCheck::Conflict("the offsets are already committed with different timestamps");
         }
         // The existing files may have no more offset gaps than this file; extra gaps could be exactly this file's rows.
         let gap_count = |start: i64, end: i64, rows| end.abs_diff(start).saturating_sub(rows);
         let existing = gap_count(first.start, last.end, overlapped.iter().map(|existing| existing.rows).sum());
         if existing > gap_count(start, end, file.rows) {
             return AppendCheck::Conflict(
-                "the files with its offsets lack rows, and nobody can tell that they are not its own",
+                "the committed files for these offsets have gaps that may be this file's rows",
             );
         }
         AppendCheck::Covered

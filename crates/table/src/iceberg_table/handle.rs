@@ -64,7 +64,7 @@ impl IcebergTable {
         let stem = paths::first_stem();
         let uri = paths::metadata(&location, &stem);
         store.put_if_absent(&uri, version::encode(&uri, &metadata)?).await?;
-        failpoint("the table's first version is written");
+        failpoint("first table metadata version written");
         let hint = Bytes::copy_from_slice(stem.as_bytes());
         match store.put_if_absent(&paths::hint(&location), hint).await? {
             PutOutcome::Written => {}

@@ -40,7 +40,7 @@ impl IcebergTable {
                 // Skip a corrupt version, which would otherwise block expiry forever. Later versions also list its
                 // predecessors.
                 Err(TableError::Corrupt { uri, reason: what }) => {
-                    tracing::warn!(uri, what, "an expired version of a table is damaged, and is passed over");
+                    tracing::warn!(uri, what, "skipping a corrupt expired metadata version");
                     history.versions.push(next);
                     history.has_corrupt = true;
                     continue;

@@ -57,7 +57,7 @@ impl IcebergTable {
             return table.require_hint().map(Some);
         }
         table.restore_hint().await?;
-        tracing::warn!(table = table.location, "version-hint.text was missing; it is there again");
+        tracing::warn!(table = table.location, "restored the missing version-hint.text");
         Self::open(store, location).await
     }
 

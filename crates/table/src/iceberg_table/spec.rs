@@ -53,7 +53,7 @@ impl TableSpec {
         let mut order = SortOrder::builder();
         for column in &self.sort_by {
             let field = self.schema.field_by_name(column);
-            let field = field.ok_or_else(|| fail(format!("it has no column {column:?} to sort by")))?;
+            let field = field.ok_or_else(|| fail(format!("cannot sort by unknown column {column:?}")))?;
             order.with_sort_field(SortField {
                 source_id: field.id,
                 transform: Transform::Identity,
@@ -78,7 +78,7 @@ impl TableSpec {
         let metadata = builder.build().map_err(format)?.metadata;
         // The builder reassigns field ids, and they must match the ids written into the Parquet files.
         if metadata.current_schema().as_struct() != self.schema.as_struct() {
-            return Err(fail("its fields are not numbered level by level from 1".to_owned()));
+            return Err(fail("field ids are not assigned level by level from 1".to_owned()));
         }
         Ok(metadata)
     }
@@ -90,10 +90,10 @@ impl TableSpec {
         };
         let fields = self.schema.as_struct().fields();
         if !is(fields.first(), OFFSET_COLUMN) {
-            return Err("its first column is not litelink_offset, a required long");
+            return Err("the first column must be litelink_offset, a required long");
         }
         if !is(fields.last(), TIMESTAMP_COLUMN) {
-            return Err("its last column is not streamcast_ts, a required long");
+            return Err("the last column must be streamcast_ts, a required long");
         }
         Ok(())
     }

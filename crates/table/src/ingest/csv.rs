@@ -20,7 +20,7 @@ use crate::codec::layout::{ENCODING_KEY, TableLayout};
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
 
-const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
+const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a CSV batch must fit in one chunk");
 
 pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, InputFileError> {
     let mut input = BufReader::with_capacity(1 << 20, file);
@@ -87,7 +87,7 @@ impl FormatReader for CsvReader {
         }
         let batch = self.decode().map_err(ChunkError::Unreadable)?;
         if batch.num_rows() < count {
-            return Err(ChunkError::Unreadable("its records cannot be told apart".to_owned()));
+            return Err(ChunkError::Unreadable("cannot find the CSV record boundaries".to_owned()));
         }
         let converted = self.convert_cells(&batch)?;
         Ok(Some((self.validator.columns(&converted)?, converted.num_rows())))
@@ -99,13 +99,13 @@ impl CsvReader {
         let mut rest = &self.records[..];
         while !rest.is_empty() {
             match self.decoder.decode(rest).map_err(|error| error.to_string())? {
-                0 => return Err("its records cannot be told apart".to_owned()),
+                0 => return Err("cannot find the CSV record boundaries".to_owned()),
                 length => rest = &rest[length..],
             }
         }
         match self.decoder.flush() {
             Ok(Some(batch)) => Ok(batch),
-            Ok(None) => Err("it has records without cells".to_owned()),
+            Ok(None) => Err("the file has records without cells".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -154,9 +154,8 @@ fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, ChunkEr
         Some("base16") => BinaryEncoding::Base16,
         _ => BinaryEncoding::Base64,
     };
-    let row_error = |row: usize, reason: String| {
-        ChunkError::InvalidRow(row as u64, format!("the column {:?} {reason}", field.name()))
-    };
+    let row_error =
+        |row: usize, reason: String| ChunkError::InvalidRow(row as u64, format!("column {:?} {reason}", field.name()));
     let mut values = Vec::with_capacity(texts.len());
     for (row, text) in texts.iter().enumerate() {
         let Some(text) = text.or_else(|| (!field.is_nullable()).then_some("")) else {
@@ -199,10 +198,10 @@ fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Res
             return Ok(record.len() > start);
         }
         if !more {
-            return Err("a quote is never closed".to_owned());
+            return Err("unterminated quote".to_owned());
         }
         if record.len() - start > super::ndjson::MAX_LINE_BYTES {
-            return Err("a quote is not closed for many lines".to_owned());
+            return Err("unterminated quote or oversized record".to_owned());
         }
     }
 }
@@ -211,7 +210,7 @@ fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Res
 fn header_names(header: &[u8]) -> Result<Vec<String>, InputFileError> {
     let header = header.strip_prefix(UTF8_BOM).unwrap_or(header);
     if header.trim_ascii().is_empty() {
-        return Err(InputFileError::Unreadable("it has no header".to_owned()));
+        return Err(InputFileError::Unreadable("missing CSV header".to_owned()));
     }
     // With CR-only line endings the whole file would be consumed as the header and its rows lost.
     if has_bare_carriage_return(header) {

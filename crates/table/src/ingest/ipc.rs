@@ -213,7 +213,7 @@ impl Bytes {
     /// Bytes of the file, all of them.
     fn read(&self, start: u64, length: u64) -> Result<Buffer, String> {
         if start.checked_add(length).is_none_or(|end| end > self.length) {
-            return Err(format!("it ends before byte {start} and {length} more"));
+            return Err(format!("a read of {length} bytes at byte {start} is past the end of the file"));
         }
         let mut buffer = MutableBuffer::from_len_zeroed(length as usize);
         self.file.read_exact_at(buffer.as_slice_mut(), start).map_err(|error| error.to_string())?;

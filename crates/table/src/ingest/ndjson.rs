@@ -64,7 +64,7 @@ impl NdjsonReader {
     fn push_line(&mut self, row: u64) -> Result<(), ChunkError> {
         let line = self.line.trim_ascii();
         if !line.starts_with(b"{") {
-            return Err(ChunkError::InvalidRow(row, "a line must be one object".to_owned()));
+            return Err(ChunkError::InvalidRow(row, "each line must be one JSON object".to_owned()));
         }
         // A schemaless stream accepts any JSON object.
         let schema = Some(self.layout.schema()).filter(|schema| !schema.is_any_object());
@@ -103,7 +103,7 @@ pub(super) fn append_until_newline(input: &mut BufReader<CountingFile>, line: &m
         line.extend_from_slice(&available[..length]);
         input.consume(length);
         if line.len() - before > MAX_LINE_BYTES {
-            return Err(format!("its line is longer than {MAX_LINE_BYTES} bytes"));
+            return Err(format!("the line is longer than {MAX_LINE_BYTES} bytes"));
         }
         if found.is_some() || length == 0 {
             return Ok(line.len() > before);

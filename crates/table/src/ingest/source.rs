@@ -170,7 +170,7 @@ impl Iterator for IngestSource {
                 Ok(None) => {
                     // Page headers have no checksum, so compare the decoded row count with the footer's.
                     let total = self.rows_total.filter(|total| *total != self.next_row)?;
-                    let reason = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
+                    let reason = format!("the footer declares {total} rows, but {} were read", self.next_row);
                     return Some(Err(IngestError::InvalidFile { path, cause: InputFileError::Unreadable(reason) }));
                 }
             };
@@ -195,7 +195,7 @@ pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Resu
     let mut seen = std::collections::HashSet::new();
     for name in names {
         if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) {
-            return mismatch(format!("the column {name:?} is written by the log; leave it out"));
+            return mismatch(format!("column {name:?} is reserved"));
         }
         if layout.column_index(name).is_none() {
             return if layout.schema().is_any_object() {
@@ -207,11 +207,11 @@ pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Resu
             };
         }
         if !seen.insert(name.as_str()) {
-            return mismatch(format!("the column {name:?} is there twice"));
+            return mismatch(format!("duplicate column {name:?}"));
         }
     }
     match layout.schema().columns().iter().find(|column| !seen.contains(column.name.as_str())) {
-        Some(missing) => mismatch(format!("the column {:?} is missing", missing.name)),
+        Some(missing) => mismatch(format!("column {:?} is missing", missing.name)),
         None => Ok(()),
     }
 }

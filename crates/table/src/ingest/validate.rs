@@ -45,7 +45,7 @@ impl BatchValidator {
     fn convert(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, String> {
         let convert = |(field, index): &(FieldRef, usize)| {
             let array = conform::array(batch.column(*index), field)?;
-            check_values(&array, field).map_err(|reason| format!("the column {:?} {reason}", field.name()))?;
+            check_values(&array, field).map_err(|reason| format!("column {:?} {reason}", field.name()))?;
             if self.is_any_object { canonicalize_objects(&array) } else { Ok(array) }
         };
         self.columns.iter().map(convert).collect()
@@ -77,7 +77,7 @@ fn canonicalize_objects(texts: &ArrayRef) -> Result<ArrayRef, String> {
     for text in texts.iter().flatten() {
         let parsed = parser.parse(None, PublishMode::Plain, text.as_bytes()).map_err(|refusal| refusal.to_string())?;
         let row = parsed.rows.iter().next().filter(|_| text.trim_start().starts_with('{'));
-        rows.append_value(row.and_then(|row| std::str::from_utf8(row).ok()).ok_or("is no JSON object")?);
+        rows.append_value(row.and_then(|row| std::str::from_utf8(row).ok()).ok_or("not a JSON object")?);
     }
     Ok(Arc::new(rows.finish()))
 }
@@ -85,12 +85,12 @@ fn canonicalize_objects(texts: &ArrayRef) -> Result<ArrayRef, String> {
 /// Checks the constraints that Arrow types do not express: required values, finite numbers and unique map keys.
 fn check_values(array: &ArrayRef, field: &Field) -> Result<(), String> {
     if !field.is_nullable() && array.null_count() > 0 {
-        return Err("is null, but may not be".to_owned());
+        return Err("is null but required".to_owned());
     }
     if is_finite(array) && has_distinct_keys(array) {
         return Ok(());
     }
-    Err(if is_finite(array) { "has a key twice".to_owned() } else { "is not a finite number".to_owned() })
+    Err(if is_finite(array) { "has a duplicate map key".to_owned() } else { "is not a finite number".to_owned() })
 }
 
 /// Whether the array contains no infinity or NaN at any depth.

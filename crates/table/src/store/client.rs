@@ -310,9 +310,9 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     match spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => Err(StoreError::Unavailable {
-            action: "work on",
+            action: "access",
             uri: "local files".to_owned(),
-            reason: format!("the work was broken off ({error})"),
+            reason: format!("the blocking task failed ({error})"),
         }),
     }
 }

@@ -93,7 +93,7 @@ pub(super) fn list_prefix(
             let page = client.list_paginated(prefix.as_deref(), options).await?;
             let page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.clone().is_some_and(|token| !tokens.insert(token)) {
-                let source = "the listing has no end: a continuation token has come twice".into();
+                let source = "the listing repeats a continuation token".into();
                 return Err(object_store::Error::Generic { store: "S3", source });
             }
             let next = page_token.is_some().then(|| PaginatedListOptions { page_token, ..Default::default() });

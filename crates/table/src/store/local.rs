@@ -61,7 +61,7 @@ pub(super) fn head(path: &Path) -> Result<Option<ObjectInfo>, StoreError> {
         Ok(metadata) if metadata.is_file() => Ok(Some(object(path, &metadata)?)),
         Ok(_) => Ok(None),
         Err(error) if is_missing_path(&error) => Ok(None),
-        Err(error) => Err(io_error("look at", path)(error)),
+        Err(error) => Err(io_error("stat", path)(error)),
     }
 }
 
@@ -99,7 +99,7 @@ impl TempFile {
     /// Creates an empty temporary file in the directory of `path`.
     pub(super) fn create_beside(path: &Path) -> Result<(Self, File), StoreError> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-            return Err(StoreError::InvalidUri { uri: uri::local_uri(path), reason: "it names no file" });
+            return Err(StoreError::InvalidUri { uri: uri::local_uri(path), reason: "the path has no file name" });
         };
         let temporary = Self(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())));
         let file = File::create_new(&temporary.0).map_err(io_error("write", path))?;
@@ -245,7 +245,7 @@ pub(super) fn read_directory(path: &Path) -> Result<(Vec<ObjectInfo>, Vec<PathBu
 }
 
 fn object(path: &Path, metadata: &fs::Metadata) -> Result<ObjectInfo, StoreError> {
-    let modified = metadata.modified().map_err(io_error("look at", path))?;
+    let modified = metadata.modified().map_err(io_error("stat", path))?;
     let modified_ms = modified.duration_since(UNIX_EPOCH).map_or(0, |age| age.as_millis());
     Ok(ObjectInfo {
         uri: uri::from_path(path)?,

@@ -177,7 +177,7 @@ impl S3Bucket {
     fn key(&self, key: &str) -> Result<Key, StoreError> {
         Key::parse(key).map_err(|_| StoreError::InvalidUri {
             uri: self.uri(key),
-            reason: "S3 keys have no control characters or empty parts",
+            reason: "S3 keys must not have control characters or empty segments",
         })
     }
 
@@ -325,7 +325,7 @@ impl S3Bucket {
                 return Ok(Some(PutOutcome::Written));
             }
         }
-        Err(StoreError::AmbiguousWrite { uri: self.uri(key), reason: "others keep writing it".to_owned() })
+        Err(StoreError::AmbiguousWrite { uri: self.uri(key), reason: "concurrent writes keep conflicting".to_owned() })
     }
 
     pub(super) async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<PutOutcome, StoreError> {
@@ -357,7 +357,7 @@ impl S3Bucket {
                 (Ok(None), None) if resends == MAX_RESENDS => {
                     return Err(StoreError::AmbiguousWrite {
                         uri: self.uri(key),
-                        reason: "it comes and goes".to_owned(),
+                        reason: "the conflicting object keeps disappearing".to_owned(),
                     });
                 }
                 (Ok(None), _) => resends += 1,
@@ -371,7 +371,7 @@ impl S3Bucket {
     pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
         let uri = self.uri(keys.first().map_or("", String::as_str));
         AssertUnwindSafe(self.send_delete(keys)).catch_unwind().await.unwrap_or_else(|_| {
-            let reason = "the store's answer names a key that it was not asked to delete".to_owned();
+            let reason = "the response names a key that was not in the request".to_owned();
             Err(StoreError::Unavailable { action: "delete", uri, reason })
         })
     }
@@ -452,7 +452,7 @@ impl S3Bucket {
             existing => Err(StoreError::AmbiguousWrite {
                 uri: self.uri(key),
                 reason: format!(
-                    "{size_bytes} bytes were sent, and {} are there",
+                    "{size_bytes} bytes were sent, but {} are stored",
                     existing.map_or_else(|| "none".to_owned(), |object| object.size_bytes.to_string())
                 ),
             }),
@@ -473,7 +473,7 @@ impl S3Bucket {
         self.state.upload_budget.acquire(bytes).await.ok_or_else(|| StoreError::Unavailable {
             action: "write",
             uri: self.uri(key),
-            reason: "none of the uploads before this one arrives".to_owned(),
+            reason: "timed out waiting for earlier uploads".to_owned(),
         })
     }
 
@@ -534,7 +534,7 @@ impl S3Bucket {
             file.write_all(&chunk).await.map_err(write)?;
         }
         if received != size_bytes {
-            let reason = format!("{received} of {size_bytes} bytes came");
+            let reason = format!("received {received} of {size_bytes} bytes");
             return Err(StoreError::Unavailable { action: "read", uri: self.uri(key), reason });
         }
         file.flush().await.map_err(write)?;

@@ -19,7 +19,7 @@ pub(super) enum ObjectLocation {
 pub(super) fn parse(uri: &str) -> Result<ObjectLocation, StoreError> {
     let invalid = |reason| Err(StoreError::InvalidUri { uri: uri.to_owned(), reason });
     if uri.contains('\0') {
-        return invalid("it has a zero byte in it");
+        return invalid("contains a NUL byte");
     }
     if let Some((bucket, key)) = split_s3_uri(uri) {
         let key = key.trim_end_matches('/');
@@ -31,13 +31,13 @@ pub(super) fn parse(uri: &str) -> Result<ObjectLocation, StoreError> {
     let path = match uri.strip_prefix("file://") {
         Some(path) => path,
         None if uri.starts_with('/') => uri,
-        None => return invalid("it starts with neither file:// nor s3://"),
+        None => return invalid("the scheme must be file:// or s3://"),
     };
     if !path.starts_with('/') {
-        return invalid("after file:// comes an absolute path, and so a third slash");
+        return invalid("file:// must be followed by an absolute path");
     }
     if path.split('/').any(|part| part == "..") {
-        return invalid("the path goes up (`..`)");
+        return invalid("the path contains `..`");
     }
     let trimmed = path.trim_end_matches('/');
     Ok(ObjectLocation::Local(PathBuf::from(if trimmed.is_empty() { "/" } else { trimmed })))
@@ -54,10 +54,7 @@ pub(super) fn from_path(path: &Path) -> Result<String, StoreError> {
     let uri = local_uri(path);
     match path.to_str() {
         Some(_) => Ok(uri),
-        None => Err(StoreError::InvalidUri {
-            uri,
-            reason: "the path is not UTF-8, and readers of a table could not open it",
-        }),
+        None => Err(StoreError::InvalidUri { uri, reason: "the path is not UTF-8" }),
     }
 }
 

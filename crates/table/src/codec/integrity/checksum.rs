@@ -100,9 +100,7 @@ pub(crate) fn verify_row_group(source: &ParquetSource, metadata: &ParquetMetaDat
         sum.update(&chunk.map_err(|error| error.to_string())?);
     }
     if u32::from_str_radix(expected, 16) != Ok(sum.finalize()) {
-        return Err(format!(
-            "it is damaged: bytes {start} to {end} do not have the checksum that they were written with"
-        ));
+        return Err(format!("checksum mismatch in the row group at bytes {start} to {end}"));
     }
     if source.is_local() {
         verified_groups().push_back((Instant::now(), source.name().to_owned(), group));

@@ -35,7 +35,7 @@ pub(crate) fn checksum_placeholder() -> KeyValue {
 /// Overwrites the [`checksum_placeholder`] of a finished file with the footer's CRC-32.
 pub(crate) fn write_checksum(file: &File) -> io::Result<()> {
     let (start, footer) = read_footer_bytes(&ParquetSource::from_file(file.try_clone()?)?)?;
-    let digits = find_checksum(&footer).ok_or_else(|| io::Error::other("its footer has no place for a checksum"))?;
+    let digits = find_checksum(&footer).ok_or_else(|| io::Error::other("the footer has no checksum placeholder"))?;
     file.write_all_at(checksum_hex(&footer, &digits).as_bytes(), start + digits.start as u64)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn write_checksum(file: &File) -> io::Result<()> {
 pub(crate) fn read(source: &ParquetSource) -> Result<ArrowReaderMetadata, String> {
     let (_, footer) = read_footer_bytes(source).map_err(|error| error.to_string())?;
     if find_checksum(&footer).is_some_and(|digits| checksum_hex(&footer, &digits).as_bytes() != &footer[digits]) {
-        return Err("it is damaged: its footer does not have the checksum that it was written with".to_owned());
+        return Err("checksum mismatch in the footer".to_owned());
     }
     thrift::check(&footer)?;
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
@@ -56,11 +56,11 @@ pub(crate) fn read(source: &ParquetSource) -> Result<ArrowReaderMetadata, String
 
 /// Returns the footer's byte position and its Thrift bytes, without the trailing length and magic.
 fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
-    let too_short = || ParquetError::EOF(format!("its {} bytes are too few for its footer", source.length()));
+    let too_short = || ParquetError::EOF(format!("{} bytes are too few for the footer", source.length()));
     let end = source.length().checked_sub(FOOTER_SIZE as u64).ok_or_else(too_short)?;
     let tail = FooterTail::try_from(&source.get_bytes(end, FOOTER_SIZE)?[..])?;
     if tail.is_encrypted_footer() {
-        return Err(ParquetError::General("it is encrypted".to_owned()));
+        return Err(ParquetError::General("encrypted files are not supported".to_owned()));
     }
     let length = tail.metadata_length();
     let start = end.checked_sub(length as u64).ok_or_else(too_short)?;

@@ -68,7 +68,7 @@ pub(crate) fn check(footer: &[u8]) -> Result<(), String> {
     let path_budget = BASE_PATH_BUDGET_BYTES + PATH_BUDGET_PER_BYTE * footer.len() as u64;
     let mut validator =
         FooterValidator { rest: footer, children: None, name_bytes: 0, open_groups: Vec::new(), path_budget };
-    validator.fields(FILE, 0).ok_or_else(|| "it is damaged: its footer is malformed, or nested too deeply".to_owned())
+    validator.fields(FILE, 0).ok_or_else(|| "the footer is malformed or nested too deeply".to_owned())
 }
 
 struct FooterValidator<'a> {

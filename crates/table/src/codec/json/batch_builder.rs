@@ -54,10 +54,10 @@ impl RecordBatchBuilder {
         let mut bits = self.fixed_bits;
         let corrupt = |at: usize, reason: &str| ParquetCodecError::CorruptRow {
             offset,
-            reason: format!("{reason}, at byte {at}"),
+            reason: format!("{reason} at byte {at}"),
         };
         if let Err(error) = simdutf8::compat::from_utf8(line) {
-            return Err(corrupt(error.valid_up_to(), "it is not utf-8"));
+            return Err(corrupt(error.valid_up_to(), "invalid UTF-8"));
         }
         self.parse_row(line, &mut bits).map_err(|scan_error| corrupt(scan_error.position, scan_error.reason))?;
         self.offsets.push(offset);
@@ -73,10 +73,10 @@ impl RecordBatchBuilder {
         }
         let mut cursor = JsonCursor::new(line);
         for (key_prefix, builder) in self.key_prefixes.iter().zip(&mut self.builders) {
-            cursor.expect_bytes(key_prefix, "the next column must be here")?;
+            cursor.expect_bytes(key_prefix, "expected the next column")?;
             builder.parse_value(&mut cursor, bits)?;
         }
-        cursor.expect_bytes(b"}", "the end of the row must be here")?;
+        cursor.expect_bytes(b"}", "expected the end of the row")?;
         cursor.expect_end()
     }
 

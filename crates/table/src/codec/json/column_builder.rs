@@ -44,7 +44,7 @@ struct ByteStringBuffer {
     bytes: Vec<u8>,
 }
 
-const OFFSET_OVERFLOW: &str = "the value before this is too large for one file";
+const OFFSET_OVERFLOW: &str = "column data exceeds 2 GiB";
 
 impl ByteStringBuffer {
     fn new() -> Self {
@@ -130,7 +130,7 @@ impl ColumnBuilder {
             }
             ValueBuffer::Int32(values) => {
                 let Ok(value) = i32::try_from(cursor.int()?) else {
-                    return cursor.fail("an integer of 32 bits must be before this");
+                    return cursor.fail("integer overflows 32 bits");
                 };
                 values.push(value);
             }
@@ -144,37 +144,37 @@ impl ColumnBuilder {
                 let before = bytes.len();
                 parse_binary(*encoding, cursor, bytes)?;
                 if bytes.len() - before != *width {
-                    return cursor.fail("a value of another length must be before this");
+                    return cursor.fail("binary value has the wrong length");
                 }
             }
             ValueBuffer::Struct { key_prefixes, fields } => {
                 for (key_prefix, field) in key_prefixes.iter().zip(fields) {
-                    cursor.expect_bytes(key_prefix, "the next field of an object must be here")?;
+                    cursor.expect_bytes(key_prefix, "expected the next field")?;
                     field.parse_value(cursor, bits)?;
                 }
-                cursor.expect_bytes(b"}", "the end of an object must be here")?;
+                cursor.expect_bytes(b"}", "expected the end of an object")?;
             }
             ValueBuffer::Map { ends, keys, values } => {
                 let before = keys.ends.len();
-                cursor.expect_bytes(b"{", "an object must be here")?;
+                cursor.expect_bytes(b"{", "expected an object")?;
                 if !cursor.eat_byte(b'}') {
                     loop {
                         cursor.string(&mut keys.bytes)?;
                         *bits += 8 * keys.end_string(cursor)?;
-                        cursor.expect_bytes(b":", "a colon must be here")?;
+                        cursor.expect_bytes(b":", "expected a colon")?;
                         values.parse_value(cursor, bits)?;
                         *bits += values.slot_bits + 34;
                         if !cursor.eat_byte(b',') {
                             break;
                         }
                     }
-                    cursor.expect_bytes(b"}", "the end of an object must be here")?;
+                    cursor.expect_bytes(b"}", "expected the end of an object")?;
                 }
                 end_list(ends, keys.ends.len() - before, cursor)?;
             }
             ValueBuffer::List { ends, items } => {
                 let mut count = 0;
-                cursor.expect_bytes(b"[", "an array must be here")?;
+                cursor.expect_bytes(b"[", "expected an array")?;
                 if !cursor.eat_byte(b']') {
                     loop {
                         items.parse_value(cursor, bits)?;
@@ -184,7 +184,7 @@ impl ColumnBuilder {
                             break;
                         }
                     }
-                    cursor.expect_bytes(b"]", "the end of an array must be here")?;
+                    cursor.expect_bytes(b"]", "expected the end of an array")?;
                 }
                 end_list(ends, count, cursor)?;
             }
@@ -197,7 +197,7 @@ impl ColumnBuilder {
     pub(crate) fn push_text(&mut self, text: &[u8], bits: &mut u64) -> Result<(), JsonScanError> {
         let cursor = JsonCursor::new(text);
         let ValueBuffer::String(strings) = &mut self.values else {
-            return cursor.fail("a column of strings must take this");
+            return cursor.fail("expected a string column");
         };
         strings.bytes.extend_from_slice(text);
         *bits += 8 * strings.end_string(&cursor)?;
@@ -208,9 +208,9 @@ impl ColumnBuilder {
     #[cold]
     fn parse_null(&mut self, cursor: &mut JsonCursor<'_>) -> Result<(), JsonScanError> {
         if !self.nullable {
-            return cursor.fail("a value that is not null must be here");
+            return cursor.fail("expected a non-null value");
         }
-        cursor.expect_bytes(b"null", "null must be here")?;
+        cursor.expect_bytes(b"null", "expected null")?;
         self.push_null();
         Ok(())
     }
@@ -284,7 +284,7 @@ impl ColumnBuilder {
 }
 
 fn type_mismatch(field: &Field) -> ArrowError {
-    ArrowError::SchemaError(format!("the column {:?} is not built as {}", field.name(), field.data_type()))
+    ArrowError::SchemaError(format!("column {:?} was not built as {}", field.name(), field.data_type()))
 }
 
 fn primitive<T: ArrowPrimitiveType>(values: &mut Vec<T::Native>, nulls: Option<NullBuffer>) -> ArrayRef {
@@ -303,7 +303,7 @@ fn end_list(ends: &mut Vec<i32>, count: usize, cursor: &JsonCursor<'_>) -> Resul
 fn parse_f32(cursor: &mut JsonCursor<'_>) -> Result<f32, JsonScanError> {
     let value = cursor.float()?;
     if f64::from(value as f32).to_bits() != value.to_bits() {
-        return cursor.fail("a 32-bit float must be before this");
+        return cursor.fail("number is not a 32-bit float");
     }
     Ok(value as f32)
 }
@@ -313,6 +313,6 @@ fn parse_binary(encoding: BinaryEncoding, cursor: &mut JsonCursor<'_>, out: &mut
     let decoded = std::str::from_utf8(text).ok().and_then(|text| encoding.decode(text, out));
     match decoded {
         Some(()) => Ok(()),
-        None => cursor.fail("encoded bytes must be before this"),
+        None => cursor.fail("invalid base16 or base64"),
     }
 }

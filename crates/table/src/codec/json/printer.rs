@@ -39,7 +39,7 @@ impl ColumnPrinter {
     /// If the array has a different type.
     pub(crate) fn for_column(column: &Column, array: &ArrayRef) -> Result<Self, String> {
         Self::new(&column.kind, column.nullable, array)
-            .ok_or_else(|| format!("the column {:?} has the type {}", column.name, array.data_type()))
+            .ok_or_else(|| format!("column {:?} has unexpected type {}", column.name, array.data_type()))
     }
 
     fn new(kind: &ColumnKind, nullable: bool, array: &ArrayRef) -> Option<Self> {

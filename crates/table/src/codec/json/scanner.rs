@@ -71,7 +71,7 @@ impl<'a> JsonCursor<'a> {
     /// Fails unless the whole row has been consumed.
     #[inline]
     pub(crate) fn expect_end(&self) -> Result<(), JsonScanError> {
-        if self.position == self.line.len() { Ok(()) } else { self.fail("the end of the row must be here") }
+        if self.position == self.line.len() { Ok(()) } else { self.fail("expected the end of the row") }
     }
 
     #[inline]
@@ -81,7 +81,7 @@ impl<'a> JsonCursor<'a> {
         } else if self.eat(b"false") {
             Ok(false)
         } else {
-            self.fail("true or false must be here")
+            self.fail("expected true or false")
         }
     }
 
@@ -104,7 +104,7 @@ impl<'a> JsonCursor<'a> {
         let start = self.position;
         let (value, count) = self.digits(0);
         let value = match count {
-            0 => return self.fail("an integer must be here"),
+            0 => return self.fail("expected an integer"),
             1..=18 => value as i64,
             _ => {
                 // The slice is ASCII digits with an optional sign, so it is valid UTF-8.
@@ -112,7 +112,7 @@ impl<'a> JsonCursor<'a> {
                     std::str::from_utf8(&self.line[start - usize::from(negative)..self.position]).unwrap_or_default();
                 return match text.parse() {
                     Ok(value) => Ok(value),
-                    Err(_) => self.fail("an integer of 64 bits must be before this"),
+                    Err(_) => self.fail("integer overflows 64 bits"),
                 };
             }
         };
@@ -125,7 +125,7 @@ impl<'a> JsonCursor<'a> {
         let negative = self.eat_byte(b'-');
         let (whole, mut count) = self.digits(0);
         if count == 0 {
-            return self.fail("a number must be here");
+            return self.fail("expected a number");
         }
         let (mut value, mut decimals) = (whole, 0);
         if self.eat_byte(b'.') {
@@ -145,18 +145,18 @@ impl<'a> JsonCursor<'a> {
         let text = std::str::from_utf8(&self.line[start..self.position]).unwrap_or_default();
         match text.parse::<f64>() {
             Ok(value) if value.is_finite() => Ok(value),
-            _ => self.fail("a finite number must be before this"),
+            _ => self.fail("invalid or non-finite number"),
         }
     }
 
     /// Consumes a JSON string and appends its unescaped content to `out`.
     #[inline]
     pub(crate) fn string(&mut self, out: &mut Vec<u8>) -> Result<(), JsonScanError> {
-        self.expect_bytes(b"\"", "a string must be here")?;
+        self.expect_bytes(b"\"", "expected a string")?;
         loop {
             let rest = &self.line[self.position..];
             let Some(length) = memchr::memchr2(b'"', b'\\', rest) else {
-                return self.fail("the string that starts here must end");
+                return self.fail("unterminated string");
             };
             out.extend_from_slice(&rest[..length]);
             self.position += length + 1;
@@ -170,10 +170,10 @@ impl<'a> JsonCursor<'a> {
     /// Consumes a JSON string that has no escapes and returns its content.
     #[inline]
     pub(crate) fn plain_string(&mut self) -> Result<&'a [u8], JsonScanError> {
-        self.expect_bytes(b"\"", "a string must be here")?;
+        self.expect_bytes(b"\"", "expected a string")?;
         let rest = &self.line[self.position..];
         let Some(length) = memchr::memchr(b'"', rest) else {
-            return self.fail("the string that starts here must end");
+            return self.fail("unterminated string");
         };
         self.position += length + 1;
         Ok(&rest[..length])
@@ -197,10 +197,10 @@ impl<'a> JsonCursor<'a> {
                         self.position += 5;
                         Ok(byte)
                     }
-                    _ => self.fail("an escape of a control character must be here"),
+                    _ => self.fail("expected an escaped control character"),
                 };
             }
-            _ => return self.fail("an escape must be here"),
+            _ => return self.fail("invalid escape sequence"),
         };
         self.position += 1;
         Ok(byte)

@@ -81,7 +81,7 @@ impl OrderedBatchReader {
         let sizes = cluster.groups.iter().map(|group| plan::decoded_bytes(self.file.metadata().row_group(*group)));
         if sizes.sum::<u64>() > MAX_SORTED_BYTES {
             return Err(format!(
-                "its rows from offset {} to {} are out of order and too many to sort",
+                "the unsorted rows at offsets {} to {} are too large to sort in memory",
                 cluster.extent.0, cluster.extent.1
             ));
         }

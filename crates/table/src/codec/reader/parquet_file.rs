@@ -72,8 +72,8 @@ impl ParquetFile {
         for name in [OFFSET_COLUMN, TIMESTAMP_COLUMN] {
             match schema.field_with_name(name).map(|field| field.data_type().clone()) {
                 Ok(data_type) if data_type.is_integer() => {}
-                Ok(data_type) => return Err(format!("its column {name:?} has the type {data_type}")),
-                Err(_) => return Err(format!("it has no column {name:?}")),
+                Ok(data_type) => return Err(format!("column {name:?} has non-integer type {data_type}")),
+                Err(_) => return Err(format!("missing column {name:?}")),
             }
         }
         // Older footers have no checksum, and a column with a corrupt name would be read as all nulls.
@@ -81,7 +81,7 @@ impl ParquetFile {
         if let Some(name) = schema.fields().iter().map(|field| field.name()).find(is_unknown)
             && checksum::stored_checksums(metadata.metadata()).is_some()
         {
-            return Err(format!("its footer names a column {name:?}, which the log does not have"));
+            return Err(format!("the footer has unknown column {name:?}"));
         }
         let known = schema.fields().iter().enumerate().filter(|(_, field)| layout.column_index(field.name()).is_some());
         let known = known.map(|(index, _)| index).collect();
@@ -116,15 +116,16 @@ impl ParquetFile {
         self.fetch_unchecked(group)?;
         let checked = checksum::verify_row_group(&self.source, self.metadata(), group);
         let file = self.source.name();
-        Ok(checked.inspect_err(|why| tracing::warn!(file, why, "no offset of a row group is given up")).is_err())
+        Ok(checked
+            .inspect_err(|why| tracing::warn!(file, why, "corrupt row group; keeping all of its offsets"))
+            .is_err())
     }
 
     /// Reads a row group in stored order, skipping the rows that `probe` found below the start offset if the encodings
     /// allow it. Pass the batches to [`ParquetFile::conform`].
     pub(crate) fn read_row_group(&self, group: usize, probe: Option<OffsetProbe>) -> Result<RowGroupBatches, String> {
         let group_metadata = self.metadata().row_group(group);
-        let footer_rows =
-            usize::try_from(group_metadata.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
+        let footer_rows = usize::try_from(group_metadata.num_rows()).map_err(|_| "negative row count".to_owned())?;
         let (rows, skipped) = probe.map_or((footer_rows, 0), |probe| (probe.rows, probe.rows_below));
         let skipped = if skipped > 0 && plan::can_skip(self.metadata(), group) { skipped } else { 0 };
         let reader = |indices: &[usize], batch_rows: usize| {
@@ -212,7 +213,7 @@ impl ParquetFile {
             let values = arrow::compute::cast(batch.column(0), &DataType::Int64).map_err(|error| error.to_string())?;
             let values = values.as_primitive::<Int64Type>();
             if arrow::array::Array::null_count(values) > 0 {
-                return Err(format!("its column {name:?} has nulls"));
+                return Err(format!("column {name:?} has nulls"));
             }
             values.values().iter().copied().for_each(&mut visit);
             throttle();
@@ -292,7 +293,7 @@ impl ParquetFile {
         let extent = |name: &str| {
             let all = self.extents(name)?.into_iter().flatten();
             let all = all.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-            all.ok_or_else(|| "it has no rows".to_owned())
+            all.ok_or_else(|| "the file has no rows".to_owned())
         };
         let (offsets, ts_us) = (extent(OFFSET_COLUMN)?, extent(TIMESTAMP_COLUMN)?);
         file_stats::data_file(self.metadata(), &self.layout, uri.to_owned(), self.source.length(), offsets, ts_us)

@@ -149,7 +149,7 @@ impl ParquetRowReader {
         if [footer_rows, in_groups].map(u64::try_from).contains(&Ok(expected)) {
             return Ok(self);
         }
-        Err(ParquetCodecError::file(&self.name, format!("it has {footer_rows} rows and was written with {expected}")))
+        Err(ParquetCodecError::file(&self.name, format!("the file has {footer_rows} rows, expected {expected}")))
     }
 
     /// Returns the current row without consuming it, or `None` at the end. See [`ParquetRowReader::advance`].
@@ -210,7 +210,7 @@ impl ParquetRowReader {
     /// Refills the JSON row buffer, which stays empty at the end of the file.
     fn fill(&mut self) -> Result<(), ParquetCodecError> {
         if self.failed {
-            return Err(ParquetCodecError::file(&self.name, "it could not be read before"));
+            return Err(ParquetCodecError::file(&self.name, "an earlier read failed"));
         }
         // Poison the reader first, so that it is not reused after an error or a panic.
         self.failed = true;
@@ -274,7 +274,7 @@ impl DecodedBatch {
                 continue;
             }
             if let Some(last) = last_offset.filter(|last| offset <= *last) {
-                return Err(format!("its offset {offset} comes after {last}"));
+                return Err(format!("offset {offset} is out of order after {last}"));
             }
             *last_offset = Some(offset);
             if let Some(texts) = &self.raw_json {

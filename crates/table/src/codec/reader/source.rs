@@ -54,7 +54,7 @@ impl ParquetSource {
     /// [`ParquetCodecError::Io`] if the file cannot be opened.
     pub fn from_path(path: &Path) -> std::result::Result<Self, ParquetCodecError> {
         let file = File::open(path).map_err(ParquetCodecError::io("open", path))?;
-        let length = file.metadata().map_err(ParquetCodecError::io("look at", path))?.len();
+        let length = file.metadata().map_err(ParquetCodecError::io("stat", path))?.len();
         Ok(Self::new(path.display().to_string(), length, SourceBackend::File(file)))
     }
 
@@ -150,7 +150,9 @@ impl ParquetSource {
 
     fn read(&self, start: u64, length: usize) -> Result<Bytes> {
         if start.checked_add(length as u64).is_none_or(|end| end > self.0.length) {
-            return Err(ParquetError::EOF(format!("it ends before byte {start} and {length} more")));
+            return Err(ParquetError::EOF(format!(
+                "a read of {length} bytes at byte {start} is past the end of the file"
+            )));
         }
         match &self.0.backend {
             SourceBackend::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
@@ -164,7 +166,7 @@ impl ParquetSource {
                 None => {
                     let bytes = ranges.read_range(start, length)?;
                     if bytes.len() != length {
-                        let reason = format!("{} instead of {length} bytes came from byte {start} on", bytes.len());
+                        let reason = format!("short read: {} of {length} bytes at byte {start}", bytes.len());
                         return Err(ParquetError::EOF(reason));
                     }
                     Ok(bytes)

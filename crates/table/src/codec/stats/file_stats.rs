@@ -25,7 +25,7 @@ pub(crate) fn data_file(
     Ok(DataFile {
         uri,
         start: offsets.0,
-        end: offsets.1.checked_add(1).ok_or("its last offset is out of range")?,
+        end: offsets.1.checked_add(1).ok_or("the last offset is out of range")?,
         rows: groups.iter().map(|group| group.num_rows() as u64).sum(),
         size_bytes,
         ts_us,

@@ -146,7 +146,7 @@ fn scalar_array(data_type: &DataType, values: impl Iterator<Item = Option<Statis
 
 fn from_batch(batch: &RecordBatch) -> Result<Vec<LogStatistics>, String> {
     let key = |name: &str, data_type: &DataType| {
-        let column = batch.column_by_name(name).ok_or_else(|| format!("it has no column {name:?}"))?;
+        let column = batch.column_by_name(name).ok_or_else(|| format!("missing column {name:?}"))?;
         cast(column, data_type).map_err(|error| error.to_string())
     };
     let logs = key(KEY_COLUMNS[0], &DataType::Utf8)?;
@@ -166,11 +166,11 @@ fn from_batch(batch: &RecordBatch) -> Result<Vec<LogStatistics>, String> {
     (0..batch.num_rows())
         .map(|row| {
             if logs.is_null(row) {
-                return Err("it has a row without a log".to_owned());
+                return Err("a row has no log name".to_owned());
             }
             Ok(LogStatistics {
                 log: logs.as_string::<i32>().value(row).to_owned(),
-                start_offset: int(&starts, row).ok_or("it has a row without a start offset")?,
+                start_offset: int(&starts, row).ok_or("a row has no start offset")?,
                 end_offset: int(&ends, row),
                 record_count: int(&counts, row),
                 columns: columns

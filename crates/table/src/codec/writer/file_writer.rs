@@ -197,7 +197,7 @@ impl ParquetFileWriter {
     ) -> Result<Self, ParquetCodecError> {
         let sort_indices = layout.sort_indices(&options.sort_by)?;
         create_dir_durable_below(options.required_directory.as_deref(), directory)
-            .map_err(ParquetCodecError::io("make the directory", directory))?;
+            .map_err(ParquetCodecError::io("create directory", directory))?;
         let temp_path = directory.join(format!(".{}{TEMP_FILE_SUFFIX}", random_suffix()));
         let file = File::create_new(&temp_path).map_err(ParquetCodecError::io("create", &temp_path))?;
         chown_to_parent_owner(&temp_path);
@@ -322,7 +322,7 @@ impl ParquetFileWriter {
         let metadata = encoder.writer.finish().map_err(ParquetCodecError::write(&self.temp_path))?;
         footer::write_checksum(&self.file).map_err(ParquetCodecError::io("write", &self.temp_path))?;
         self.file.sync_all().map_err(ParquetCodecError::io("sync", &self.temp_path))?;
-        let size = self.file.metadata().map_err(ParquetCodecError::io("look at", &self.temp_path))?.len();
+        let size = self.file.metadata().map_err(ParquetCodecError::io("stat", &self.temp_path))?.len();
         let name = self.temp_path.display().to_string();
         let file = file_stats::data_file(&metadata, &self.layout, String::new(), size, offsets, ts_us)
             .map_err(|reason| ParquetCodecError::file(&name, reason))?;
@@ -388,5 +388,5 @@ fn leaves(batch: &RecordBatch) -> Result<Vec<ArrowLeafColumn>, ParquetError> {
 }
 
 fn panicked() -> ParquetError {
-    ParquetError::General("a thread that encoded a column panicked".to_owned())
+    ParquetError::General("a column encoder thread panicked".to_owned())
 }

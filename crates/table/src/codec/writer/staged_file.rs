@@ -9,7 +9,7 @@ use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
 
 /// A complete, synced Parquet file under a temporary name. Deleted on drop unless [`StagedFile::persist`] renames it.
-#[must_use = "a file without a name is deleted"]
+#[must_use = "a staged file is deleted unless it is persisted"]
 #[derive(Debug)]
 pub struct StagedFile {
     directory: PathBuf,
@@ -61,18 +61,18 @@ fn file_uri(path: &Path) -> Result<String, ParquetCodecError> {
     let absolute = std::path::absolute(path).map_err(ParquetCodecError::io("name", path))?;
     match absolute.to_str() {
         Some(text) => Ok(format!("file://{text}")),
-        None => Err(ParquetCodecError::file(&path.display().to_string(), "its path is not utf-8")),
+        None => Err(ParquetCodecError::file(&path.display().to_string(), "the path is not UTF-8")),
     }
 }
 
 /// Deletes a temporary file, logging any failure. Leftovers are removed at the next startup.
 pub(crate) fn remove_temp_file(path: &Path) {
     if let Err(error) = fs::remove_file(path) {
-        tracing::warn!("cannot remove the unfinished file {}: {error}", path.display());
+        tracing::warn!("cannot remove temporary file {}: {error}", path.display());
     }
 }
 
 fn sync(directory: &Path) -> Result<(), ParquetCodecError> {
     let synced = sync_directory(directory);
-    synced.map_err(ParquetCodecError::io("sync the directory", directory))
+    synced.map_err(ParquetCodecError::io("sync directory", directory))
 }

@@ -27,8 +27,8 @@ const VALUE_OVERHEAD_BYTES: usize = 64;
 const MAGIC: &[u8] = b"Obj\x01";
 const MARKER_BYTES: usize = 16;
 
-const TRUNCATED: &str = "it has less than it announces";
-const UNEXPECTED_SCHEMA: &str = "its schema is not like that of a manifest";
+const TRUNCATED: &str = "truncated Avro data";
+const UNEXPECTED_SCHEMA: &str = "unexpected Avro schema for a manifest";
 
 type CheckResult<T = ()> = Result<T, &'static str>;
 
@@ -40,7 +40,7 @@ pub(crate) fn read<T, E: Display>(file: &[u8], parse: impl FnOnce(&[u8]) -> Resu
 
 fn check(file: &[u8]) -> CheckResult {
     let mut budget = file.len().saturating_mul(BUDGET_PER_FILE_BYTE).saturating_add(BASE_BUDGET_BYTES);
-    let mut input = AvroCursor(file.strip_prefix(MAGIC).ok_or("it is no Avro file")?);
+    let mut input = AvroCursor(file.strip_prefix(MAGIC).ok_or("not an Avro file")?);
     let (mut schema, mut codec) = ("".as_bytes(), "null".as_bytes());
     input.for_each_item(|input| {
         match (input.bytes()?, input.bytes()?) {
@@ -49,7 +49,7 @@ fn check(file: &[u8]) -> CheckResult {
             // Pre-parse the embedded JSON with our parser, which rejects the serde_json raw-value key that bypasses the
             // recursion limit.
             (b"schema" | b"partition-spec", value) if json::deserialize::<IgnoredAny>(value).is_err() => {
-                return Err("what it says of its table cannot be read");
+                return Err("invalid table schema or partition spec in the Avro header");
             }
             _ => {}
         }
@@ -73,7 +73,7 @@ fn check(file: &[u8]) -> CheckResult {
 }
 
 fn charge(budget: &mut usize, bytes: usize) -> CheckResult {
-    *budget = budget.checked_sub(bytes).ok_or("it would take too much memory")?;
+    *budget = budget.checked_sub(bytes).ok_or("decoding would take too much memory")?;
     Ok(())
 }
 
@@ -143,7 +143,7 @@ impl AvroEncoding {
             Self::Bytes => input.bytes().map(drop),
             Self::Array(item) => input.for_each_item(|input| item.skip_value(input, budget)),
             Self::Union(variants) => {
-                variants.get(input.length()?).ok_or("a value is of none of its types")?.skip_value(input, budget)
+                variants.get(input.length()?).ok_or("invalid Avro union index")?.skip_value(input, budget)
             }
             Self::Record(fields) => fields.iter().try_for_each(|(name_bytes, field)| {
                 charge(budget, *name_bytes)?;
@@ -175,7 +175,7 @@ impl<'a> AvroCursor<'a> {
     }
 
     fn length(&mut self) -> CheckResult<usize> {
-        usize::try_from(self.varint()?).map_err(|_| "it has a length below zero")
+        usize::try_from(self.varint()?).map_err(|_| "negative Avro length")
     }
 
     fn bytes(&mut self) -> CheckResult<&'a [u8]> {

@@ -21,9 +21,9 @@ pub(crate) fn decompress<'a>(codec: &[u8], block: &'a [u8]) -> Result<Cow<'a, [u
             let length = decoder.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut bytes).ok()?;
             (length <= MAX_BLOCK_BYTES).then_some(bytes)
         }),
-        _ => return Err("it is packed in a way that is not known"),
+        _ => return Err("unknown Avro compression codec"),
     };
-    decompressed.map(Cow::Owned).ok_or("one of its blocks cannot be unpacked, or is too large")
+    decompressed.map(Cow::Owned).ok_or("an Avro block is corrupt or too large to decompress")
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ pub(crate) async fn find_list(
     let rows = listed.iter().filter_map(live_row_count).fold(0, u64::saturating_add);
     if let Some((total_files, total_rows)) = totals.filter(|totals| *totals != (files, rows)) {
         let reason =
-            format!("it has {files} files with {rows} rows, and its snapshot says {total_files} with {total_rows}");
+            format!("found {files} files with {rows} rows, but the snapshot records {total_files} with {total_rows}");
         return Err(TableError::Corrupt { uri: uri.to_owned(), reason });
     }
     Ok(Some(listed))
@@ -103,7 +103,7 @@ async fn parse_list_at(
     let list = parse_blocking(uri, parse).await?;
     let manifests: Vec<_> = list.consume_entries().into_iter().collect();
     if manifests.iter().any(|manifest| manifest.content != ManifestContentType::Data) {
-        let reason = "has deleted rows inside of files".to_owned();
+        let reason = "row-level deletes".to_owned();
         return Err(TableError::Unsupported { location: location.to_owned(), feature: reason });
     }
     Ok(Some(manifests))
@@ -134,7 +134,7 @@ pub(crate) async fn find_manifest(
     {
         let ((files, rows), (listed_files, listed_rows)) = (found, listed);
         return Err(make_error(format!(
-            "it has {files} files with {rows} rows, and its list says {listed_files} with {listed_rows}"
+            "found {files} files with {rows} rows, but the manifest list records {listed_files} with {listed_rows}"
         )));
     }
     let entries = entries.into_iter().map(|entry| {
@@ -168,7 +168,7 @@ pub(crate) async fn read_index(
             (rows, bytes) = (rows.saturating_add(file.rows), bytes.saturating_add(file.size_bytes));
             // Reject totals that overflow, because callers sum sizes and row counts unchecked.
             if i64::try_from(rows.max(bytes)).is_err() {
-                let reason = format!("with it the table is said to have {rows} rows in {bytes} bytes");
+                let reason = format!("table totals overflow: {rows} rows in {bytes} bytes");
                 return Err(TableError::Corrupt { uri: file.uri.to_string(), reason });
             }
             files.push(file);
@@ -179,7 +179,7 @@ pub(crate) async fn read_index(
     match index.find_overlap() {
         Some((one, two)) => Err(TableError::Corrupt {
             uri: two.uri.to_string(),
-            reason: format!("its offsets {} to {} are also in {}", two.start, two.end, one.uri),
+            reason: format!("offsets {} to {} overlap with {}", two.start, two.end, one.uri),
         }),
         None => Ok(index),
     }
@@ -196,7 +196,7 @@ fn live_row_count(manifest: &ManifestFile) -> Option<u64> {
 }
 
 fn missing(uri: &str) -> TableError {
-    TableError::Corrupt { uri: uri.to_owned(), reason: "it does not exist".to_owned() }
+    TableError::Corrupt { uri: uri.to_owned(), reason: "the file does not exist".to_owned() }
 }
 
 /// Whether a manifest has reached the size or file count limit and is no longer merged.
@@ -227,14 +227,14 @@ pub(crate) fn to_live_file(metadata: &TableMetadata, entry: &Entry) -> Result<Li
     let make_error =
         |reason: &str| TableError::Corrupt { uri: entry.file_path().to_owned(), reason: reason.to_owned() };
     if entry.file_format() != DataFileFormat::Parquet {
-        return Err(make_error("it is not a Parquet file"));
+        return Err(make_error("not a Parquet file"));
     }
     let bounds = |column: &str| {
         let id = metadata.current_schema().field_id_by_name(column)?;
         Some((integer_bound(entry.lower_bounds().get(&id)?)?, integer_bound(entry.upper_bounds().get(&id)?)?))
     };
     let Some((first, last)) = bounds(OFFSET_COLUMN) else {
-        return Err(make_error("its manifest does not say which offsets it has"));
+        return Err(make_error("the manifest entry has no offset bounds"));
     };
     Ok(LiveFile {
         uri: entry.file_path().into(),
@@ -308,8 +308,7 @@ pub(crate) fn to_manifest_entry(location: &str, schema: &Schema, file: &DataFile
         for (bound, bounds) in [(&column.lower, &mut lower), (&column.upper, &mut upper)] {
             if let Some(bytes) = bound {
                 let datum = Datum::try_from_bytes(bytes, primitive.clone());
-                let datum =
-                    datum.map_err(|error| make_error(format!("a bound of {} is wrong ({error})", field.name)))?;
+                let datum = datum.map_err(|error| make_error(format!("invalid bound for {} ({error})", field.name)))?;
                 bounds.insert(column.field_id, datum);
             }
         }

@@ -21,7 +21,7 @@ impl TableMetadataJson {
     pub(crate) fn from_metadata(uri: String, metadata: &TableMetadata) -> Result<Self, TableError> {
         match serde_json::to_value(metadata) {
             Ok(Value::Object(fields)) => Ok(Self { uri, fields }),
-            Ok(_) => Err(TableError::Corrupt { uri, reason: "it is no JSON object".to_owned() }),
+            Ok(_) => Err(TableError::Corrupt { uri, reason: "not a JSON object".to_owned() }),
             Err(error) => Err(TableError::Corrupt { uri, reason: error.to_string() }),
         }
     }
@@ -93,7 +93,7 @@ impl TableMetadataJson {
     pub(crate) fn into_metadata(self) -> Result<TableMetadata, TableError> {
         let uri = self.uri;
         serde_json::from_value(Value::Object(self.fields))
-            .map_err(|error| TableError::Corrupt { uri, reason: format!("no version can follow it ({error})") })
+            .map_err(|error| TableError::Corrupt { uri, reason: format!("cannot derive the next version ({error})") })
     }
 
     fn time(&self, field: &str) -> i64 {
@@ -106,6 +106,6 @@ impl TableMetadataJson {
             *list = json!([]);
         }
         // panics: never; the value was made an array just above.
-        list.as_array_mut().expect("an array")
+        list.as_array_mut().expect("the field is an array")
     }
 }

@@ -47,10 +47,10 @@ pub(crate) async fn find_current(
         // lost.
         let newest = highest_stem(store, location, |_| true).await.ok().flatten();
         if newest.is_some_and(|newest| paths::version_number(&newest) >= paths::version_number(&hinted_stem)) {
-            let reason = format!("it names {hinted_stem}, which does not exist");
+            let reason = format!("version {hinted_stem} does not exist");
             return Err(TableError::CorruptVersionHint { uri: paths::hint(location), reason });
         }
-        let reason = "it does not exist, although version-hint.text names it".to_owned();
+        let reason = "the file named by version-hint.text does not exist".to_owned();
         return Err(TableError::Corrupt { uri, reason });
     };
     let version = MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: hinted_stem.clone() };
@@ -76,7 +76,7 @@ pub(crate) async fn follow_chain(
     }
     Err(TableError::CorruptVersionHint {
         uri: paths::hint(location),
-        reason: format!("there are more than {MAX_CHAIN_LENGTH} versions after the one it names"),
+        reason: format!("more than {MAX_CHAIN_LENGTH} versions follow the hinted one"),
     })
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Resu
     if paths::is_stem(stem) {
         Ok(Some(stem.to_owned()))
     } else {
-        Err(TableError::CorruptVersionHint { uri, reason: "it does not name a version".to_owned() })
+        Err(TableError::CorruptVersionHint { uri, reason: "not a valid version name".to_owned() })
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn try_commit(
 ) -> Result<Option<MetadataVersion>, TableError> {
     let stem = paths::next_stem(metadata.uuid(), current).ok_or_else(|| TableError::Corrupt {
         uri: paths::metadata(location, current),
-        reason: "its name has the highest number that there is, so no version can follow it".to_owned(),
+        reason: "the version number cannot be incremented".to_owned(),
     })?;
     let uri = paths::metadata(location, &stem);
     match store.put_if_absent(&uri, encode(&uri, &metadata)?).await? {
@@ -118,7 +118,7 @@ pub(crate) async fn try_commit(
 
 pub(crate) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, TableError> {
     let corrupt =
-        |error| TableError::Corrupt { uri: uri.to_owned(), reason: format!("it cannot be written ({error})") };
+        |error| TableError::Corrupt { uri: uri.to_owned(), reason: format!("cannot serialize the metadata ({error})") };
     let mut json = serde_json::to_value(metadata).map_err(corrupt)?;
     // Sort the lists, which the iceberg crate keeps in hash maps: some readers assume that the last snapshot is the
     // newest.
@@ -140,17 +140,17 @@ pub(crate) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<Ta
     let unsupported =
         |reason: &str| TableError::Unsupported { location: location.to_owned(), feature: reason.to_owned() };
     if bytes.starts_with(GZIP_MAGIC) {
-        return Err(unsupported("has compressed metadata"));
+        return Err(unsupported("compressed metadata"));
     }
     let metadata = parse(uri, bytes).await?;
     if metadata.format_version() != FormatVersion::V2 {
-        return Err(unsupported("is not of Iceberg's format version 2"));
+        return Err(unsupported("Iceberg format version is not 2"));
     }
     if !metadata.default_partition_spec().fields().is_empty() {
-        return Err(unsupported("is partitioned"));
+        return Err(unsupported("the table is partitioned"));
     }
     if metadata.current_schema().field_by_name(OFFSET_COLUMN).is_none() {
-        return Err(unsupported("has no offsets, and is no stream's"));
+        return Err(unsupported("no litelink_offset column"));
     }
     Ok(metadata)
 }

@@ -62,7 +62,7 @@ pub async fn delete_table(
         // Delete even if HEAD found nothing: the 404 may come from a gateway, and a leftover hint blocks the next
         // table.
         if !dry_run {
-            failpoint("part of a table is deleted");
+            failpoint("table partly deleted");
             store.delete(&uri).await?;
         }
     }
@@ -143,7 +143,7 @@ async fn clean_up_without_metadata(
             && !page.is_empty()
         {
             if let Some(object) = page.iter().find(|object| object.uri != lock && object.size_bytes > 0) {
-                let reason = "there are files at this place and no table's metadata, so it is not deleted".to_owned();
+                let reason = "refusing to delete files that have no table metadata".to_owned();
                 return Err(TableError::Corrupt { uri: object.uri.clone(), reason });
             }
         }

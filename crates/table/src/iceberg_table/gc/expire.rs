@@ -80,8 +80,8 @@ impl IcebergTable {
                 tracing::warn!(
                     table = self.location,
                     names,
-                    "tags or branches keep all states of a table: files that were merged or cut off stay, and no erasure counts \
-                     as purged; remove them"
+                    help = "remove the tags and branches with the program that created them",
+                    "tags or branches block snapshot expiry: replaced files are kept and erasures are not purged"
                 );
             }
             let history = self.expired_history(cutoff_ms).await?;
@@ -134,10 +134,10 @@ impl IcebergTable {
     ) -> Result<ExpiryResult, TableError> {
         let data_files: Vec<String> = garbage.data.into_iter().filter(|uri| !keep.contains(uri)).collect();
         self.store.delete_many(&data_files).await.map_err(TableError::CleanupFailed)?;
-        failpoint("expired data files are deleted");
+        failpoint("expired data files deleted");
         let metadata: Vec<String> = garbage.metadata.into_iter().collect();
         self.store.delete_many(&metadata).await.map_err(TableError::CleanupFailed)?;
-        failpoint("expired manifests are deleted");
+        failpoint("expired manifests deleted");
         self.store.delete_many(&history.versions).await.map_err(TableError::CleanupFailed)?;
         Ok(ExpiryResult { snapshots, data_files, metadata_files: metadata.len() + history.versions.len() })
     }
@@ -228,7 +228,7 @@ impl IcebergTable {
 fn skip_if_corrupt<T>(found: Result<Option<T>, TableError>, is_expired: bool) -> Result<Option<T>, TableError> {
     match found {
         Err(TableError::Corrupt { uri, reason: what }) if is_expired => {
-            tracing::warn!(uri, what, "a file of an expired state of a table is damaged, and is passed over");
+            tracing::warn!(uri, what, "skipping a corrupt file of an expired snapshot");
             Ok(None)
         }
         found => found,

@@ -126,13 +126,13 @@ impl IcebergTable {
 /// Checks that `files` are non-empty, ascending and disjoint, with no more rows than offsets.
 pub(crate) fn check_order(location: &str, files: &[DataFile]) -> Result<(), TableError> {
     if let Some(empty) = files.iter().find(|file| file.start >= file.end || file.rows == 0) {
-        return Err(file_conflict(location, empty, "it has no rows"));
+        return Err(file_conflict(location, empty, "the file has no rows"));
     }
     if let Some(dense) = files.iter().find(|file| file.rows > file.end.abs_diff(file.start)) {
-        return Err(file_conflict(location, dense, "it has more rows than offsets"));
+        return Err(file_conflict(location, dense, "the file has more rows than offsets"));
     }
     match files.windows(2).find(|pair| pair[1].start < pair[0].end) {
-        Some(pair) => Err(file_conflict(location, &pair[1], "it begins before the file ahead of it ends")),
+        Some(pair) => Err(file_conflict(location, &pair[1], "the file starts before the previous file ends")),
         None => Ok(()),
     }
 }

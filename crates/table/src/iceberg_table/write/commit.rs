@@ -187,7 +187,7 @@ impl IcebergTable {
         let list = paths::manifest_list(&self.location, draft.snapshot_id, draft.attempt);
         let numbers = (draft.snapshot_id, draft.parent_id, draft.sequence_number);
         manifests::write_list(&self.store, self.metadata(), numbers, &list, &listed).await?;
-        failpoint("the table's manifests are written");
+        failpoint("table manifests written");
         // Read the list back to get the sequence numbers assigned to the new manifests.
         let listed = manifests::read_new_list(&self.store, &self.location, &list).await?;
         let index = SnapshotFileIndex { files: change.files, manifests: listed };
@@ -242,10 +242,10 @@ impl IcebergTable {
         self.version = version;
         self.index = index;
         self.hint_is_stale = true;
-        failpoint("the table's version is written");
+        failpoint("table metadata version written");
         version::write_hint(&self.store, &self.location, &self.version.stem).await?;
         self.hint_is_stale = false;
-        failpoint("the table's hint is written");
+        failpoint("table version hint written");
         Ok(true)
     }
 

@@ -52,18 +52,17 @@ impl IcebergTable {
 
 fn check_purge(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
     if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
-        let reason = format!("it is not wholly inside the range that is to be purged");
-        return Err(file_conflict(location, &straddling.to_data_file(), &reason));
+        return Err(file_conflict(location, &straddling.to_data_file(), "the file straddles the purged range"));
     }
     let Some(first) = new.first() else { return Ok(()) };
     let (before, after) =
         (old.iter().map(|file| file.rows).sum::<u64>(), new.iter().map(|file| file.rows).sum::<u64>());
     if after > before {
-        let reason = format!("it has {after} rows, and those that it is to replace have {before}");
+        let reason = format!("the new files have {after} rows, the replaced files only {before}");
         return Err(file_conflict(location, first, &reason));
     }
     if let Some(outside) = new.iter().find(|file| file.start < range.start || file.end > range.end) {
-        return Err(file_conflict(location, outside, "it is outside of the range that is to be purged"));
+        return Err(file_conflict(location, outside, "the file is outside the purged range"));
     }
     check_new_uris(location, old, new)
 }

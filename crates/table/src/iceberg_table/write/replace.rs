@@ -165,7 +165,7 @@ impl IcebergTable {
             self.collect_entries(existing, &removed_uris, &mut entries)?;
         }
         if found < removed_uris.len() {
-            let reason = format!("its manifests have only {found} of {} files that are to go", removed_uris.len());
+            let reason = format!("the manifests list only {found} of the {} files to remove", removed_uris.len());
             return Err(TableError::Corrupt { uri: self.metadata_uri(), reason });
         }
         kept.reverse();
@@ -196,24 +196,20 @@ impl IcebergTable {
 
 fn check_replacement(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
     if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
-        return Err(file_conflict(
-            location,
-            &straddling.to_data_file(),
-            "it is not wholly inside the range that is to be replaced",
-        ));
+        return Err(file_conflict(location, &straddling.to_data_file(), "the file straddles the replaced range"));
     }
     let Some(first) = new.first() else {
-        let reason = "nothing was given in its place; truncate the table instead";
+        let reason = "no replacement files were given";
         return old.first().map_or(Ok(()), |file| Err(file_conflict(location, &file.to_data_file(), reason)));
     };
     let (Some(old_first), Some(old_last)) = (old.first(), old.last()) else {
-        return Err(file_conflict(location, first, "there is nothing in the range that is to be replaced"));
+        return Err(file_conflict(location, first, "the replaced range has no files"));
     };
     let spans = first.start == old_first.start && new.last().is_some_and(|last| last.end == old_last.end);
     let rows = (old.iter().map(|file| file.rows).sum::<u64>(), new.iter().map(|file| file.rows).sum::<u64>());
     if !spans || rows.0 != rows.1 {
         let reason = format!(
-            "the files it is to replace have {} rows from {} to {}, the new ones {} from {} to {}",
+            "the replaced files have {} rows from {} to {}, the new files {} from {} to {}",
             rows.0,
             old_first.start,
             old_last.end,
@@ -229,7 +225,7 @@ fn check_replacement(location: &str, range: &Range<i64>, old: &[LiveFile], new: 
 /// Checks that no new file reuses the URI of a file it replaces.
 pub(crate) fn check_new_uris(location: &str, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
     match new.iter().find(|file| old.iter().any(|old| *old.uri == file.uri)) {
-        Some(same) => Err(file_conflict(location, same, "it has the name of a file that it is to replace")),
+        Some(same) => Err(file_conflict(location, same, "the file has the same URI as a file it replaces")),
         None => Ok(()),
     }
 }

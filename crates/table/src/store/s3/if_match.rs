@@ -20,10 +20,7 @@ impl IfMatchSupport {
     pub(crate) fn suspend(&self, bucket: &str, now: Instant) {
         let is_first = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(now).is_none();
         if is_first {
-            tracing::warn!(
-                bucket,
-                "the store does not take If-Match: a write that reaches it late can set a table back"
-            );
+            tracing::warn!(bucket, "the object store does not support If-Match: a delayed write can roll a table back");
         }
     }
 }

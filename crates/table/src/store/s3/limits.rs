@@ -67,7 +67,7 @@ impl HttpService for ConcurrencyLimiter {
     fn call<'s: 'f, 'f>(&'s self, mut request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>> {
         Box::pin(async move {
             let _permit = timeout(self.wait_timeout, self.permits.acquire()).await.map_err(|_| {
-                let reason = format!("the {MAX_CONCURRENT_REQUESTS} requests before this one are not answered");
+                let reason = format!("timed out behind {MAX_CONCURRENT_REQUESTS} unanswered requests");
                 // Report a connect error, because nothing was sent.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, reason))
             })?;
@@ -95,7 +95,7 @@ fn limit_body(max_bytes: usize, response: HttpResponse) -> HttpResponse {
         HttpResponseBody::new(Limited::new(body, max_bytes).map_err(move |error| match error.downcast::<HttpError>() {
             Ok(error) => *error,
             Err(_) => {
-                let reason = format!("the answer has over {} MiB", max_bytes >> 20);
+                let reason = format!("the response exceeds {} MiB", max_bytes >> 20);
                 HttpError::new(HttpErrorKind::Decode, io::Error::other(reason))
             }
         }))
@@ -109,12 +109,12 @@ async fn validate_listing(response: HttpResponse) -> Result<HttpResponse, HttpEr
     let body = body.bytes().await?;
     let text = String::from_utf8_lossy(&body);
     if !text.contains("ListBucketResult") && !text.contains("IsTruncated>") {
-        return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the answer is no listing of S3")));
+        return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the response is not an S3 listing")));
     }
     // `object_store` would treat a truncated page without a token as the last page.
     let has_token = text.split_once("<NextContinuationToken>").is_some_and(|(_, rest)| !rest.starts_with("</"));
     if text.contains("<IsTruncated>true<") && !has_token {
-        let reason = "the listing breaks off without a continuation token; the store has to know ListObjectsV2";
+        let reason = "truncated listing without a ListObjectsV2 continuation token";
         return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(reason)));
     }
     Ok(HttpResponse::from_parts(head, body.into()))
@@ -123,7 +123,7 @@ async fn validate_listing(response: HttpResponse) -> Result<HttpResponse, HttpEr
 /// Rejects a 200 response without object headers, so that a gateway's error page is not mistaken for a corrupt object.
 fn validate_object(response: HttpResponse) -> Result<HttpResponse, HttpError> {
     if !response.headers().contains_key("etag") && !response.headers().contains_key("last-modified") {
-        let reason = "the answer is no object of S3: it has neither ETag nor Last-Modified";
+        let reason = "the response is not an S3 object: no ETag or Last-Modified header";
         return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(reason)));
     }
     Ok(response)

@@ -60,7 +60,7 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
         }
         _ => {
             return Err(StoreError::InvalidConfig {
-                reason: "access_key_id and secret_access_key are given together or not at all".to_owned(),
+                reason: "access_key_id and secret_access_key must be set together".to_owned(),
             });
         }
     };
@@ -71,12 +71,12 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
     };
     let invalid = |reason: String| Err(StoreError::InvalidConfig { reason });
     if !is_url_safe(&resolved.region) {
-        return invalid(format!("the S3 region {:?} is no name such as \"eu-west-1\"", resolved.region));
+        return invalid(format!("malformed region {:?}", resolved.region));
     }
     let has_control_char = |key: &S3Secret| key.expose().contains(char::is_control);
     if resolved.credentials.iter().flat_map(|(id, key, token)| [id, key].into_iter().chain(token)).any(has_control_char)
     {
-        return invalid("a key for S3 has a line end or another control character in it; take that out".to_owned());
+        return invalid("a credential contains a line break or another control character".to_owned());
     }
     Ok(resolved)
 }
@@ -109,7 +109,7 @@ fn profile_credentials(name: &str, profile: &AwsProfile) -> Result<Option<Static
 
 fn incomplete_profile(name: &str) -> StoreError {
     StoreError::InvalidConfig {
-        reason: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
+        reason: format!("AWS profile {name:?} lacks aws_access_key_id or aws_secret_access_key"),
     }
 }
 
@@ -142,13 +142,13 @@ fn is_url_safe(text: &str) -> bool {
 
 /// Validates an endpoint URL and returns whether it uses plain HTTP.
 pub(super) fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> {
-    let invalid = |reason: &str| Err(StoreError::InvalidConfig { reason: format!("the S3 endpoint {reason}") });
+    let invalid = |reason: &str| Err(StoreError::InvalidConfig { reason: format!("the endpoint {reason}") });
     let Some((scheme, rest)) = endpoint.split_once("://") else {
-        return invalid("has no scheme; write https://… or http://…");
+        return invalid("has no https:// or http:// scheme");
     };
     let authority = rest.split('/').next().unwrap_or_default();
     if authority.contains('@') {
-        return invalid("has credentials in it; give them as keys");
+        return invalid("must not contain credentials");
     }
     let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, ""));
     let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -156,7 +156,7 @@ pub(super) fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, S
         None => !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
     };
     if !is_host || !port.is_empty() && port.parse::<u16>().is_err() || !is_url_safe(rest) {
-        return invalid("is no URL such as https://s3.example.org:9000");
+        return invalid("is not a valid URL");
     }
     match scheme {
         "https" => Ok(false),
