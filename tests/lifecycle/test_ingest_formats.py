@@ -31,6 +31,12 @@ def as_stream(table: pa.Table, new=pa.ipc.new_stream) -> bytes:
     return out.getvalue()
 
 
+def as_feather(table: pa.Table, compression: str) -> bytes:
+    out = io.BytesIO()
+    pyarrow.feather.write_feather(table, out, compression=compression)
+    return out.getvalue()
+
+
 def as_parquet(table: pa.Table, **options) -> bytes:
     out = io.BytesIO()
     pyarrow.parquet.write_table(table, out, **options)
@@ -85,7 +91,7 @@ class IngestFormats(unittest.TestCase):
         for valid, corrupt in (b"\x1c\x15\x04\x15\x00", b"\x1c\x15\x02\x15\x00"), (b"\x16\x04\x19\x1c\x19", b"\x16\x00\x19\x1c\x19"):
             with self.subTest(valid):
                 self.assertEqual(source.count(valid), 1)
-                self.assert_rejected(TEXT, source.replace(valid, corrupt), "are to have 2 rows")
+                self.assert_rejected(TEXT, source.replace(valid, corrupt), "the footer declares 2 rows")
 
     def test_json_column_must_be_utf8(self):
         def documents(text: bytes) -> pa.Array:
@@ -100,12 +106,12 @@ class IngestFormats(unittest.TestCase):
     def test_data_after_end_of_arrow_stream_is_rejected(self):
         for table in (TABLE, CATEGORIES):
             self.assert_loaded(PLAIN, as_stream(table), TABLE)
-            self.assert_rejected(PLAIN, as_stream(table[:1000]) + as_stream(table[1000:]), "behind the end of its stream")
+            self.assert_rejected(PLAIN, as_stream(table[:1000]) + as_stream(table[1000:]), "[ingest_concatenated_streams]")
 
     def test_corrupt_dictionary_batch_length_is_rejected(self):
         length = list(pa.ipc.MessageReader.open_stream(as_stream(CATEGORIES)))[-1].body.size
         valid, flipped = (number.to_bytes(8, "little") for number in (length, length | 1 << 50))
-        for new, words in (pa.ipc.new_stream, "ends inside of the message"), (pa.ipc.new_file, "footer is damaged"):
+        for new, words in (pa.ipc.new_stream, "truncated Arrow message"), (pa.ipc.new_file, "corrupt Arrow footer"):
             with self.subTest(words):
                 self.assert_rejected(PLAIN, as_stream(CATEGORIES, new).replace(valid, flipped), words)
 
@@ -113,7 +119,7 @@ class IngestFormats(unittest.TestCase):
         properties, table = {"n": {"type": ["integer", "null"]}}, pa.table({"n": pa.nulls(3000)})
         self.assert_loaded(properties, as_stream(table), table)
         valid, claimed = (number.to_bytes(8, "little") for number in (3000, 1 << 60))
-        self.assert_rejected(properties, as_stream(table).replace(valid, claimed), "a batch of over")
+        self.assert_rejected(properties, as_stream(table).replace(valid, claimed), "a batch has over")
 
     def test_schema_expansion_is_bounded(self):
         self.assert_rejected(PLAIN, one_column_many_times(1, b"n"), 'has no column "n"')
@@ -126,10 +132,18 @@ class IngestFormats(unittest.TestCase):
             self.assert_loaded(properties, as_stream(table), table)
             self.assert_rejected(properties, as_stream(pa.table({"l": pa.array([None, [1, None]], kind)})), "row 2 ")
 
-    def test_compressed_dictionaries_are_rejected_with_advice(self):
-        out = io.BytesIO()
-        pyarrow.feather.write_feather(CATEGORIES, out, compression="lz4")
-        self.assert_rejected(PLAIN, out.getvalue(), "or as parquet")
+    def test_compressed_dictionaries_and_null_columns_are_loaded(self):
+        nulls = pa.table({"a": pa.nulls(2), "i": [1, 2]})
+        for compression in ("lz4", "zstd"):
+            with self.subTest(compression):
+                self.assert_loaded(PLAIN, as_feather(CATEGORIES, compression), TABLE)
+                self.assert_loaded(TEXT | {"i": PLAIN["i"]}, as_feather(nulls, compression), nulls)
+
+    def test_huge_uncompressed_length_is_rejected(self):
+        valid, flipped = (number.to_bytes(8, "little") for number in (8 * 3000, 1 << 60))
+        for compression in ("lz4", "zstd"):
+            with self.subTest(compression):
+                self.assert_rejected(PLAIN, as_feather(TABLE, compression).replace(valid, flipped), "[ingest_batch_too_large]")
 
     def test_int96_timestamps_do_not_overflow(self):
         def written(last: datetime) -> bytes:
@@ -154,8 +168,8 @@ class IngestFormats(unittest.TestCase):
         integers, numbers = ({"a": {"type": word}} for word in ("integer", "number"))
         whole, half = (pa.table({"a": pa.RunEndEncodedArray.from_arrays([2], [value])}) for value in (1.0, 1.5))
         self.assert_loaded(integers, as_stream(whole), pa.table({"a": [1, 1]}))
-        self.assert_rejected(integers, as_stream(half), "no equal")
-        self.assert_rejected(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no equal")
+        self.assert_rejected(integers, as_stream(half), "no exact representation")
+        self.assert_rejected(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no exact representation")
 
     def test_a_duration_that_has_no_text_is_refused(self):
         self.assert_loaded(TEXT, as_stream(pa.table({"a": pa.array([90, None], pa.duration("s"))})), pa.table({"a": ["PT90S", None]}))
@@ -183,10 +197,7 @@ class IngestFormats(unittest.TestCase):
     def test_pandas_defaults_are_rejected_with_advice(self):
         self.assert_rejected(PLAIN, b",i,s\n0,1,a\n", "index=False", "--format", "csv")
         self.assert_rejected(PLAIN, as_stream(TABLE.append_column("__index_level_0__", TABLE["i"])), "index=False")
-        self.assert_rejected(PLAIN, gzip.compress(b"i,s\n1,a\n"), "unpack it")
-        out = io.BytesIO()
-        pyarrow.feather.write_feather(pa.table({"a": pa.nulls(2), "i": [1, 2]}), out)
-        self.assert_rejected(TEXT | {"i": PLAIN["i"]}, out.getvalue(), "the type null; write it uncompressed")
+        self.assert_rejected(PLAIN, gzip.compress(b"i,s\n1,a\n"), "[ingest_format_unknown]")
 
     def test_skip_rows_beyond_the_end_is_rejected(self):
         self.assert_loaded(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")

@@ -54,6 +54,6 @@ pub fn host_name() -> String {
 
 impl fmt::Display for StreamOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "data root {} on host {:?} (restored at {})", self.data_root, self.host, self.at)
+        write!(f, "the data root {} on host {:?} (restored at {})", self.data_root, self.host, self.at)
     }
 }

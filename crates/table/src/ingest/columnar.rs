@@ -1,10 +1,11 @@
 //! Reads the columnar input formats for bulk loading: Parquet and Arrow IPC.
 
-use std::collections::VecDeque;
-use std::io::{BufReader, Read as _};
-use std::sync::atomic::Ordering;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use arrow::array::{ArrayData, RecordBatch};
+use arrow::array::{ArrayData, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType, Schema};
 use arrow::error::ArrowError;
 use arrow::ipc::reader::{FileReader, StreamReader};
@@ -13,15 +14,18 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::ConvertedType;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
+use streamcast_sys::cgroup_memory_limit;
 
 use super::error::InputFileError;
-use super::ipc::{Pieces, whole_messages};
+use super::ipc_check::IpcLengthCheck;
 use super::legacy_types;
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader};
 use super::validate::BatchValidator;
 use crate::codec::integrity::footer;
+use crate::codec::layout::TableLayout;
 use crate::codec::merge::batch_bytes;
-use crate::codec::reader::{plan, source};
+use crate::codec::reader::plan;
+use crate::codec::reader::source::{ParquetSource, SequentialReader};
 
 /// Rows per batch when the footer does not give the decoded size of a dictionary-encoded string column.
 const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;
@@ -34,14 +38,14 @@ type OpenResult = Result<Box<dyn FormatReader>, InputFileError>;
 /// Opens a Parquet input file; also returns the row count from its footer.
 pub(super) fn open_parquet(
     file: CountingFile,
-    validator: impl FnOnce(&[String]) -> Result<BatchValidator, InputFileError>,
+    layout: &TableLayout,
 ) -> Result<(Box<dyn FormatReader>, u64), InputFileError> {
     let pages = CountingParquetSource {
-        source: source::ParquetSource::from_file(file.file).map_err(InputFileError::unreadable)?,
+        source: ParquetSource::from_file(file.file).map_err(InputFileError::unreadable)?,
         bytes_read: file.bytes_read,
     };
     let metadata = footer::read(&pages.source).map_err(InputFileError::Unreadable)?;
-    let validator = validator(&column_names(metadata.schema()))?;
+    let validator = BatchValidator::new(layout, &column_names(metadata.schema()))?;
     metadata.metadata().row_groups().iter().try_for_each(|group| legacy_types::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
     let groups = builder.metadata().row_groups();
@@ -76,27 +80,25 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
     }
 }
 
-/// Opens an Arrow IPC file if `is_file`, otherwise an Arrow IPC stream.
-pub(super) fn open_arrow(
-    file: CountingFile,
-    is_file: bool,
-    validator: impl FnOnce(&[String]) -> Result<BatchValidator, InputFileError>,
-) -> OpenResult {
-    if let Some(split_batch) = Pieces::open(&file, is_file).map_err(InputFileError::Unreadable)? {
-        let validator = validator(&column_names(split_batch.schema()))?;
-        return Ok(Box::new(RecordBatchChunker::new(split_batch, validator)));
-    }
-    if is_file {
-        let reader = FileReader::try_new(BufReader::new(file), None)
-            .map_err(|error| InputFileError::Unreadable(reason(&error)))?;
-        let validator = validator(&column_names(&reader.schema()))?;
-        return Ok(Box::new(RecordBatchChunker::new(reader, validator)));
-    }
-    let (length, wrong) = whole_messages(&file.file).map_err(InputFileError::Unreadable)?;
-    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(InputFileError::unreadable)?;
-    let validator = validator(&column_names(&reader.schema()))?;
-    let batches = reader.chain(wrong.map(|why| Err(ArrowError::IpcError(why))));
-    Ok(Box::new(RecordBatchChunker::new(batches, validator)))
+/// Opens an Arrow IPC file. One record batch at a time is held in memory.
+pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenResult {
+    IpcLengthCheck::new(&file.file, memory_limit())?.check_file()?;
+    let reader = FileReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
+    let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
+    Ok(Box::new(RecordBatchChunker::new(reader, validator)))
+}
+
+/// Opens an Arrow IPC stream. One record batch at a time is held in memory.
+pub(super) fn open_arrow_stream(file: CountingFile, layout: &TableLayout) -> OpenResult {
+    IpcLengthCheck::new(&file.file, memory_limit())?.check_stream()?;
+    let reader = StreamReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
+    let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
+    Ok(Box::new(RecordBatchChunker::new(reader, validator)))
+}
+
+/// Returns the cgroup memory limit of this process in bytes, or `u64::MAX` if there is none.
+fn memory_limit() -> u64 {
+    cgroup_memory_limit(Path::new("/")).map_or(u64::MAX, |limit| limit.bytes)
 }
 
 fn column_names(schema: &Schema) -> Vec<String> {
@@ -107,52 +109,57 @@ fn column_names(schema: &Schema) -> Vec<String> {
 struct RecordBatchChunker<R> {
     batches: R,
     validator: BatchValidator,
-    pending: VecDeque<RecordBatch>,
+    /// The part of the current batch that has not been returned yet, and the number of rows per chunk.
+    remainder: Option<(RecordBatch, usize)>,
 }
 
 impl<R> RecordBatchChunker<R> {
     fn new(batches: R, validator: BatchValidator) -> Self {
-        Self { batches, validator, pending: VecDeque::new() }
+        Self { batches, validator, remainder: None }
+    }
+
+    fn validate(&self, batch: &RecordBatch) -> ChunkResult {
+        Ok(Some((self.validator.columns(batch)?, batch.num_rows())))
     }
 }
 
 impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> FormatReader for RecordBatchChunker<R> {
     fn next_chunk(&mut self) -> ChunkResult {
-        while self.pending.is_empty() {
-            let Some(batch) = self.batches.next() else { return Ok(None) };
-            let batch = batch.map_err(|error| ChunkError::Unreadable(reason(&error)))?;
-            if batch.num_rows() > MAX_BATCH_ROWS {
-                return Err(ChunkError::Unreadable(format!("it has a batch of over {MAX_BATCH_ROWS} rows")));
-            }
-            self.pending = split_batch(&batch);
+        let unreadable = |error: ArrowError| ChunkError::Unreadable(error.to_string());
+        let (batch, chunk_rows) = match self.remainder.take() {
+            Some(remainder) => remainder,
+            None => loop {
+                let Some(batch) = self.batches.next().transpose().map_err(unreadable)? else { return Ok(None) };
+                if batch.num_rows() > MAX_BATCH_ROWS {
+                    return Err(ChunkError::Unreadable(format!("a batch has over {MAX_BATCH_ROWS} rows")));
+                }
+                if batch.num_rows() == 0 {
+                    continue;
+                }
+                let row_bytes = (batch_bytes(&batch) / batch.num_rows() as u64).max(1);
+                let chunk_rows = (CHUNK_BYTES / row_bytes).clamp(1, CHUNK_ROWS as u64) as usize;
+                if batch.num_rows() <= chunk_rows {
+                    return self.validate(&batch);
+                }
+                break (batch, chunk_rows);
+            },
+        };
+        let rows = chunk_rows.min(batch.num_rows());
+        // Copy instead of slicing. A slice would keep the whole batch in memory while the next one is decoded, and its
+        // 64-bit string offsets could be too large to cast to 32 bits.
+        let chunk = take_record_batch(&batch, &UInt32Array::from_iter_values(0..rows as u32)).map_err(unreadable)?;
+        if rows < batch.num_rows() {
+            self.remainder = Some((batch.slice(rows, batch.num_rows() - rows), chunk_rows));
         }
-        let Some(slice) = self.pending.pop_front() else { return Ok(None) };
-        Ok(Some((self.validator.columns(&slice)?, slice.num_rows())))
+        self.validate(&chunk)
     }
-}
-
-fn reason(error: &ArrowError) -> String {
-    let text = error.to_string();
-    if text.contains("decompression requires") {
-        return "its batches are compressed and have dictionaries, views, lists of a fixed size or columns of the type null; \
-                write it uncompressed, or as parquet"
-            .to_owned();
-    }
-    text
-}
-
-fn split_batch(batch: &RecordBatch) -> VecDeque<RecordBatch> {
-    let rows = batch.num_rows();
-    let row_bytes = (batch_bytes(batch) / rows.max(1) as u64).max(1);
-    let step = (CHUNK_BYTES / row_bytes).clamp(1, CHUNK_ROWS as u64) as usize;
-    (0..rows).step_by(step).map(|start| batch.slice(start, step.min(rows - start))).collect()
 }
 
 /// Parquet byte source that counts the page bytes read, for progress reporting.
 #[derive(Debug)]
 struct CountingParquetSource {
-    source: source::ParquetSource,
-    bytes_read: std::sync::Arc<std::sync::atomic::AtomicU64>,
+    source: ParquetSource,
+    bytes_read: Arc<AtomicU64>,
 }
 
 impl Length for CountingParquetSource {
@@ -162,9 +169,9 @@ impl Length for CountingParquetSource {
 }
 
 impl ChunkReader for CountingParquetSource {
-    type T = source::SequentialReader;
+    type T = SequentialReader;
 
-    fn get_read(&self, start: u64) -> ParquetResult<source::SequentialReader> {
+    fn get_read(&self, start: u64) -> ParquetResult<SequentialReader> {
         self.source.get_read(start)
     }
 

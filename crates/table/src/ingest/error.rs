@@ -120,11 +120,17 @@ pub enum InputFileError {
         /// Name of the column in the input file.
         column: String,
     },
+    /// Data follows the end-of-stream marker of an Arrow IPC stream; its rows would be skipped.
+    #[error("data follows the end of the Arrow stream")]
+    #[diagnostic(code(ingest_concatenated_streams), help("load each Arrow stream from its own file"))]
+    ConcatenatedStreams,
     /// An Arrow record batch does not fit in memory.
     #[error("an Arrow batch needs {bytes} bytes of memory, more than is available")]
     #[diagnostic(
         code(ingest_batch_too_large),
-        help("write the file with smaller record batches (pyarrow: max_chunksize), or as Parquet")
+        help(
+            "write the file with smaller record batches (pyarrow: max_chunksize), or as Parquet; an implausible size means that the file is corrupt"
+        )
     )]
     BatchTooLarge {
         /// Decoded size of the batch and its dictionaries, as declared in the file.

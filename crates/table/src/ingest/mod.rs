@@ -4,10 +4,9 @@
 pub(crate) mod columnar;
 pub(crate) mod csv;
 pub(crate) mod error;
-pub(crate) mod ipc;
+pub(crate) mod ipc_check;
 pub(crate) mod legacy_types;
 pub(crate) mod ndjson;
-pub(crate) mod packed;
 pub(crate) mod read_ahead;
 pub(crate) mod source;
 pub(crate) mod validate;

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arrow::array::ArrayRef;
 
 use super::error::{IngestError, InputFileError};
-use super::validate::BatchValidator;
 use super::{columnar, csv, ndjson};
 use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
 use crate::panic_guard::catch_decode_panic;
@@ -75,6 +74,8 @@ pub struct IngestSource {
 impl IngestSource {
     /// Opens an input file. If `format` is `None`, detects it from the first bytes or the file extension.
     ///
+    /// Each record batch of an Arrow file must fit in memory. The other formats are read incrementally.
+    ///
     /// # Errors
     /// If the file cannot be read, its format is unknown, or its columns differ from the layout's declared columns.
     /// Column order does not matter.
@@ -97,14 +98,13 @@ impl IngestSource {
         let counted = CountingFile { file, bytes_read: Arc::clone(&bytes_read) };
         let mut rows_total = None;
         let opened = catch_decode_panic(|| {
-            let validator = |names: &[String]| BatchValidator::new(layout, names);
             Ok::<_, String>(match format {
-                IngestFormat::Parquet => columnar::open_parquet(counted, validator).map(|(reader, rows)| {
+                IngestFormat::Parquet => columnar::open_parquet(counted, layout).map(|(reader, rows)| {
                     rows_total = Some(rows);
                     reader
                 }),
-                IngestFormat::ArrowFile => columnar::open_arrow(counted, true, validator),
-                IngestFormat::ArrowStream => columnar::open_arrow(counted, false, validator),
+                IngestFormat::ArrowFile => columnar::open_arrow_file(counted, layout),
+                IngestFormat::ArrowStream => columnar::open_arrow_stream(counted, layout),
                 IngestFormat::Csv => csv::open(counted, layout),
                 IngestFormat::Ndjson => Ok(ndjson::open(counted, layout)),
             })

@@ -94,7 +94,7 @@ fn unrepresentable_columns_are_rejected() {
     ];
     for (specs, reason) in table {
         let error = TableLayout::new(&schema(specs)).expect_err(specs).to_string();
-        assert!(error.starts_with("the schema cannot be a table: ") && error.contains(reason), "{error}");
+        assert!(error.starts_with("schema cannot be stored as a table: ") && error.contains(reason), "{error}");
     }
     let odd = r#"{"a":{"type":"integer"},"":{"type":"integer"},"x.y":{"type":"integer"},"_":{"type":"integer"}}"#;
     TableLayout::new(&schema(odd)).expect("a layout");
@@ -338,5 +338,5 @@ fn column_with_corrupt_name_is_not_read_as_nulls() {
     bytes[at] ^= 1;
     std::fs::write(path(&file), bytes).expect("written");
     let opened = ParquetRowReader::open(ParquetSource::from_path(path(&file)).expect("there"), &layout, 1, 2);
-    assert!(opened.is_err_and(|error| error.to_string().contains("names a column \"semark\"")));
+    assert!(opened.is_err_and(|error| error.to_string().contains("unknown column \"semark\"")));
 }

@@ -138,7 +138,7 @@ fn quote_inside_a_csv_cell_is_literal() {
     let rows: Vec<_> = (101..).zip(rows).map(|(offset, row)| (offset, 77, row.to_owned())).collect();
     assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     fs::write(&path, "a,b\n1,2\nnail,5\"\n\"open,x\nk,l\n").expect("written");
-    assert!(load(&layout, &path, directory.path()).expect_err("refused").to_string().contains("never closed"));
+    assert!(load(&layout, &path, directory.path()).expect_err("refused").to_string().contains("unterminated quote"));
 }
 
 #[test]
@@ -245,15 +245,20 @@ fn invalid_parquet_rows_are_reported_by_number() {
     let cases: [(&str, ArrayRef, u64, &str); 13] = [
         (number, doubles(&[1.0, f64::NAN]), 2, "finite"),
         (number, doubles(&[f64::INFINITY]), 1, "finite"),
-        (number, ints(&[1, (1 << 53) + 1]), 2, "no equal"),
+        (number, ints(&[1, (1 << 53) + 1]), 2, "no exact representation"),
         (r#"{"type":"number","format":"float"}"#, doubles(&[1.0, 1e300]), 2, "finite"),
-        (integer, doubles(&[1.0, 2.0, 2.5]), 3, "no equal"),
+        (integer, doubles(&[1.0, 2.0, 2.5]), 3, "no exact representation"),
         (integer, Arc::new(Int64Array::from(vec![Some(1), None])), 2, "null"),
         (integer, Arc::new(LargeStringArray::from(vec!["1", "x"])), 2, "x"),
         (r#"{"type":"integer","format":"int32"}"#, ints(&long), 90_001, "9223372036854775807"),
         (r#"{"type":"array","items":{"type":"number"}}"#, list(vec![Some(f64::NAN)]), 2, "finite"),
         (r#"{"type":"array","items":{"type":"number"}}"#, list(vec![None]), 2, "null"),
-        (r#"{"type":"object","additionalProperties":{"type":["string","null"]}}"#, Arc::new(map.finish()), 2, "twice"),
+        (
+            r#"{"type":"object","additionalProperties":{"type":["string","null"]}}"#,
+            Arc::new(map.finish()),
+            2,
+            "duplicate map key",
+        ),
         (
             r#"{"type":"string","contentEncoding":"base64","format":"bytes2"}"#,
             Arc::new(BinaryArray::from_vec(vec![b"ab", b"abc"])),
@@ -267,7 +272,7 @@ fn invalid_parquet_rows_are_reported_by_number() {
         assert!(text.contains(&format!("row {row} of ")) && text.contains(reason), "{spec}: {text}");
     }
     let text = load_error(r#"{"type":"object","properties":{"a":{"type":"integer"}},"required":["a"]}"#, ints(&[1]));
-    assert!(text.contains("does not become"), "{text}");
+    assert!(text.contains("cannot be cast"), "{text}");
 }
 
 #[test]
@@ -290,7 +295,7 @@ fn invalid_text_input_is_reported_with_its_position() {
         ("l.csv", "id,px,n,s,raw,litelink_offset\n".to_owned(), "columns", "litelink_offset"),
         ("m.csv", "id,px,n,s,raw,streamcast_ts\n".to_owned(), "columns", "streamcast_ts"),
         ("n.csv", "id,px,n,s,raw,zz\n".to_owned(), "columns", "\"zz\""),
-        ("o.csv", "id,px,n,s,raw,s\n".to_owned(), "columns", "twice"),
+        ("o.csv", "id,px,n,s,raw,s\n".to_owned(), "columns", "duplicate column"),
         ("p.csv", String::new(), "cannot read", "header"),
         ("t.csv", "id,px,n,s,raw\r1,1,,,\r".to_owned(), "cannot read", "carriage return"),
         ("u.csv", "id,px,n,s,\"raw\"\r1,1,,,\n1,1,,,\n".to_owned(), "cannot read", "carriage return"),
@@ -454,7 +459,7 @@ proptest! {
         fs::write(&path, text).expect("written");
         for error in IngestSource::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
             // This text marks a caught decoder panic.
-            assert!(!error.to_string().contains("it is damaged ("), "{error}");
+            assert!(!error.to_string().contains("decoder panicked"), "{error}");
         }
     }
 }

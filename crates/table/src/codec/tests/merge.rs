@@ -72,7 +72,7 @@ fn overlapping_or_empty_inputs_are_rejected_without_leftovers() {
     let files = [rows(1, 10), rows(10, 10)].map(|rows| seal(&layout, directory.path(), &options, &rows));
     let result = merge_files(&sources(&files), &layout, directory.path(), u64::MAX, &options);
     assert!(
-        matches!(&result, Err(ParquetCodecError::Unreadable { reason: why, .. }) if why.contains("offset 10")),
+        matches!(&result, Err(ParquetCodecError::Unreadable { reason, .. }) if reason.contains("offset 10")),
         "{result:?}"
     );
     assert!(matches!(merge_files(&[], &layout, directory.path(), u64::MAX, &options), Err(ParquetCodecError::NoRows)));
@@ -95,7 +95,7 @@ fn offset_range_mismatch_fails_the_merge_without_leftovers() {
     std::fs::write(path(&files[1]), bytes).expect("written");
     let result = merge_files(&sources(&files), &layout, directory.path(), u64::MAX, &options);
     assert!(
-        matches!(&result, Err(ParquetCodecError::Unreadable { reason: why, .. }) if why.contains("other offsets")),
+        matches!(&result, Err(ParquetCodecError::Unreadable { reason, .. }) if reason.contains("offset range")),
         "{result:?}"
     );
     assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 2);
@@ -121,15 +121,15 @@ fn verification_detects_mismatched_outputs() {
         (
             "one is there twice in the place of another",
             vec![output(1, 5), output(5, 5), output(12, 10)],
-            "other offsets",
+            "offset range",
         ),
-        ("they begin later", vec![output(2, 10), output(12, 10)], "other offsets"),
-        ("they end earlier", vec![output(1, 10), output(11, 10)], "other offsets"),
+        ("they begin later", vec![output(2, 10), output(12, 10)], "offset range"),
+        ("they end earlier", vec![output(1, 10), output(11, 10)], "offset range"),
     ] {
         let error = verify_outputs(&[&input], &outputs, &layout).expect_err(case).to_string();
         assert!(error.contains(expected), "{case}: {error}");
     }
     std::fs::copy(valid[0].temp_path(), valid[1].temp_path()).expect("copied");
     let error = verify_outputs(&[&input], &valid, &layout).expect_err("it is another file").to_string();
-    assert!(error.contains("not what was written"), "{error}");
+    assert!(error.contains("footer read back differs"), "{error}");
 }

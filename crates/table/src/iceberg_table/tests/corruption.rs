@@ -63,7 +63,7 @@ async fn swapped_manifest_is_rejected() {
     let mut opened =
         IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("there");
     let error = opened.extent().await.expect_err("rows are missing").to_string();
-    assert!(error.contains(&manifests[1]) && error.contains("its list says"), "{error}");
+    assert!(error.contains(&manifests[1]) && error.contains("the manifest list records"), "{error}");
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn overflowing_file_sizes_are_rejected() {
     let mut opened =
         IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("there");
     let error = opened.extent().await.expect_err("no table is that large").to_string();
-    assert!(error.contains("is said to have 20 rows"), "{error}");
+    assert!(error.contains("totals overflow: 20 rows"), "{error}");
 }
 
 #[tokio::test]

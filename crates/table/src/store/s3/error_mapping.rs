@@ -147,6 +147,8 @@ fn redact(text: &str, secrets: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use streamcast_proto::ErrorExt as _;
+
     use super::*;
 
     fn generic(text: &str) -> object_store::Error {
@@ -211,7 +213,7 @@ mod tests {
     #[test]
     fn ca_certificate_used_as_server_certificate_is_explained() {
         let text = "client error (Connect): invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))";
-        let mapped = to_store_error(&generic(text), RequestKind::Read, "u", &[]).to_string();
+        let mapped = to_store_error(&generic(text), RequestKind::Read, "u", &[]).with_help().to_string();
         assert!(mapped.contains("CA:FALSE"), "{mapped}");
     }
 
@@ -220,7 +222,7 @@ mod tests {
         let text =
             "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
         let mapped = to_store_error(&generic(text), RequestKind::Write, "u", &[]);
-        assert!(mapped.is_transient() && mapped.to_string().contains("set AWS_ACCESS_KEY_ID"), "{mapped}");
+        assert!(mapped.is_transient() && mapped.with_help().to_string().contains("set AWS_ACCESS_KEY_ID"), "{mapped}");
         let no_role =
             generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
         assert!(matches!(to_store_error(&no_role, RequestKind::Read, "u", &[]), StoreError::NoCredentials { .. }));

@@ -65,7 +65,7 @@ fn partial_credentials_and_empty_profile_are_rejected() {
 fn malformed_region_or_credential_is_rejected() {
     for (variables, named) in [
         (&[("AWS_REGION", "eu west")][..], "region"),
-        (&[("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "hidden\r")], "line end"),
+        (&[("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "hidden\r")], "line break"),
     ] {
         let error = resolve_with(&S3Config::default(), variables).expect_err("refused").to_string();
         assert!(error.contains(named) && !error.contains("hidden"), "{error}");
@@ -243,7 +243,7 @@ async fn delete_error_for_an_unrequested_key_does_not_panic() {
         let (_, mut socket) = waiting.recv().await.expect("asked");
         socket.write_all(response.as_bytes()).await.expect("written");
         let error = deleted.await.expect("ended").expect_err("refused");
-        assert!(error.is_transient() && error.to_string().contains("s3://b/k0: the store's answer"), "{error}");
+        assert!(error.is_transient() && error.to_string().contains("s3://b/k0: the response names a key"), "{error}");
     }
 }
 
