@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamcast_proto::ErrorExt as _;
 use streamcast_table::{
     CommitOptions, DataFile, ExpiryOptions, IcebergTable, ObjectStoreClient, OrphanScanOptions, RetirementMarker,
     StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,
@@ -92,9 +93,9 @@ async fn main() -> std::io::Result<()> {
         let response = match serde_json::from_str(&line?) {
             Ok(request) => driver.handle(request).await.unwrap_or_else(|error| {
                 let transient = error.is_transient();
-                json!({"error": error.to_string(), "transient": transient})
+                json!({"error": error.coded().to_string(), "transient": transient})
             }),
-            Err(error) => json!({"error": format!("no request: {error}")}),
+            Err(error) => json!({"error": format!("invalid request: {error}")}),
         };
         println!("{response}");
     }

@@ -165,11 +165,11 @@ fn check_warns_of_conditions_that_may_change_before_startup() {
         ("listen = '192.0.2.1:80'".to_owned(), "1:10", "cannot listen on 192.0.2.1"),
         ("control_listen = '192.0.2.1:80'".to_owned(), "1:18", "cannot listen on 192.0.2.1"),
         ("root = 'link/data'".to_owned(), "1:8", "link is a link to nothing"),
-        (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "set allow_http"),
-        (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "has no aws_access_key_id"),
+        (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "uses http:// to a remote host"),
+        (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "lacks aws_access_key_id"),
         (stream(&tables), "4:13", ".claim"),
         (profile("file:///dev/null/tables"), "3:13", "cannot keep tables there"),
-        (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "set allow_http"),
+        (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "uses http:// to a remote host"),
     ] {
         let stderr = stderr(&config);
         assert!(

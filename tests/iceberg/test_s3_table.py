@@ -221,7 +221,7 @@ class S3TableTests(unittest.TestCase):
         stranger = tables.Committer(SERVER.environment() | {"AWS_SECRET_ACCESS_KEY": "wrong-secret"})
         self.addCleanup(stranger.close)
         refused = stranger.ask("open", location=self.location)
-        self.assertIn("check the keys", refused["error"])
+        self.assertIn("[s3_access_denied]", refused["error"])
         self.assertFalse(refused["transient"])
         for text in ("wrong-secret", s3.ACCESS_KEY):
             self.assertNotIn(text, refused["error"])

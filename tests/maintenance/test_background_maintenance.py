@@ -337,7 +337,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 proxy.heal()
                 broker.env |= {"AWS_SECRET_ACCESS_KEY": "expired"}
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: f"no access to s3://tables/{self.place}/t" in broker.log(), "nobody is told")
+                await asyncio.to_thread(until, lambda: f"access denied to s3://tables/{self.place}/t" in broker.log(), "nobody is told")
                 await asyncio.to_thread(broker.stop)
                 broker.env |= s3_env()
                 await asyncio.to_thread(broker.start)

@@ -105,7 +105,7 @@ class ExternalWriterTests(AsyncCase):
             self.assertEqual((named.exists(), left.exists()), (True, False))
             version = broker.table() / "metadata" / table.metadata_location.rsplit("/", 1)[1]
             version.write_bytes(gzip.compress(version.read_bytes()))
-            self.assertRegex(command(broker, "maintain").stderr, "has compressed metadata.*version-hint.text")
+            self.assertRegex(command(broker, "maintain").stderr, r"(?s)compressed metadata.*\[table_unsupported\].*version-hint.text")
 
     async def test_purge_logs_each_blocker_once(self):
         with LakeBroker(lake=NO_COMPACTION + ", snapshot_retention_s = 1") as broker, closing(Api(broker.port)) as api:

@@ -76,22 +76,22 @@ class AwsCredentialTests(unittest.TestCase):
         pod = {"AWS_ROLE_ARN": "r", "AWS_WEB_IDENTITY_TOKEN_FILE": self.home / "of-the-pod"}
         self.assert_start_fails("token file .*of-the-pod", "[default]\nrole_arn = r\nweb_identity_token_file = t\n", env=pod)
         self.assert_start_fails("token file .*of-the-pod", "[default]\ncredential_process = vault\n", env=pod)
-        self.assert_start_fails("by role_arn", "[default]\nrole_arn = other\nsource_profile = p\n", env=pod)
+        self.assert_start_fails("uses role_arn", "[default]\nrole_arn = other\nsource_profile = p\n", env=pod)
 
     def test_unusable_credential_source_does_not_fall_back_to_another(self):
         role = "role_arn = arn:aws:iam::123456789012:role/r\nsource_profile = default\n"
-        self.assert_start_fails("by role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)
-        self.assert_start_fails("by role_arn", "[default]\n" + role, "[default]\n" + keys("FILE"))
+        self.assert_start_fails("uses role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)
+        self.assert_start_fails("uses role_arn", "[default]\n" + role, "[default]\n" + keys("FILE"))
         self.assert_start_fails("set at tables", "[default]\n" + role, env={"AWS_ACCESS_KEY_ID": "SET", "AWS_SECRET_ACCESS_KEY": "secret"})
-        self.assert_start_fails("by credential_process", "[default]\ncredential_process = vault\n")
+        self.assert_start_fails("uses credential_process", "[default]\ncredential_process = vault\n")
         self.assert_start_fails("file at tables", "[default]\ncredential_process = vault\n", "[default]\n" + keys("FILE"))
-        self.assert_start_fails("by sso_account_id", "[default]\nsso_session = s\nsso_account_id = 1\n")
-        self.assert_start_fails("has no aws_access_key_id and", credentials="[default]\naws_access_key_id = FILE\n")
+        self.assert_start_fails("uses sso_account_id", "[default]\nsso_session = s\nsso_account_id = 1\n")
+        self.assert_start_fails("lacks aws_access_key_id or", credentials="[default]\naws_access_key_id = FILE\n")
         self.assert_start_fails("without AWS_SECRET_ACCESS_KEY", env={"AWS_ACCESS_KEY_ID": "SET"})
         container = {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{self.url}/other/latest/role"}
-        self.assert_start_fails("its token in a file", env=container)
+        self.assert_start_fails("requires AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", env=container)
         self.assert_start_fails("other at tables", env=container | {"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": self.home / "config"})
-        self.assert_start_fails("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
+        self.assert_start_fails("AWS_EC2_METADATA_DISABLED is set", env={"AWS_EC2_METADATA_DISABLED": "true"})
         self.assert_start_fails("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})
-        self.assert_start_fails("is in no file", credentials="[default]\n" + keys("FILE"), env=NAMED)
-        self.assert_start_fails("or is empty; .* or name no profile", "[profile p]\n", env=NAMED)
+        self.assert_start_fails("not in any readable file", credentials="[default]\n" + keys("FILE"), env=NAMED)
+        self.assert_start_fails("(?s)is empty or .*s3_profile_not_found.* or select no profile", "[profile p]\n", env=NAMED)

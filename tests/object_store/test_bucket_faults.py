@@ -198,7 +198,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.assertEqual(call(broker, "POST", "/v1/streams/t/entries", {"entries": [beyond]}), 200)
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
                 evicted = lambda: catalog.execute("SELECT start_offset FROM files WHERE NOT local").fetchall()  # noqa: E731
-                until(lambda: evicted() or "-m0.avro is damaged" in broker.log(), "nothing is told")
+                until(lambda: evicted() or re.search("corrupt table file [^ ]*-m0.avro", broker.log()), "nothing is told")
                 self.assertEqual(evicted(), [])
 
     async def test_retire_reports_data_file_missing_from_bucket(self):

@@ -43,7 +43,7 @@ class BucketTlsTests(SharedBucketMixin, AsyncCase):
             broker.kill()
             file.write_bytes(b"")
             broker.start()
-            until(lambda: "SSL_CERT_FILE" in broker.log(), "the store is not refused")
+            until(lambda: "untrusted TLS certificate" in broker.log(), "the store is not refused")
             file.write_bytes(trusted)
             await self.publishes(broker)
 
@@ -75,7 +75,7 @@ class BucketTlsTests(SharedBucketMixin, AsyncCase):
             with self.subTest(has_authorities=bool(trusted)):
                 requests, broker = len(self.secure.seen), self.served(self.secure.endpoint, trusted)
                 self.addCleanup(broker.__exit__, None)
-                self.assertRaisesRegex(AssertionError, "error: cannot read .* SSL_CERT_FILE", broker.start)
+                self.assertRaisesRegex(AssertionError, "(?s)error: untrusted TLS certificate .* SSL_CERT_FILE", broker.start)
                 self.assertEqual(self.secure.seen[requests:], [])
 
     def test_bucket_name_with_dot_uses_path_style_on_aws(self):

@@ -123,8 +123,8 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         before = len(self.broker.log())
         self.broker.start()
         until(lambda: "purging failed" in self.broker.log()[before:], "nothing fails")
-        self.assertNotRegex(self.broker.log(), "was deleted by|is corrupt")
-        self.assertIn("no object of S3", self.broker.log())
+        self.assertNotRegex(self.broker.log(), "was deleted by|corrupt")
+        self.assertIn("not an S3 object", self.broker.log())
 
     async def test_deletion_removes_table_despite_404_on_head(self):
         self.broker.stop()

@@ -184,7 +184,7 @@ class MovedDataRoot(AsyncTestCase):
                 await broker.publish("r", row(4))
                 self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).code, 503)
                 await broker.stop()
-                with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
+                with self.assertRaisesRegex(AssertionError, "table_directory_missing"):
                     broker.tool("flush", "r")
                 mount.unlink() if is_link else mount.rmdir()
                 disk.rename(mount)
@@ -207,7 +207,7 @@ class MovedDataRoot(AsyncTestCase):
         await broker.start()
         await broker.publish("r", row(4))
         await broker.stop()
-        with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
+        with self.assertRaisesRegex(AssertionError, "table_directory_missing"):
             broker.tool("flush", "r")
         self.assertEqual(list(former.rglob("*.parquet")), [])
         shutil.rmtree(former)
@@ -236,7 +236,7 @@ class MovedDataRoot(AsyncTestCase):
         await broker.start()
         disk = former.rename(broker.home / "disk")
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: "is missing; mount it" in broker.log_path.read_text() or not has_any(broker, "r.metadata"), "an attempt")
+        await eventually(lambda: "[table_directory_missing]" in broker.log_path.read_text() or not has_any(broker, "r.metadata"), "an attempt")
         await broker.stop()
         disk.rename(former)
         await broker.start()

@@ -41,7 +41,7 @@ class UnmountedTableDirectory(AsyncTestCase):
             await broker.start()
             with unmounted(broker):
                 await broker.publish("r", rows(4, 2))
-                await eventually(lambda: "tables/r is missing; mount it" in broker.log_path.read_text(), "the warning")
+                await eventually(lambda: "tables/r is missing [table_directory_missing]" in broker.log_path.read_text(), "the warning")
                 await broker.restart(kill=True)
                 await broker.publish("r", row(6))
                 broker.kill()
@@ -64,14 +64,14 @@ class UnmountedTableDirectory(AsyncTestCase):
             for _ in "with rows in the journal", "with all in the table":
                 with unmounted(broker):
                     for command in commands:
-                        self.assertIn("is missing; mount it", on(*command).stderr, command)
+                        self.assertIn("[table_directory_missing]", on(*command).stderr, command)
                 self.assertIn("3 rows are published", broker.tool("flush", "r"))
 
     async def test_no_stream_is_created_where_other_streams_tables_are_missing(self):
         async with publishing() as broker:
             await broker.stop()
             broker.config["streams"].append(broker.config["streams"][0] | {"name": "new"})
-            with unmounted(broker), self.assertRaisesRegex(StartFailed, "tables/r is missing; mount it"):
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, "tables/r is missing.*table_directory_missing"):
                 await broker.start()
             await broker.start()
 
@@ -101,7 +101,7 @@ class UnmountedTableDirectory(AsyncTestCase):
             await broker.start()
             await broker.stop()
             with unmounted(broker):
-                self.assertIn("is missing; mount it", on(broker.root, "flush", "r").stderr)
+                self.assertIn("[table_directory_missing]", on(broker.root, "flush", "r").stderr)
 
 
 class TableDirectoryConflicts(AsyncTestCase):
@@ -171,7 +171,7 @@ class TableDirectoryConflicts(AsyncTestCase):
                     await second.start()
 
     async def test_rows_stay_in_the_journal_while_the_symlink_to_a_moved_root_is_missing(self):
-        for is_replaced, warning in (False, "or put the link back"), (True, "is another one now; put the link back"):
+        for is_replaced, warning in (False, "[table_directory_missing]"), (True, "[table_directory_replaced]"):
             broker = Broker(stream("r", A))
             broker.config["maintenance"] = FAST_MAINTENANCE
             with self.subTest(is_replaced=is_replaced):
@@ -274,11 +274,11 @@ class TableTakeover(AsyncTestCase):
             self.restore(broker)
             before = files(broker)
             for command in ("retire", "r"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
-                self.assertIn("which restored it", on(broker.root, *command).stderr)
+                self.assertIn("(restored at ", on(broker.root, *command).stderr)
             await broker.start()
             await broker.publish("r", row(4))
             await broker.stop()
-            self.assertIn("which restored it", on(broker.root, "flush", "r").stderr)
+            self.assertIn("(restored at ", on(broker.root, "flush", "r").stderr)
             self.assertEqual(files(broker), before)
 
     async def test_former_root_does_not_garbage_collect_unpublished_files_of_the_new_owner(self):
@@ -296,9 +296,9 @@ class TableTakeover(AsyncTestCase):
             before = files(broker)
             for path in before:
                 os.utime(path, (0, 0))
-            self.assertIn("which restored it", on(former, "maintain", "r").stderr)
+            self.assertIn("(restored at ", on(former, "maintain", "r").stderr)
             self.assertEqual(files(broker), before)
-            self.assertIn("which restored it", on(former, "maintain", "r", "--dry-run").stderr)
+            self.assertIn("(restored at ", on(former, "maintain", "r", "--dry-run").stderr)
 
     async def test_retention_in_the_former_root_deletes_no_table(self):
         async with publishing() as broker:
@@ -306,7 +306,7 @@ class TableTakeover(AsyncTestCase):
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
-            self.assertIn("which restored it", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            self.assertIn("(restored at ", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
             # Without the metadata copy and the claim, the tables themselves still record their owner.
             shutil.rmtree(*broker.home.glob("tables/r/.documents-*"))
             (broker.home / "tables/r/.claim").write_text("of no stream")

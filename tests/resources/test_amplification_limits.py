@@ -72,7 +72,7 @@ class AmplificationLimits(AsyncTestCase):
         nested = of(**{"n" * 50_000: many(100, NUMBER) | {"type": ["object", "null"]}})
         async with Broker() as broker:
             cut = of(s={"type": ["array", "null"], "items": {"type": "object", "properties": {"a\0": {"type": ["integer", "null"]}}}})
-            for schema, words in (many(65, MEBIBYTE), "wide together"), (nested, "shorter names"), (cut, "at its NUL"):
+            for schema, words in (many(65, MEBIBYTE), "total column width"), (nested, "length of the field paths"), (cut, "contains NUL"):
                 answer = await post(broker, "", name="r", schema=schema)
                 self.assertEqual((answer.code, words in answer.text), (422, True), answer.text[:300])
 

@@ -140,7 +140,7 @@ class LocalTableSafeguardTests(TwoBrokerCase):
             hint = broker.table() / "metadata/version-hint.text"
             for text in "", hint.read_text()[:20], "00000-expired":
                 hint.write_text(text)
-                self.assertRegex(command(broker, "retire", "t").stderr, "version-hint.text is damaged: .*; delete it")
+                self.assertRegex(command(broker, "retire", "t").stderr, r"(?s)version-hint.text: .*\[version_hint_corrupt\].*delete the file")
             hint.unlink()
             self.assert_succeeds(broker, "retire", "t")
             self.assertEqual(broker.published(), [1, 2, 3])
@@ -239,7 +239,7 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             broker.kill()
             (broker.root / "t/any").touch()
             away = (self.tables / "t").rename(self.tables / "away")
-            self.assert_refused(broker, "retain", "t", "--max-age", "none", why="mount it")
+            self.assert_refused(broker, "retain", "t", "--max-age", "none", why="[table_directory_missing]")
             away.rename(self.tables / "t")
             broker.start()
             delete(broker, "t")
@@ -264,17 +264,17 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             # The Avro header and every block end with the same 16-byte sync marker.
             listed.write_bytes(whole[: whole.index(whole[-16:]) + 16])
             words = "restore", "t", "--published", self.published
-            self.assert_refused(broker, *words, why=f"{listed.name} is damaged")
+            self.assert_refused(broker, *words, why=f"corrupt table file file://{listed}: ")
             # This single bit flip makes the Avro library panic.
             listed.write_bytes(whole.replace(b'"manifest_file"', b'"manifest_fi,e"'))
-            self.assert_refused(broker, *words, why=f"{listed.name} is damaged")
+            self.assert_refused(broker, *words, why=f"corrupt table file file://{listed}: ")
             listed.write_bytes(whole)
             for path in listed, *self.tables.glob("t/t/metadata/*-m0.avro"):
                 sound = path.read_bytes()
                 for why, content in crafted.avro_files():
                     with self.subTest(why, file=path.name):
                         path.write_bytes(content)
-                        self.assert_refused(broker, *words, why=f"{path.name} is damaged: {why}")
+                        self.assert_refused(broker, *words, why=f"{path.name}: {why}")
                 # Other Iceberg writers compress their manifests; that must be accepted.
                 path.write_bytes(crafted.deflated(sound))
             self.assertIn("has 3 rows", command(broker, *words).stdout)
@@ -283,14 +283,14 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
         with self.served() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            source, why = broker.home / "rows.parquet", "its footer is malformed, or nested too deeply"
+            source, why = broker.home / "rows.parquet", "the footer is malformed or nested too deeply"
             for content in crafted.parquet_files():
                 with self.subTest(bytes=len(content)):
                     source.write_bytes(content)
                     self.assert_refused(broker, "ingest", "t", source, why=why)
             # An encrypted file gets its own error, because it need not be corrupt.
             source.write_bytes(b"PARE" + b"\xff" * 8 + (8).to_bytes(4, "little") + b"PARE")
-            self.assert_refused(broker, "ingest", "t", source, "--format", "parquet", why="it is encrypted")
+            self.assert_refused(broker, "ingest", "t", source, "--format", "parquet", why="encrypted files are not supported")
 
 
 class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBrokerCase):
@@ -352,7 +352,7 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
             former.stop()
             new_owner = self.other(former)
             new_owner.config.write_text(new_owner.config.read_text().replace(self.store.endpoint, proxy.endpoint))
-            for fault, why in [("circle", "token has come twice"), ("dead_end", "without a continuation token")]:
+            for fault, why in [("circle", "repeats a continuation token"), ("dead_end", "without a ListObjectsV2 continuation token")]:
                 with self.subTest(fault):
                     proxy.heal()
                     proxy.fail(fault, path="list-type=2")
@@ -365,4 +365,4 @@ class OversizedResponseTests(TwoBrokerCase):
             proxy.fail("boast")
             broker = LakeBroker(head=s3_head(proxy.endpoint), env=s3_env())
             self.addCleanup(broker.__exit__, None)
-            self.assert_refused(broker, "restore", "t", "--published", "s3://tables/p", why="the answer has over 8 MiB")
+            self.assert_refused(broker, "restore", "t", "--published", "s3://tables/p", why="the response exceeds 8 MiB")

@@ -102,7 +102,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             self.new_owner.stop()
             self.assert_succeeds(self.new_owner, "flush", "t")
             files = list(self.objects("t/data/"))
-            self.assert_refused(self.former, "maintain", why="which restored it")
+            self.assert_refused(self.former, "maintain", why="(restored at ")
             self.assertEqual(list(self.objects("t/data/")), files)
 
     async def test_restore_is_refused_after_concurrent_migration(self):
@@ -196,7 +196,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.former.start()
         await self.former.publish(3, 1)
         self.former.kill()
-        self.assert_refused(self.former, "flush", "t", why="no access to")
+        self.assert_refused(self.former, "flush", "t", why="access denied to")
         self.assertEqual(list(self.objects("t-v2/")), [])
         self.proxy.heal()
         self.assert_succeeds(self.former, "flush", "t")
@@ -204,7 +204,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_table_is_not_marked_retired_before_bucket_metadata_is_updated(self):
         self.migrate_locally_only()
-        self.assert_refused(self.former, "retire", "t", why="no access to")
+        self.assert_refused(self.former, "retire", "t", why="access denied to")
         done = self.restored_after_loss()
         self.assertIn("t has 3 rows", done.stdout, done)
         self.assertEqual(list(self.objects("t-v2/")), [])
@@ -220,7 +220,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.former.kill()
         (self.former.root / "journal.db-wal").unlink()
         shutil.copy(earlier, self.former.root)
-        self.assert_refused(self.former, "accept-loss", why="no access to")
+        self.assert_refused(self.former, "accept-loss", why="access denied to")
         self.proxy.heal()
 
     async def test_accept_loss_adds_its_log_to_bucket_metadata(self):
@@ -239,12 +239,12 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}/new"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.assert_refused(new, "serve", why="no access to")
+        self.assert_refused(new, "serve", why="access denied to")
         # The stream now exists locally, so startup does not wait for the bucket.
         new.start()
         await new.publish(0, 1)
         new.kill()
-        self.assert_refused(new, "flush", "t", why="no access to")
+        self.assert_refused(new, "flush", "t", why="access denied to")
         self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
 
     async def test_ending_empty_log_creates_no_table_before_metadata_upload(self):
@@ -252,10 +252,10 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{place}"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.assert_refused(new, "serve", why="no access to")
+        self.assert_refused(new, "serve", why="access denied to")
         undeclare(new)
         for words in log_ending_commands(new).values():
-            self.assert_refused(new, *words, why="no access to")
+            self.assert_refused(new, *words, why="access denied to")
             # After a crash the log would stay live, and an existing table lets rows be published without the metadata.
             self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
         self.proxy.heal()
@@ -286,7 +286,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         # Delete the table as the new owner's retention would.
         for key in table():
             self.store.client().delete_object(Bucket="tables", Key=key)
-        self.assert_refused(empty, "retire", "t", why="which restored it")
+        self.assert_refused(empty, "retire", "t", why="(restored at ")
         self.assertEqual(table(), [])
 
     def restored_after_loss(self) -> subprocess.CompletedProcess:

@@ -42,14 +42,14 @@ def avro_files() -> list[tuple[str, bytes]]:
     uuid = {"type": {"type": "fixed", "name": "x", "size": 16}, "logicalType": "uuid"}
     duration = {"type": {"type": "fixed", "name": "x", "size": 11}, "logicalType": "duration"}
     return [
-        ("its schema is not like", hidden_count(uuid, long(16) + bytes(15))),
-        ("its schema is not like", hidden_count({"type": duration}, bytes(11))),
-        ("its schema is not like", avro("r")),
-        ("its schema is not like", avro({"type": "record", "name": "s", "fields": [with_default]}, long(0))),
-        ("it has less than it announces", avro({"type": "array", "items": "long"}, long(1 << 29))),
-        ("it has less than it announces", avro({"type": "fixed", "name": "x", "size": 1 << 40})),
-        ("it would take too much memory", avro({"type": "array", "items": "null"}, long(1 << 24) + long(0))),
-        ("one of its blocks", avro("long", zlib.compress(bytes(65 << 20), 1, wbits=-15), codec=b"deflate")),
+        ("unexpected Avro schema", hidden_count(uuid, long(16) + bytes(15))),
+        ("unexpected Avro schema", hidden_count({"type": duration}, bytes(11))),
+        ("unexpected Avro schema", avro("r")),
+        ("unexpected Avro schema", avro({"type": "record", "name": "s", "fields": [with_default]}, long(0))),
+        ("truncated Avro data", avro({"type": "array", "items": "long"}, long(1 << 29))),
+        ("truncated Avro data", avro({"type": "fixed", "name": "x", "size": 1 << 40})),
+        ("decoding would take too much memory", avro({"type": "array", "items": "null"}, long(1 << 24) + long(0))),
+        ("an Avro block is corrupt or too large", avro("long", zlib.compress(bytes(65 << 20), 1, wbits=-15), codec=b"deflate")),
     ]
 
 

@@ -213,7 +213,7 @@ fn file_with_missing_rows_fails_replay_and_purge() {
     std::fs::copy(shorter, file).expect("replaced");
     let replayed = env.lake.archive().read_rows(env.record.id, 1, 91, &mut |_, _, _| true);
     for error in [replayed.expect_err("a gap"), env.lake.purge("t").expect_err("rows are missing").to_string()] {
-        assert!(error.contains("has 60 rows and was written with 90"), "{error}");
+        assert!(error.contains("has 60 rows, expected 90"), "{error}");
     }
     assert_eq!(env.table_rows(), 90);
 }
