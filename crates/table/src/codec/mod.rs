@@ -18,7 +18,7 @@ pub(crate) mod rewrite;
 pub(crate) mod sort;
 pub(crate) mod stats;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod writer;
 
 pub use error::ParquetCodecError;

@@ -9,6 +9,8 @@ pub(crate) mod legacy_types;
 pub(crate) mod ndjson;
 pub(crate) mod read_ahead;
 pub(crate) mod source;
+#[cfg(test)]
+mod tests;
 pub(crate) mod validate;
 pub(crate) mod writer;
 

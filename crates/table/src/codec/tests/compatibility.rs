@@ -13,7 +13,7 @@ use crate::codec::{
 use crate::ingest;
 use crate::ingest::IngestWriter;
 
-pub(super) fn fixture(name: &str) -> PathBuf {
+pub(crate) fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/codec/tests/fixtures").join(name)
 }
 

@@ -1,11 +1,10 @@
-//! Tests of the Parquet codec and bulk loading.
+//! Tests of the Parquet codec.
 
-mod compatibility;
+pub(crate) mod compatibility;
 mod corruption;
-mod ingest;
 mod manifest;
 mod merge;
 mod round_trip;
 mod statistics;
-mod support;
+pub(crate) mod support;
 mod wide;

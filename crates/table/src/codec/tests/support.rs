@@ -11,9 +11,9 @@ use crate::codec::{
     FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, StagedFile, TableLayout,
 };
 
-pub(super) type TestRow = (i64, i64, String);
+pub(crate) type TestRow = (i64, i64, String);
 
-pub(super) fn schema(properties: &str) -> Schema {
+pub(crate) fn schema(properties: &str) -> Schema {
     let required: Vec<String> = serde_json::from_str::<serde_json::Value>(properties)
         .expect("json")
         .as_object()
@@ -26,7 +26,7 @@ pub(super) fn schema(properties: &str) -> Schema {
     Schema::compile_text(&text, true).expect("a schema")
 }
 
-pub(super) fn canonical(schema: &Schema, row: &str) -> Option<String> {
+pub(crate) fn canonical(schema: &Schema, row: &str) -> Option<String> {
     let Ok(JsonValue::Object(members)) = parse(row.as_bytes()) else { return None };
     let row = JsonValue::Object(members);
     let streamcast_proto::JsonView::Object(entries) = streamcast_proto::JsonNode::view(&row) else {
@@ -38,11 +38,11 @@ pub(super) fn canonical(schema: &Schema, row: &str) -> Option<String> {
 }
 
 /// Gives `lines` consecutive offsets from `start`, and timestamps that advance every third row.
-pub(super) fn test_rows(start: i64, lines: impl IntoIterator<Item = impl Into<String>>) -> Vec<TestRow> {
+pub(crate) fn test_rows(start: i64, lines: impl IntoIterator<Item = impl Into<String>>) -> Vec<TestRow> {
     (start..).zip(lines).map(|(offset, line)| (offset, 1_700_000_000_000_000 + offset / 3, line.into())).collect()
 }
 
-pub(super) fn seal(
+pub(crate) fn seal(
     layout: &TableLayout,
     directory: &Path,
     options: &ParquetWriteOptions,
@@ -55,19 +55,19 @@ pub(super) fn seal(
     sealer.finish_named(FileNameFormat::StartAndEnd).expect("written")
 }
 
-pub(super) fn path(file: &DataFile) -> &Path {
+pub(crate) fn path(file: &DataFile) -> &Path {
     Path::new(file.uri.strip_prefix("file://").expect("a local file"))
 }
 
 /// Returns a file's bytes with the footer checksum key disabled, like a file from an older release.
-pub(super) fn without_footer_checksum(file: &DataFile) -> Vec<u8> {
+pub(crate) fn without_footer_checksum(file: &DataFile) -> Vec<u8> {
     let mut bytes = std::fs::read(path(file)).expect("read");
     let key = memchr::memmem::rfind(&bytes, footer::FOOTER_CHECKSUM_KEY.as_bytes()).expect("in the footer");
     bytes[key] = b'_';
     bytes
 }
 
-pub(super) fn read(mut rows: ParquetRowReader) -> Vec<TestRow> {
+pub(crate) fn read(mut rows: ParquetRowReader) -> Vec<TestRow> {
     let mut all = Vec::new();
     while let Some(row) = rows.peek().expect("readable") {
         all.push((row.offset, row.ts_us, String::from_utf8(row.line.to_vec()).expect("utf-8")));
@@ -76,14 +76,14 @@ pub(super) fn read(mut rows: ParquetRowReader) -> Vec<TestRow> {
     all
 }
 
-pub(super) fn read_file(layout: &TableLayout, file: &DataFile, from: i64, until: i64) -> Vec<TestRow> {
+pub(crate) fn read_file(layout: &TableLayout, file: &DataFile, from: i64, until: i64) -> Vec<TestRow> {
     let source = ParquetSource::from_path(path(file)).expect("opens");
     read(ParquetRowReader::open(source, layout, from, until).expect("opens"))
 }
 
 /// Asserts that two row lists are equal, printing only the first difference.
 #[track_caller]
-pub(super) fn assert_same(found: &[TestRow], expected: &[TestRow]) {
+pub(crate) fn assert_same(found: &[TestRow], expected: &[TestRow]) {
     if let Some(at) = found.iter().zip(expected).position(|(a, b)| a != b) {
         panic!("row {at} is {:?} and should be {:?}", found[at], expected[at]);
     }
@@ -91,7 +91,7 @@ pub(super) fn assert_same(found: &[TestRow], expected: &[TestRow]) {
 }
 
 /// Gives the staged outputs of a merge their final names.
-pub(super) fn persist_all(merged: Vec<StagedFile>) -> Vec<DataFile> {
+pub(crate) fn persist_all(merged: Vec<StagedFile>) -> Vec<DataFile> {
     let persist = |staged: StagedFile| {
         let name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
         staged.persist(&name).expect("it gets its name")

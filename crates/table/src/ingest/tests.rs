@@ -14,8 +14,8 @@ use parquet::arrow::ArrowWriter;
 use proptest::prelude::*;
 use streamcast_proto::Schema;
 
-use super::compatibility::fixture;
-use super::support::{assert_same, read_file, schema, test_rows};
+use crate::codec::tests::compatibility::fixture;
+use crate::codec::tests::support::{assert_same, read_file, schema, test_rows};
 use crate::codec::{ParquetWriteOptions, TableLayout};
 use crate::ingest::{IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
 
