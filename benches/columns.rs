@@ -82,7 +82,7 @@ fn measure<T>(name: &str, rows: u64, mut work: impl FnMut() -> T) -> T {
     let (wall, cpu_start) = best.unwrap_or_default();
     let rate = |time: Duration| rows as f64 / time.as_secs_f64() / 1e6;
     println!(
-        "{name:<48} {:>7.2} M rows/s   {:>7.2} M rows/s of processor time   peak {} MiB",
+        "{name:<48} {:>7.2} M rows/s   {:>7.2} M rows/s of CPU time   peak {} MiB",
         rate(wall),
         rate(cpu_start),
         peak_mib()
@@ -186,7 +186,7 @@ fn main() {
     let directory = tempfile::tempdir().unwrap_or_else(|error| panic!("{error}"));
     let count: u64 = 200_000;
     let lines = trades(&schema, count);
-    println!("a row: {} bytes as a line", lines.iter().map(Vec::len).sum::<usize>() as u64 / count);
+    println!("a row: {} bytes as JSON", lines.iter().map(Vec::len).sum::<usize>() as u64 / count);
 
     let plain = ParquetWriteOptions::new(&[]);
     let file = measure("seal", count, || seal(&layout, directory.path(), &plain, &lines, 1));
@@ -194,8 +194,8 @@ fn main() {
     let sorted = ParquetWriteOptions::new(&["symbol".to_owned(), "event_ts".to_owned()]);
     let sorted_file =
         measure("seal, sorted by two columns", count, || seal(&layout, directory.path(), &sorted, &lines, 1));
-    measure("read lines", count, || read(&layout, &file));
-    measure("read lines of the sorted file", count, || read(&layout, &sorted_file));
+    measure("read rows", count, || read(&layout, &file));
+    measure("read rows of the sorted file", count, || read(&layout, &sorted_file));
 
     let parts: Vec<DataFile> =
         (0..5).map(|part| seal(&layout, directory.path(), &plain, &lines, 1 + part * count as i64)).collect();

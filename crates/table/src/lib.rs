@@ -1,3 +1,51 @@
+//! Parquet files, Iceberg tables and object stores: the long-term storage of a stream.
+//!
+//! Each log (one schema generation of a stream) has one Iceberg table, whose Parquet files hold disjoint offset ranges.
+//! This crate reads and writes those formats. `streamcast-lake` decides when to seal, compact and expire.
+//!
+//! | Task | Entry points |
+//! |---|---|
+//! | Map a stream schema to columns | [`TableLayout`] |
+//! | Write, read and compact Parquet files | [`SealWriter`], [`ParquetRowReader`], [`merge_files`] |
+//! | Load CSV, NDJSON, Parquet and Arrow files | [`IngestSource`], [`IngestWriter`] |
+//! | Commit files and expire snapshots | [`IcebergTable`] |
+//! | Access local files and S3 by URI | [`ObjectStoreClient`] |
+//!
+//! The Parquet and bulk load APIs block. The table and object store APIs are async and need a Tokio runtime.
+//!
+//! # Invariants
+//!
+//! - A row read from a Parquet file has the same canonical JSON bytes as the row that was sealed.
+//! - A Parquet file gets its final name only after it is complete and synced.
+//! - A table commit is one put-if-absent of the next metadata version, so no catalog service is needed. A commit can be
+//!   retried after a crash or a lost response, and is rejected if its [`StreamOwner`] or writer epoch is outdated.
+//! - Corrupt files produce errors: declared lengths are checked before decoding, and decoder panics are caught.
+//!
+//! Within the workspace, this crate depends only on `streamcast-proto` and `streamcast-sys`.
+//!
+//! # Example
+//!
+//! Seal a row into a Parquet file and read it back:
+//!
+//! ```
+//! use streamcast_proto::Schema;
+//! use streamcast_table::{FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, TableLayout};
+//!
+//! let directory = tempfile::tempdir()?;
+//! let schema = r#"{"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}"#;
+//! let layout = TableLayout::new(&Schema::compile_text(schema, true)?)?;
+//!
+//! let mut writer = SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[]))?;
+//! writer.push(1, 1_700_000_000_000_000, br#"{"id":7}"#)?;
+//! let file = writer.finish_named(FileNameFormat::StartAndEnd)?;
+//! assert_eq!((file.start, file.end), (1, 2));
+//!
+//! let source = ParquetSource::from_path(file.uri.trim_start_matches("file://").as_ref())?;
+//! let mut reader = ParquetRowReader::open(source, &layout, file.start, file.end)?;
+//! assert_eq!(reader.peek()?.map(|row| row.line), Some(&br#"{"id":7}"#[..]));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
 mod codec;
 mod data_file;
 mod iceberg_table;
@@ -6,27 +54,22 @@ mod owner;
 mod panic_guard;
 mod store;
 
-pub use codec::reader::row_reader::ParquetRow;
-pub use codec::reader::source::SequentialReader;
-pub use codec::rewrite::RewrittenFile;
-pub use codec::stats::log_stats::{LogColumnStats, StatisticValue};
 pub use codec::{
-    ArrowStreamEncoder, FileNameFormat, LogStatistics, ParquetCodecError, ParquetRowReader, ParquetSource,
-    ParquetWriteOptions, RangeReader, SealWriter, StagedFile, TEMP_FILE_SUFFIX, TableLayout, first_offset_after,
-    log_statistics, merge_files, read_data_file, read_manifest_parquet, read_offset_ranges, rewrite_without_rows,
+    ArrowStreamEncoder, FileNameFormat, LogColumnStats, LogStatistics, MAX_TABLE_NESTING, ParquetCodecError,
+    ParquetRow, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader, RewrittenFile, SealWriter,
+    SequentialReader, StagedFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after, log_statistics,
+    merge_files, read_data_file, read_manifest_parquet, read_offset_ranges, rewrite_without_rows,
     write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
-pub use iceberg_table::gc::delete::TableDeletionStats;
-pub use iceberg_table::gc::expire::ExpiryResult;
 pub use iceberg_table::{
-    CommitOptions, ExpiryOptions, IcebergTable, OrphanScanOptions, OrphanScanResult, RetirementMarker,
-    TableCommitResult, TableError, TableSpec, delete_stray_data_files, delete_table, finish_table_deletion,
+    CommitOptions, ExpiryOptions, ExpiryResult, IcebergTable, OrphanScanOptions, OrphanScanResult, RetirementMarker,
+    TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files, delete_table,
+    finish_table_deletion,
 };
 pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, InputFileError};
 pub use owner::{StreamOwner, host_name};
-pub use store::listing::ObjectListing;
 pub use store::{
-    ObjectInfo, ObjectStoreClient, PreconditionSupport, PutOutcome, S3Config, S3Secret, StoreConfig, StoreError,
-    StoreLock, check_mounted, is_missing_path, is_same_directory, local_uri, put_file_if_absent,
+    ObjectInfo, ObjectListing, ObjectStoreClient, PreconditionSupport, PutOutcome, S3Config, S3Secret, StoreConfig,
+    StoreError, StoreLock, check_mounted, is_missing_path, is_same_directory, local_uri, put_file_if_absent,
 };

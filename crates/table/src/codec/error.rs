@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use parquet::errors::ParquetError;
+use streamcast_sys::enospc_hint;
 
 /// An error while writing or reading a Parquet file, or while mapping a schema to its columns.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -19,7 +20,7 @@ pub enum ParquetCodecError {
     )]
     InvalidStoredSchema(String),
     /// A file system operation failed.
-    #[error("cannot {action} {}: {source}{}", .path.display(), streamcast_sys::enospc_hint(.source))]
+    #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
     #[diagnostic(code(parquet_io), help("check the free space and permissions of the directory"))]
     Io {
         /// The failed operation, as a verb phrase.

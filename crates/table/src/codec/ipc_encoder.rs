@@ -115,9 +115,9 @@ mod tests {
         ] {
             let mut ipc = ArrowStreamEncoder::new(&TableLayout::new(&schema).expect("a layout")).expect("a stream");
             let mut bytes = ipc.flush_batch().expect("the schema");
-            ipc.push(5, 70, lines[0].as_bytes()).expect("taken");
+            ipc.push(5, 70, lines[0].as_bytes()).expect("accepted");
             bytes.append(&mut ipc.flush_batch().expect("a batch"));
-            ipc.push(6, 71, lines[1].as_bytes()).expect("taken");
+            ipc.push(6, 71, lines[1].as_bytes()).expect("accepted");
             bytes.append(&mut ipc.finish().expect("the end"));
             let batches: Vec<_> = StreamReader::try_new(bytes.as_slice(), None)
                 .expect("a stream")

@@ -20,7 +20,7 @@ pub(crate) const ENCODING_KEY: &str = "streamcast.encoding";
 
 /// Maximum nesting depth of a column. Each level takes three levels in Iceberg's metadata JSON, whose parsers stop at
 /// 128.
-pub(crate) const MAX_TABLE_NESTING: usize = 36;
+pub const MAX_TABLE_NESTING: usize = 36;
 
 /// Maximum width of a fixed-size binary column in bytes. Null values take the full width in memory.
 const MAX_WIDTH_BYTES: u32 = 1 << 20;

@@ -23,12 +23,12 @@ pub(crate) mod writer;
 
 pub use error::ParquetCodecError;
 pub use ipc_encoder::ArrowStreamEncoder;
-pub use layout::TableLayout;
+pub use layout::{MAX_TABLE_NESTING, TableLayout};
 pub use merge::merge_files;
-pub use reader::row_reader::{ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
-pub use reader::source::{ParquetSource, RangeReader};
-pub use rewrite::rewrite_without_rows;
-pub use stats::log_stats::{LogStatistics, log_statistics};
+pub use reader::row_reader::{ParquetRow, ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
+pub use reader::source::{ParquetSource, RangeReader, SequentialReader};
+pub use rewrite::{RewrittenFile, rewrite_without_rows};
+pub use stats::log_stats::{LogColumnStats, LogStatistics, StatisticValue, log_statistics};
 pub use stats::manifest::{read_manifest_parquet, write_manifest_parquet};
 pub use writer::file_writer::{FileNameFormat, ParquetWriteOptions, TEMP_FILE_SUFFIX};
 pub use writer::seal::SealWriter;

@@ -55,7 +55,7 @@ pub(crate) struct SnapshotFileIndex {
     pub manifests: Vec<ManifestFile>,
 }
 
-/// How a file to be appended relates to the table's existing files.
+/// The position of a file to be appended relative to the table's existing files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AppendCheck {
     /// The file starts at or after the table's end offset.

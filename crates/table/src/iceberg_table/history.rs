@@ -39,8 +39,8 @@ impl IcebergTable {
                 Ok(None) => break,
                 // Skip a corrupt version, which would otherwise block expiry forever. Later versions also list its
                 // predecessors.
-                Err(TableError::Corrupt { uri, reason: what }) => {
-                    tracing::warn!(uri, what, "skipping a corrupt expired metadata version");
+                Err(TableError::Corrupt { uri, reason }) => {
+                    tracing::warn!(uri, reason, "skipping a corrupt expired metadata version");
                     history.versions.push(next);
                     history.has_corrupt = true;
                     continue;

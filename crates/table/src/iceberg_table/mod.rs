@@ -14,8 +14,8 @@ pub(crate) mod spec;
 pub(crate) mod write;
 
 pub use error::TableError;
-pub use gc::delete::{delete_stray_data_files, delete_table, finish_table_deletion};
-pub use gc::expire::ExpiryOptions;
+pub use gc::delete::{TableDeletionStats, delete_stray_data_files, delete_table, finish_table_deletion};
+pub use gc::expire::{ExpiryOptions, ExpiryResult};
 pub use gc::orphans::{OrphanScanOptions, OrphanScanResult};
 pub use handle::IcebergTable;
 pub use properties::RetirementMarker;

@@ -138,7 +138,7 @@ fn quote_inside_a_csv_cell_is_literal() {
     let rows: Vec<_> = (101..).zip(rows).map(|(offset, row)| (offset, 77, row.to_owned())).collect();
     assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     fs::write(&path, "a,b\n1,2\nnail,5\"\n\"open,x\nk,l\n").expect("written");
-    assert!(load(&layout, &path, directory.path()).expect_err("refused").to_string().contains("unterminated quote"));
+    assert!(load(&layout, &path, directory.path()).expect_err("rejected").to_string().contains("unterminated quote"));
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn dictionary_and_decimal_casts_are_lossless_or_rejected() {
         write(column);
         for kind in ["integer", "boolean"] {
             let layout = layout(&format!("{{\"v\":{{\"type\":\"{kind}\"}}}}"));
-            load(&layout, &path, directory.path()).expect_err("it would be another value");
+            load(&layout, &path, directory.path()).expect_err("lossy cast");
         }
         let layout = layout(r#"{"v":{"type":"number"}}"#);
         let file = load(&layout, &path, directory.path()).expect("loaded");
@@ -218,7 +218,7 @@ fn load_error(spec: &str, column: ArrayRef) -> String {
     let layout = layout(&format!("{{\"c\":{spec}}}"));
     let path = directory.path().join("a");
     write_parquet(&path, &RecordBatch::try_from_iter(vec![("c", column)]).expect("a batch"));
-    load(&layout, &path, directory.path()).expect_err("refused").to_string()
+    load(&layout, &path, directory.path()).expect_err("rejected").to_string()
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn empty_sources_have_no_rows() {
     }
     let nested = self::layout(r#"{"l":{"type":"array","items":{"type":"integer"}}}"#);
     fs::write(path("d.csv"), "l\n").expect("written");
-    let text = IngestSource::open(&path("d.csv"), None, &nested).expect_err("refused").to_string();
+    let text = IngestSource::open(&path("d.csv"), None, &nested).expect_err("rejected").to_string();
     assert!(text.contains("nested"), "{text}");
     let empty = RecordBatch::new_empty(Arc::new(ArrowSchema::new(vec![Field::new("l", DataType::Int64, true)])));
     write_parquet(&path("e"), &empty);
@@ -476,7 +476,7 @@ proptest! {
         let layout = layout(r#"{"b":{"type":["boolean","null"]},"i":{"type":"integer"},"s":{"type":["string","null"]},
             "l":{"type":["array","null"],"items":{"type":["integer","null"]}}}"#);
         let name = if lz4 { "lz4.arrow" } else { "zstd.arrow" };
-        let mut bytes = fs::read(fixture(name)).expect("there");
+        let mut bytes = fs::read(fixture(name)).expect("exists");
         for (position, value) in &changes {
             let position = position.index(bytes.len());
             bytes[position] = *value;

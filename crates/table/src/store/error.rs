@@ -1,5 +1,9 @@
 //! Errors of object store operations.
 
+use std::path::PathBuf;
+
+use streamcast_sys::enospc_hint;
+
 /// An error from a local or S3 object store. Messages never contain credentials.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum StoreError {
@@ -88,7 +92,7 @@ pub enum StoreError {
     )]
     DirectoryMissing {
         /// Path of the required directory.
-        directory: std::path::PathBuf,
+        directory: PathBuf,
     },
     /// A required table directory was a symlink and now resolves to a different directory.
     #[error("table directory {} no longer resolves to {}", .directory.display(), .target.display())]
@@ -98,9 +102,9 @@ pub enum StoreError {
     )]
     DirectoryReplaced {
         /// Path of the required directory.
-        directory: std::path::PathBuf,
+        directory: PathBuf,
         /// The symlink's original target.
-        target: std::path::PathBuf,
+        target: PathBuf,
     },
     /// The object exceeds the size limit for reading it into memory.
     #[error("{uri} has {size_bytes} bytes, over the limit of {max_bytes}")]
@@ -188,7 +192,7 @@ pub enum StoreError {
         reason: String,
     },
     /// A local file system operation failed.
-    #[error("cannot {action} {uri}: {source}{}", streamcast_sys::enospc_hint(.source))]
+    #[error("cannot {action} {uri}: {source}{}", enospc_hint(.source))]
     #[diagnostic(code(store_io), help("check the free space and permissions of the directory"))]
     Io {
         /// The failed operation, as a verb.

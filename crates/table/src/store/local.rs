@@ -283,13 +283,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("a b/é%41/x.bin");
         assert_eq!(get(&path).expect("read"), None);
-        create_parent(None, &path).expect("made");
+        create_parent(None, &path).expect("created");
         assert!(put_file_if_absent(&path, b"one").expect("written"));
-        assert!(!put_file_if_absent(&path, b"two").expect("refused"));
+        assert!(!put_file_if_absent(&path, b"two").expect("rejected"));
         assert_eq!(get(&path).expect("read").as_deref(), Some(&b"one"[..]));
         put(&path, b"three").expect("written");
         assert_eq!(get_range(&path, &(1..3)).expect("read"), &b"hr"[..]);
-        assert_eq!(head(&path).expect("looked").map(|object| object.size_bytes), Some(5));
+        assert_eq!(head(&path).expect("succeeds").map(|object| object.size_bytes), Some(5));
         let (files, _) = read_directory(path.parent().expect("a parent")).expect("listed");
         assert_eq!(files.len(), 1, "no temporary file is left: {files:?}");
         delete(&[path.clone(), path.clone()]).expect("deleted");
@@ -302,8 +302,8 @@ mod tests {
     fn delete_continues_after_a_failure() {
         let dir = tempfile::tempdir().expect("a directory");
         let paths = ["stuck", "other"].map(|name| dir.path().join(name));
-        fs::create_dir(&paths[0]).and_then(|()| fs::write(&paths[1], "")).expect("made");
-        let error = delete(&paths).expect_err("it stays").to_string();
+        fs::create_dir(&paths[0]).and_then(|()| fs::write(&paths[1], "")).expect("created");
+        let error = delete(&paths).expect_err("the directory is not deleted").to_string();
         assert!(error.contains("stuck") && !paths[1].exists(), "{error}");
     }
 

@@ -140,9 +140,9 @@ mod tests {
             .await
             .expect_err("no directory");
         assert!(!directory.exists());
-        store.put(&beside, "x".into()).await.expect("another stream's");
+        store.put(&beside, "x".into()).await.expect("write outside the required directory");
         std::fs::create_dir(&directory).expect("mounted");
-        store.put(&inside, "x".into()).await.expect("it is there again");
+        store.put(&inside, "x".into()).await.expect("write after the remount");
     }
 
     #[test]

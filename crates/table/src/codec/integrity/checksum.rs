@@ -22,7 +22,7 @@ pub(crate) const CRC_HEX_DIGITS: usize = 8;
 /// Bytes read and hashed per step when verifying a row group (tens of microseconds of CPU).
 const READ_CHUNK_BYTES: u64 = 128 << 10;
 
-/// How long a verified row group of a local file is exempt from verification. Without this cache, a reader of single
+/// Time for which a verified row group of a local file is not verified again. Without this cache, a reader of single
 /// rows would hash megabytes per row.
 const VERIFIED_TTL: Duration = Duration::from_secs(60);
 const MAX_VERIFIED_GROUPS: usize = 256;
@@ -32,11 +32,11 @@ type VerifiedRowGroups = VecDeque<(Instant, String, usize)>;
 
 fn verified_groups() -> MutexGuard<'static, VerifiedRowGroups> {
     static VERIFIED: Mutex<VerifiedRowGroups> = Mutex::new(VecDeque::new());
-    let mut verified_groups = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
-    let old = verified_groups.partition_point(|(at, ..)| at.elapsed() >= VERIFIED_TTL);
-    let evicted = old.max(verified_groups.len().saturating_sub(MAX_VERIFIED_GROUPS));
-    verified_groups.drain(..evicted);
-    verified_groups
+    let mut verified = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
+    let old = verified.partition_point(|(at, ..)| at.elapsed() >= VERIFIED_TTL);
+    let evicted = old.max(verified.len().saturating_sub(MAX_VERIFIED_GROUPS));
+    verified.drain(..evicted);
+    verified
 }
 
 /// Writer adapter that computes a CRC-32 for each row group written through it.

@@ -1,3 +1,5 @@
+//! Reads Parquet files in offset order, from a local disk or an object store.
+
 pub(crate) mod ordered;
 pub(crate) mod parquet_file;
 pub(crate) mod plan;

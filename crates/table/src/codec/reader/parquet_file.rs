@@ -83,9 +83,10 @@ impl ParquetFile {
         {
             return Err(format!("the footer has unknown column {name:?}"));
         }
-        let known = schema.fields().iter().enumerate().filter(|(_, field)| layout.column_index(field.name()).is_some());
-        let known = known.map(|(index, _)| index).collect();
-        Ok(Self { source, metadata, layout: layout.clone(), projection: known })
+        let projection =
+            schema.fields().iter().enumerate().filter(|(_, field)| layout.column_index(field.name()).is_some());
+        let projection = projection.map(|(index, _)| index).collect();
+        Ok(Self { source, metadata, layout: layout.clone(), projection })
     }
 
     pub(crate) fn layout(&self) -> &TableLayout {

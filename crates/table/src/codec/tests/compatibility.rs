@@ -55,7 +55,7 @@ fn file_sealed_by_the_python_server_is_read() {
     assert_same(&read_fixture(&layout, "reference.parquet"), &rows());
     let file =
         read_data_file(ParquetSource::from_path(&fixture("reference.parquet")).expect("opens"), &layout, "file:///x");
-    let file = file.expect("described");
+    let file = file.expect("file metadata");
     assert_eq!((file.start, file.end, file.rows, file.ts_us.1), (1, 41, 40, 1_795_979_200_460_621));
     let ids: Vec<i32> = file.columns.iter().map(|stats| stats.field_id).collect();
     assert_eq!(ids, [1, 2, 3, 4, 5, 6, 7, 8, 9, 17, 15, 18, 19, 20, 13], "{ids:?}");
@@ -88,7 +88,7 @@ fn other_physical_types_and_codecs_are_read() {
         .map(|(offset, ts_us, line)| {
             let row: serde_json::Value = serde_json::from_str(&line).expect("json");
             let raw = |name: &str| {
-                let start = line.find(&format!("\"{name}\":")).expect("there") + name.len() + 3;
+                let start = line.find(&format!("\"{name}\":")).expect("exists") + name.len() + 3;
                 line[start..].split(",\"").next().expect("a value").to_owned()
             };
             let (ts, key, blobs) = (&row["event_ts"], &row["key"], &row["blobs"]);
@@ -105,7 +105,7 @@ fn other_physical_types_and_codecs_are_read() {
     }
     let file =
         read_data_file(ParquetSource::from_path(&fixture("foreign.parquet")).expect("opens"), &layout, "file:///x");
-    let file = file.expect("described, though there are no statistics");
+    let file = file.expect("file metadata without statistics");
     assert_eq!((file.start, file.end, file.rows), (1, 41, 40));
     assert!(file.columns.iter().all(|stats| stats.lower.is_none()));
 }
@@ -120,7 +120,7 @@ fn pyarrow_ipc_files_are_loaded() {
         let mut next = 1;
         for chunk in ingest::IngestSource::open(&fixture(name), None, &layout).expect("opens") {
             let chunk = chunk.unwrap_or_else(|error| panic!("{name}: {error}"));
-            writer.push(&chunk, next, 5).expect("taken");
+            writer.push(&chunk, next, 5).expect("accepted");
             next += chunk.rows as i64;
         }
         let file = writer.finish_named().expect("written");

@@ -60,7 +60,7 @@ fn deep_nesting_round_trips_up_to_the_limit() {
         let document: serde_json::Value = serde_json::from_str(&format!("{{\"schemas\":[{table}]}}")).expect("json");
         assert!(document.is_object());
     }
-    let error = TableLayout::new(&schema(&nested_column(37).0)).expect_err("refused").to_string();
+    let error = TableLayout::new(&schema(&nested_column(37).0)).expect_err("rejected").to_string();
     assert!(error.contains("nested"), "{error}");
 }
 
@@ -119,7 +119,7 @@ fn invalid_files_are_rejected() {
     let layout = TableLayout::new(&schema(r#"{"n":{"type":"integer"}}"#)).expect("a layout");
     for bytes in [&b""[..], b"PAR1", b"PAR1PAR1", b"PAR1\xff\xff\xff\x7fPAR1", b"no parquet file at all"] {
         let source = ParquetSource::from_bytes("a file", Bytes::from_static(bytes));
-        let error = ParquetRowReader::open(source.clone(), &layout, 0, 1).expect_err("refused").to_string();
+        let error = ParquetRowReader::open(source.clone(), &layout, 0, 1).expect_err("rejected").to_string();
         assert!(error.starts_with("cannot read a file: "), "{error}");
         assert!(read_data_file(source, &layout, "").is_err());
     }
@@ -130,7 +130,7 @@ fn invalid_files_are_rejected() {
     let layout = TableLayout::new(&schema(r#"{"m":{"type":"integer"},"n":{"type":"integer"}}"#)).expect("a layout");
     let mut rows =
         ParquetRowReader::open(ParquetSource::from_path(path(&file)).expect("opens"), &layout, 0, 9).expect("opens");
-    let error = rows.peek().expect_err("refused").to_string();
+    let error = rows.peek().expect_err("rejected").to_string();
     assert!(error.contains("\"n\" is missing"), "{error}");
     assert!(rows.peek().is_err(), "it stays unreadable");
 }
@@ -161,7 +161,7 @@ fn page_bit_flips_fail_the_checksum() {
         }
         Ok::<_, crate::codec::ParquetCodecError>(())
     };
-    is_read(ParquetSource::from_bytes("a file", Bytes::from(original.clone()))).expect("nothing is wrong with it");
+    is_read(ParquetSource::from_bytes("a file", Bytes::from(original.clone()))).expect("the original is valid");
     let footer = parquet::file::metadata::ParquetMetaDataReader::new().parse_and_finish(&Bytes::from(original.clone()));
     let footer = footer.expect("a footer");
     assert!(footer.num_row_groups() > 1);
@@ -169,7 +169,7 @@ fn page_bit_flips_fail_the_checksum() {
     for position in chunks.flat_map(|(start, length)| start..start + length).step_by(7) {
         let mut bytes = original.clone();
         bytes[position as usize] ^= 1 << (position % 8);
-        let error = is_read(ParquetSource::from_bytes("a file", Bytes::from(bytes))).expect_err("damaged").to_string();
+        let error = is_read(ParquetSource::from_bytes("a file", Bytes::from(bytes))).expect_err("corrupt").to_string();
         assert!(error.contains("a file") && error.contains("checksum"), "byte {position}: {error}");
     }
 }
@@ -187,7 +187,7 @@ fn page_bit_flips_never_expire_newer_rows() {
     for position in chunks.map(|chunk| chunk.byte_range()).flat_map(|(start, length)| start..start + length) {
         let mut bytes = original.clone();
         bytes[position as usize] ^= 1 << (position % 8);
-        let found = floor(bytes).expect("retention goes on");
+        let found = floor(bytes).expect("corruption does not block retention");
         assert!(found.is_some_and(|floor| floor <= 153), "byte {position}: {found:?}");
     }
 }
@@ -210,7 +210,7 @@ fn corrupt_local_row_group_fails_replay_merge_and_rewrite() {
             let (start, length) = group.column(1).byte_range();
             let mut bytes = original.to_vec();
             bytes[(start + length - 1) as usize] ^= 1;
-            let name = format!("damaged-{number}.parquet");
+            let name = format!("corrupt-{number}.parquet");
             let copy = directory.path().join(&name);
             std::fs::write(&copy, bytes).expect("written");
             let source = || ParquetSource::from_path(&copy).expect("opens");
@@ -225,7 +225,7 @@ fn corrupt_local_row_group_fails_replay_merge_and_rewrite() {
                 rewrite_without_rows(&source(), &layout, directory.path(), &options, &mut |offset| Ok(offset == 1))
                     .map(drop);
             for result in [replayed, merged, rewritten] {
-                let error = result.expect_err("damaged").to_string();
+                let error = result.expect_err("corrupt").to_string();
                 assert!(error.contains(&name) && error.contains("checksum"), "{error}");
             }
         }
@@ -337,6 +337,6 @@ fn column_with_corrupt_name_is_not_read_as_nulls() {
     let at = memchr::memmem::find(&bytes, b"remark").expect("in the footer");
     bytes[at] ^= 1;
     std::fs::write(path(&file), bytes).expect("written");
-    let opened = ParquetRowReader::open(ParquetSource::from_path(path(&file)).expect("there"), &layout, 1, 2);
+    let opened = ParquetRowReader::open(ParquetSource::from_path(path(&file)).expect("exists"), &layout, 1, 2);
     assert!(opened.is_err_and(|error| error.to_string().contains("unknown column \"semark\"")));
 }

@@ -29,7 +29,7 @@ fn log_statistics_round_trip_through_the_manifest() {
         .collect();
     let log = log_statistics(&layout, "trades", 1, Some(4), &files);
     assert_eq!((log.record_count, log.end_offset), (Some(3), Some(4)));
-    let range = |name: &str| log.columns.iter().find(|column| column.name == name).expect("known");
+    let range = |name: &str| log.columns.iter().find(|column| column.name == name).expect("column statistics");
     assert_eq!(range("a").range, Some((StatisticValue::Int64(-7), StatisticValue::Int64(9))));
     assert_eq!((range("b").nulls, range("b").values), (1, 3));
     assert_eq!(range("b").range, Some((StatisticValue::Float64(-0.0), StatisticValue::Float64(1.5))));

@@ -76,7 +76,7 @@ fn overlapping_or_empty_inputs_are_rejected_without_leftovers() {
         "{result:?}"
     );
     assert!(matches!(merge_files(&[], &layout, directory.path(), u64::MAX, &options), Err(ParquetCodecError::NoRows)));
-    assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 2);
+    assert_eq!(std::fs::read_dir(directory.path()).expect("exists").count(), 2);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn offset_range_mismatch_fails_the_merge_without_leftovers() {
         matches!(&result, Err(ParquetCodecError::Unreadable { reason, .. }) if reason.contains("offset range")),
         "{result:?}"
     );
-    assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 2);
+    assert_eq!(std::fs::read_dir(directory.path()).expect("exists").count(), 2);
 }
 
 #[test]
@@ -116,20 +116,16 @@ fn verification_detects_mismatched_outputs() {
     let valid = [output(1, 10), output(12, 10)];
     verify_outputs(&[&input], &valid, &layout).expect("the same rows");
     for (case, outputs, expected) in [
-        ("one is lost", vec![output(1, 9), output(12, 10)], "19 rows were written"),
-        ("one is new", vec![output(1, 11), output(12, 10)], "21 rows were written"),
-        (
-            "one is there twice in the place of another",
-            vec![output(1, 5), output(5, 5), output(12, 10)],
-            "offset range",
-        ),
-        ("they begin later", vec![output(2, 10), output(12, 10)], "offset range"),
-        ("they end earlier", vec![output(1, 10), output(11, 10)], "offset range"),
+        ("a row is missing", vec![output(1, 9), output(12, 10)], "19 rows were written"),
+        ("a row is extra", vec![output(1, 11), output(12, 10)], "21 rows were written"),
+        ("a duplicate replaces a row", vec![output(1, 5), output(5, 5), output(12, 10)], "offset range"),
+        ("later start offset", vec![output(2, 10), output(12, 10)], "offset range"),
+        ("earlier end offset", vec![output(1, 10), output(11, 10)], "offset range"),
     ] {
         let error = verify_outputs(&[&input], &outputs, &layout).expect_err(case).to_string();
         assert!(error.contains(expected), "{case}: {error}");
     }
     std::fs::copy(valid[0].temp_path(), valid[1].temp_path()).expect("copied");
-    let error = verify_outputs(&[&input], &valid, &layout).expect_err("it is another file").to_string();
+    let error = verify_outputs(&[&input], &valid, &layout).expect_err("swapped file").to_string();
     assert!(error.contains("footer read back differs"), "{error}");
 }

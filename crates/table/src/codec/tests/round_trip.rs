@@ -47,14 +47,14 @@ fn scalar_rows_round_trip() {
     let file = seal(&layout, directory.path(), &ParquetWriteOptions::new(&[]), &rows);
     assert_eq!((file.start, file.end, file.rows), (41, 50_041, 50_000));
     assert_eq!(file.ts_us, (rows[0].1, rows[49_999].1));
-    assert_eq!(file.size_bytes, std::fs::metadata(path(&file)).expect("there").len());
+    assert_eq!(file.size_bytes, std::fs::metadata(path(&file)).expect("exists").len());
     assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     assert_same(&read_file(&layout, &file, 30_000, 30_010), &rows[29_959..29_969]);
     assert_same(&read_file(&layout, &file, 50_041, i64::MAX), &[]);
-    let again =
-        read_data_file(ParquetSource::from_path(path(&file)).expect("opens"), &layout, &file.uri).expect("described");
+    let again = read_data_file(ParquetSource::from_path(path(&file)).expect("opens"), &layout, &file.uri)
+        .expect("file metadata");
     assert_eq!(again, file);
-    let left = std::fs::read_dir(directory.path()).expect("there").count();
+    let left = std::fs::read_dir(directory.path()).expect("exists").count();
     assert_eq!(left, 1, "only the file itself is left");
 }
 
@@ -119,7 +119,7 @@ fn corrupt_rows_are_reported_by_offset() {
     {
         let mut sealer =
             SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
-        sealer.push(5, 0, b"{\"a\":1}").expect("taken");
+        sealer.push(5, 0, b"{\"a\":1}").expect("accepted");
         match sealer.push(6, 0, line) {
             Err(ParquetCodecError::CorruptRow { offset: 6, .. }) => {}
             other => panic!("{line:?}: {other:?}"),
@@ -129,10 +129,10 @@ fn corrupt_rows_are_reported_by_offset() {
     assert!(matches!(sealer.finish(), Err(ParquetCodecError::NoRows)));
     let mut sealer = SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
     for offset in [5, 5] {
-        sealer.push(offset, 0, b"{\"a\":1}").expect("taken");
+        sealer.push(offset, 0, b"{\"a\":1}").expect("accepted");
     }
     assert!(matches!(sealer.finish(), Err(ParquetCodecError::OffsetOutOfOrder { offset: 5, previous: 5 })));
-    assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 0, "nothing is left behind");
+    assert_eq!(std::fs::read_dir(directory.path()).expect("exists").count(), 0, "nothing is left behind");
 }
 
 proptest! {

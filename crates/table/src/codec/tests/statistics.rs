@@ -135,7 +135,7 @@ fn field_id(layout: &TableLayout, name: &str) -> i32 {
 
 fn assert_file_stats(layout: &TableLayout, file: &DataFile, rows: &[ModelRow]) {
     for (column, name) in NAMES.iter().enumerate() {
-        let stats = file.columns.iter().find(|stats| stats.field_id == field_id(layout, name)).expect("described");
+        let stats = file.columns.iter().find(|stats| stats.field_id == field_id(layout, name)).expect("file metadata");
         let (nulls, range) = expected_stats(rows, column);
         assert_eq!((stats.nulls, stats.values), (nulls as u64, rows.len() as u64), "{name}");
         let (lower, upper) = (stats.lower.as_deref(), stats.upper.as_deref());
@@ -145,7 +145,8 @@ fn assert_file_stats(layout: &TableLayout, file: &DataFile, rows: &[ModelRow]) {
         }
     }
     assert_eq!(
-        &read_data_file(ParquetSource::from_path(path(file)).expect("opens"), layout, &file.uri).expect("described"),
+        &read_data_file(ParquetSource::from_path(path(file)).expect("opens"), layout, &file.uri)
+            .expect("file metadata"),
         file
     );
 }
@@ -180,7 +181,7 @@ proptest! {
         let log = log_statistics(&layout, "t", 1, Some(end), &files);
         prop_assert_eq!(log.record_count, Some(all.len() as i64));
         for (column, name) in NAMES[..PRUNABLE_COLUMNS].iter().enumerate() {
-            let known = log.columns.iter().find(|known| known.name == *name).expect("known");
+            let known = log.columns.iter().find(|known| known.name == *name).expect("column statistics");
             let (nulls, range) = expected_stats(&all, column);
             prop_assert_eq!((known.nulls, known.values), (nulls as i64, all.len() as i64), "{}", name);
             prop_assert_eq!(known.range.is_some(), range.is_some(), "{}", name);
@@ -209,7 +210,7 @@ fn log_omits_a_column_if_one_file_lacks_its_statistics() {
         for lacking in ["both bounds", "the lower bound", "the upper bound", "the column"] {
             let mut files = files.clone();
             let columns = &mut files[file_index].columns;
-            let at = columns.iter().position(|stats| stats.field_id == field_id(&layout, "a")).expect("described");
+            let at = columns.iter().position(|stats| stats.field_id == field_id(&layout, "a")).expect("file metadata");
             match lacking {
                 "both bounds" => (columns[at].lower, columns[at].upper) = (None, None),
                 "the lower bound" => columns[at].lower = None,

@@ -50,7 +50,7 @@ pub(crate) fn seal(
 ) -> DataFile {
     let mut sealer = SealWriter::create(layout, directory, options).expect("created");
     for (offset, ts_us, line) in rows {
-        sealer.push(*offset, *ts_us, line.as_bytes()).expect("taken");
+        sealer.push(*offset, *ts_us, line.as_bytes()).expect("accepted");
     }
     sealer.finish_named(FileNameFormat::StartAndEnd).expect("written")
 }
@@ -94,7 +94,7 @@ pub(crate) fn assert_same(found: &[TestRow], expected: &[TestRow]) {
 pub(crate) fn persist_all(merged: Vec<StagedFile>) -> Vec<DataFile> {
     let persist = |staged: StagedFile| {
         let name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
-        staged.persist(&name).expect("it gets its name")
+        staged.persist(&name).expect("persisted")
     };
     merged.into_iter().map(persist).collect()
 }

@@ -97,7 +97,7 @@ fn wrong_footer_row_count_loses_no_rows() {
         assert_eq!((footer.file_metadata().num_rows(), footer.row_group(0).num_rows()), footer_counts);
         for (from, skipped) in [(i64::MIN, 0), (10, 9), (30, 29)] {
             let found =
-                ParquetRowReader::open(ParquetSource::from_bytes("damaged", corrupt.clone()), &layout, from, i64::MAX);
+                ParquetRowReader::open(ParquetSource::from_bytes("corrupt", corrupt.clone()), &layout, from, i64::MAX);
             assert_same(&read(found.expect("opens")), &all[skipped..]);
         }
     }

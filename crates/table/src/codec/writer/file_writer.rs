@@ -73,10 +73,10 @@ impl FileNameFormat {
     /// Generates a unique name for a file with the offsets `[start, end)`.
     #[must_use]
     pub fn new_name(self, start: i64, end: i64) -> String {
-        let random_suffix = random_suffix();
+        let suffix = random_suffix();
         match self {
-            Self::StartAndEnd => format!("{start}-{end}-{random_suffix}.parquet"),
-            Self::StartOnly => format!("{start}-{random_suffix}.parquet"),
+            Self::StartAndEnd => format!("{start}-{end}-{suffix}.parquet"),
+            Self::StartOnly => format!("{start}-{suffix}.parquet"),
         }
     }
 

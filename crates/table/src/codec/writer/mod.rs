@@ -1,3 +1,5 @@
+//! Writes Parquet files atomically.
+
 pub(crate) mod encodings;
 pub(crate) mod file_writer;
 pub(crate) mod seal;

@@ -33,8 +33,8 @@ mod tests {
     #[test]
     fn snappy_and_zstd_blocks_decompress_up_to_the_limit() {
         let snappy =
-            |bytes: &[u8]| [snap::raw::Encoder::new().compress_vec(bytes).expect("packed"), vec![0; 4]].concat();
-        let zstandard = |bytes: &[u8]| zstd::encode_all(bytes, 1).expect("packed");
+            |bytes: &[u8]| [snap::raw::Encoder::new().compress_vec(bytes).expect("compressed"), vec![0; 4]].concat();
+        let zstandard = |bytes: &[u8]| zstd::encode_all(bytes, 1).expect("compressed");
         for (bytes, fits) in [(b"some values".to_vec(), true), (vec![0; MAX_BLOCK_BYTES + 1], false)] {
             for (codec, block) in [("snappy", snappy(&bytes)), ("zstandard", zstandard(&bytes))] {
                 let decompressed = decompress(codec.as_bytes(), &block).ok();

@@ -1,3 +1,5 @@
+//! Names, encoding and validation of an Iceberg table's metadata files.
+
 pub(crate) mod avro;
 pub(crate) mod avro_compression;
 pub(crate) mod manifests;

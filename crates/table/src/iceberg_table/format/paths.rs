@@ -69,7 +69,7 @@ mod tests {
     fn next_version_name_is_deterministic() {
         let (one, two) = (Uuid::from_u128(1), Uuid::from_u128(2));
         let stem = "00009-11111111-1111-4111-8111-111111111111";
-        let next_stem = |table: Uuid, stem: &str| next_stem(table, stem).expect("a number is left");
+        let next_stem = |table: Uuid, stem: &str| next_stem(table, stem).expect("a next version number");
         let next = next_stem(one, stem);
         assert_eq!(next, next_stem(one, stem));
         assert!(next.starts_with("00010-"), "{next}");

@@ -20,7 +20,7 @@ use crate::owner::StreamOwner;
 /// Options for [`IcebergTable::expire`].
 #[derive(Debug, Clone)]
 pub struct ExpiryOptions {
-    /// How long a superseded snapshot stays readable. Defaults to one hour.
+    /// Time for which a superseded snapshot stays readable. Defaults to one hour.
     pub retention: Duration,
     /// URIs of data files to keep even if no retained snapshot references them.
     pub keep: HashSet<String>,
@@ -227,8 +227,8 @@ impl IcebergTable {
 /// Treats a corrupt file of an expired snapshot as missing; otherwise it would block expiry forever.
 fn skip_if_corrupt<T>(found: Result<Option<T>, TableError>, is_expired: bool) -> Result<Option<T>, TableError> {
     match found {
-        Err(TableError::Corrupt { uri, reason: what }) if is_expired => {
-            tracing::warn!(uri, what, "skipping a corrupt file of an expired snapshot");
+        Err(TableError::Corrupt { uri, reason }) if is_expired => {
+            tracing::warn!(uri, reason, "skipping a corrupt file of an expired snapshot");
             Ok(None)
         }
         found => found,

@@ -71,7 +71,7 @@ async fn invalid_specs_are_rejected() {
         let created = IcebergTable::create(&ObjectStoreClient::default(), &wrong).await;
         assert!(matches!(created, Err(TableError::InvalidSpec { .. })), "{created:?}");
     }
-    assert!(file_names(dir.path()).is_empty(), "nothing is written for them");
+    assert!(file_names(dir.path()).is_empty(), "an invalid spec writes nothing");
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn full_manifests_of_a_wide_table_are_not_written_again() {
         };
         let schema = Schema::builder().with_fields((1..=stamp).map(long)).build().expect("a schema");
         let spec = TableSpec { schema, sort_by: Vec::new(), ..spec(dir.path()) };
-        let mut table = IcebergTable::create(&ObjectStoreClient::default(), &spec).await.expect("made");
+        let mut table = IcebergTable::create(&ObjectStoreClient::default(), &spec).await.expect("created");
         let (lower, upper) = (bound.clone(), bound);
         let one = ColumnStats { field_id: 0, size_bytes: 1, values: 1, nulls: 0, lower, upper };
         let stats: Vec<_> = (2..stamp).map(|field_id| ColumnStats { field_id, ..one.clone() }).collect();
@@ -342,13 +342,13 @@ async fn commit_with_a_stale_hint_is_visible() {
     let before = std::fs::read(&hint).expect("a hint");
     table.append(&[file(&table, 1, 10)], &CommitOptions::default()).await.expect("added");
     let after = std::fs::read(&hint).expect("a hint");
-    std::fs::write(&hint, &before).expect("put back");
+    std::fs::write(&hint, &before).expect("hint reverted");
     let mut other = reopened(&table).await;
     assert_eq!(other.extent().await.expect("read"), Some((1, 10)));
     assert_eq!(std::fs::read(&hint).expect("a hint"), before, "opening writes nothing");
     let again = other.append(&[file(&table, 1, 10)], &CommitOptions::default()).await.expect("nothing to add");
     assert_eq!(again.snapshot_id, None);
-    assert_eq!(std::fs::read(&hint).expect("a hint"), after, "and a change repairs the hint");
+    assert_eq!(std::fs::read(&hint).expect("a hint"), after, "a commit repairs the hint");
     assert!(!other.repair().await.expect("read"));
 }
 
@@ -379,7 +379,9 @@ async fn property_updates_use_the_latest_version() {
     stale.issue_through(5, None).await.expect("nothing to do");
     assert_eq!(reopened(&table).await.issued_through(), Some(9));
     let owner = crate::StreamOwner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
-    assert!(table.take_over(&CommitOptions { owner: Some(owner), ..CommitOptions::default() }).await.expect("taken"));
+    assert!(
+        table.take_over(&CommitOptions { owner: Some(owner), ..CommitOptions::default() }).await.expect("accepted")
+    );
     assert!(matches!(stale.issue_through(20, None).await, Err(TableError::OwnerMismatch { .. })));
     assert!(matches!(stale.set_cleared(None).await, Err(TableError::OwnerMismatch { .. })));
     assert_eq!(reopened(&table).await.version_number(), table.version_number());

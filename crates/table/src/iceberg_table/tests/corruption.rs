@@ -19,15 +19,17 @@ async fn table_without_a_hint_is_not_reported_as_missing() {
     let open = async || IcebergTable::open_strict(&store, &location).await;
     assert!(open().await.expect("nothing is there").is_none());
     table(directory.path()).await;
-    std::fs::remove_file(&hint).expect("as if its making were cut off");
+    std::fs::remove_file(&hint).expect("hint removed");
     assert!(open().await.expect("nothing was committed").is_none());
 
     let mut created = table(directory.path()).await;
     created.append(&[file(&created, 1, 11)], &commit_at(1)).await.expect("appended");
     std::fs::remove_file(&hint).expect("removed");
-    let Err(TableError::VersionHintMissing { stem, .. }) = open().await else { panic!("its rows would be leftovers") };
+    let Err(TableError::VersionHintMissing { stem, .. }) = open().await else {
+        panic!("the missing hint must be reported")
+    };
     std::fs::write(&hint, stem).expect("written");
-    assert_eq!(open().await.expect("read").expect("there").extent().await.expect("read"), Some((1, 11)));
+    assert_eq!(open().await.expect("read").expect("exists").extent().await.expect("read"), Some((1, 11)));
 }
 
 #[tokio::test]
@@ -40,7 +42,7 @@ async fn maximum_version_number_is_read_only() {
     std::fs::copy(created.metadata_uri().replace("file://", ""), last).expect("copied");
     std::fs::write(metadata.join("version-hint.text"), &stem).expect("written");
     let open = async || {
-        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("there")
+        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("exists")
     };
     let rejected = open().await.append(&[file(&created, 11, 21)], &commit_at(11)).await;
     assert!(matches!(&rejected, Err(TableError::Corrupt { uri, .. }) if uri.contains(&stem)), "{rejected:?}");
@@ -61,7 +63,7 @@ async fn swapped_manifest_is_rejected() {
     }
     std::fs::copy(&manifests[0], &manifests[1]).expect("copied");
     let mut opened =
-        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("there");
+        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("exists");
     let error = opened.extent().await.expect_err("rows are missing").to_string();
     assert!(error.contains(&manifests[1]) && error.contains("the manifest list records"), "{error}");
 }
@@ -74,7 +76,7 @@ async fn overflowing_file_sizes_are_rejected() {
     files[0].size_bytes = i64::MAX.unsigned_abs();
     created.append(&files, &commit_at(1)).await.expect("appended");
     let mut opened =
-        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("there");
+        IcebergTable::open(&ObjectStoreClient::default(), created.location()).await.expect("read").expect("exists");
     let error = opened.extent().await.expect_err("no table is that large").to_string();
     assert!(error.contains("totals overflow: 20 rows"), "{error}");
 }
@@ -90,7 +92,7 @@ async fn huge_counts_in_a_manifest_do_not_abort() {
     assert!(is_read(&valid));
     // The Avro header ends with the same sync marker as every block.
     let marker = &valid[valid.len() - 16..];
-    let entries = valid.windows(16).position(|bytes| bytes == marker).expect("there") + 16;
+    let entries = valid.windows(16).position(|bytes| bytes == marker).expect("exists") + 16;
     let mut rejected = 0;
     for at in entries..valid.len() - 16 {
         let mut bytes = valid.clone();
@@ -109,9 +111,9 @@ async fn snapshot_with_a_corrupt_list_expires_unless_current() {
         let mut lists = Vec::new();
         for start in [1, 11, 21] {
             created.append(&[file(&created, start, start + 10)], &commit_at(start)).await.expect("appended");
-            lists.push(created.current_snapshot().expect("a state").manifest_list().replace("file://", ""));
+            lists.push(created.current_snapshot().expect("a snapshot").manifest_list().replace("file://", ""));
         }
-        std::fs::write(&lists[corrupt_index], "no Avro").expect("damaged");
+        std::fs::write(&lists[corrupt_index], "no Avro").expect("corrupt");
         let expired =
             created.options(&ExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..ExpiryOptions::default() }).await;
         let stays = corrupt_index == 2;
@@ -128,11 +130,11 @@ async fn opening_through_a_symlink_creates_no_orphans() {
     created.append(&[file(&created, 1, 11)], &commit_at(1)).await.expect("appended");
     std::os::unix::fs::symlink("log", directory.path().join("link")).expect("linked");
     let link = format!("file://{}/link", directory.path().display());
-    let mut opened = IcebergTable::open(&ObjectStoreClient::default(), &link).await.expect("read").expect("there");
+    let mut opened = IcebergTable::open(&ObjectStoreClient::default(), &link).await.expect("read").expect("exists");
     let result = opened
         .find_orphans(&OrphanScanOptions { now_ms: Some(i64::MAX), ..OrphanScanOptions::default() })
         .await
-        .expect("looked");
+        .expect("succeeds");
     assert!(result.scanned > 4 && result.orphans.is_empty(), "{result:?}");
 }
 
@@ -143,7 +145,7 @@ async fn foreign_table_without_a_hint_is_unsupported() {
     let version = created.metadata_uri().replace("file://", "");
     let others = std::fs::read_to_string(&version).expect("read").replace("litelink_offset", "id");
     std::fs::write(&version, others).expect("written");
-    std::fs::remove_file(directory.path().join("log/metadata/version-hint.text")).expect("a catalog needs none");
+    std::fs::remove_file(directory.path().join("log/metadata/version-hint.text")).expect("hint removed");
     let opened = IcebergTable::open_for_write(&ObjectStoreClient::default(), created.location(), None).await;
     assert!(matches!(opened, Err(TableError::Unsupported { .. })), "{opened:?}");
 }
@@ -154,13 +156,13 @@ async fn corrupt_metadata_is_reported_until_the_next_snapshot() {
         let directory = tempfile::tempdir().expect("a directory");
         let mut created = table(directory.path()).await;
         created.append(&[file(&created, 1, 11)], &commit_at(1)).await.expect("appended");
-        let list = created.current_snapshot().expect("a state").manifest_list().to_owned();
+        let list = created.current_snapshot().expect("a snapshot").manifest_list().to_owned();
         let uri = if is_list { list } else { created.metadata_uri() };
         std::fs::write(uri.replace("file://", ""), "").expect("emptied");
         assert!(created.is_unchanged().await);
-        let error = created.check_readable().await.expect_err("it is empty").to_string();
+        let error = created.check_readable().await.expect_err("empty file").to_string();
         assert!(error.contains(&uri), "{error}");
         created.append(&[file(&created, 11, 21)], &commit_at(11)).await.expect("appended");
-        created.check_readable().await.expect("mended");
+        created.check_readable().await.expect("readable again");
     }
 }

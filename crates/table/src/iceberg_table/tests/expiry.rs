@@ -44,7 +44,7 @@ async fn snapshot_is_kept_for_an_hour_after_it_is_superseded() {
     let now = start + 100 * HOUR_MS;
     let pinned = file_names(dir.path());
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
-    let expired = table.options(&expire(now + HOUR_MS)).await.expect("looked");
+    let expired = table.options(&expire(now + HOUR_MS)).await.expect("succeeds");
     assert_eq!(expired.data_files.len(), 0, "{expired:?}");
     let existing: HashSet<_> = file_names(dir.path()).into_iter().collect();
     let missing: Vec<_> = pinned.iter().filter(|name| !existing.contains(*name)).collect();
@@ -68,7 +68,7 @@ async fn future_commit_time_does_not_delay_expiry() {
     table.append(&[file(&table, 10, 20)], &commit_at(now)).await.expect("added");
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
     table.append(&[file(&table, 20, 30)], &commit_at(now)).await.expect("added");
-    let expired = table.options(&expire(now)).await.expect("looked");
+    let expired = table.options(&expire(now)).await.expect("succeeds");
     assert_eq!((expired.snapshots, expired.data_files.len()), (0, 0), "{expired:?}");
     let expired = table.options(&expire(now + 2 * HOUR_MS)).await.expect("expired");
     assert_eq!((expired.snapshots, expired.data_files.len()), (3, 2), "{expired:?}");
@@ -86,11 +86,11 @@ async fn future_commit_and_file_times_do_not_delay_expiry() {
     let ahead = commit_at(now + 9000 * HOUR_MS);
     table.append(&[file(&table, 1, 10), file(&table, 10, 20)], &ahead).await.expect("added");
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &ahead).await.expect("replaced");
-    for entry in std::fs::read_dir(dir.path().join("log/metadata")).expect("there") {
+    for entry in std::fs::read_dir(dir.path().join("log/metadata")).expect("exists") {
         let then = std::time::SystemTime::now() + Duration::from_secs(9000 * 3600);
-        std::fs::File::open(entry.expect("listed").path()).and_then(|file| file.set_modified(then)).expect("dated");
+        std::fs::File::open(entry.expect("listed").path()).and_then(|file| file.set_modified(then)).expect("mtime set");
     }
-    assert_eq!(table.options(&expire(now)).await.expect("looked").data_files.len(), 0);
+    assert_eq!(table.options(&expire(now)).await.expect("succeeds").data_files.len(), 0);
     assert_eq!(table.options(&expire(now + 2 * HOUR_MS)).await.expect("expired").data_files.len(), 2);
 }
 
@@ -146,16 +146,16 @@ async fn old_orphans_outside_the_keep_set_are_found() {
     }
     let keep = HashSet::from([waiting.uri.clone()]);
     let young = OrphanScanOptions { keep: keep.clone(), ..OrphanScanOptions::default() };
-    assert_eq!(table.find_orphans(&young).await.expect("looked").orphans, []);
+    assert_eq!(table.find_orphans(&young).await.expect("succeeds").orphans, []);
     let now_ms = Some(later() + 10_000);
     let dry = OrphanScanOptions { keep: keep.clone(), now_ms, ..OrphanScanOptions::default() };
-    let found = table.find_orphans(&dry).await.expect("looked");
+    let found = table.find_orphans(&dry).await.expect("succeeds");
     assert_eq!((found.orphans.len(), found.is_truncated), (4, false), "{found:?}");
     assert!(Path::new(orphan.uri.trim_start_matches("file://")).exists(), "a dry run deletes nothing");
-    let some = table.find_orphans(&OrphanScanOptions { max_files: 1, ..dry.clone() }).await.expect("looked");
+    let some = table.find_orphans(&OrphanScanOptions { max_files: 1, ..dry.clone() }).await.expect("succeeds");
     some.delete(&table.store).await.expect("deleted");
     assert_eq!((some.orphans.len(), some.is_truncated), (1, true));
-    let rest = table.find_orphans(&OrphanScanOptions { min_age: Duration::ZERO, ..dry }).await.expect("looked");
+    let rest = table.find_orphans(&OrphanScanOptions { min_age: Duration::ZERO, ..dry }).await.expect("succeeds");
     rest.delete(&table.store).await.expect("deleted");
     assert_eq!(rest.orphans.len(), 3);
     let mut left = file_names(dir.path());
@@ -172,11 +172,11 @@ async fn urgent_orphan_is_found_after_the_next_commit() {
     let [urgent, _spared] = ["sealed/condemned", "sealed/spared"].map(|name| named_file(&table, name, 50, 60).uri);
     let options =
         OrphanScanOptions { urgent: HashSet::from([urgent.clone(), live.uri.clone()]), ..OrphanScanOptions::default() };
-    assert_eq!(table.find_orphans(&options).await.expect("looked").orphans, []);
+    assert_eq!(table.find_orphans(&options).await.expect("succeeds").orphans, []);
     // Some file systems have one-second modification times.
     std::thread::sleep(Duration::from_millis(1_100));
     table.append(&[live], &commit_at(0)).await.expect("added");
-    let found = table.find_orphans(&options).await.expect("looked").orphans;
+    let found = table.find_orphans(&options).await.expect("succeeds").orphans;
     assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [urgent]);
 }
 
@@ -187,10 +187,10 @@ async fn urgent_orphan_with_a_future_time_is_found() {
     let [urgent, spared] = ["sealed/condemned", "sealed/spared"].map(|name| named_file(&table, name, 50, 60).uri);
     for uri in [&urgent, &spared] {
         let then = std::time::SystemTime::now() + Duration::from_secs(9000 * 3600);
-        std::fs::File::open(&uri["file://".len()..]).and_then(|file| file.set_modified(then)).expect("dated");
+        std::fs::File::open(&uri["file://".len()..]).and_then(|file| file.set_modified(then)).expect("mtime set");
     }
     let options = OrphanScanOptions { urgent: HashSet::from([urgent.clone()]), ..OrphanScanOptions::default() };
-    let found = table.find_orphans(&options).await.expect("looked").orphans;
+    let found = table.find_orphans(&options).await.expect("succeeds").orphans;
     assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [urgent]);
 }
 
@@ -216,12 +216,14 @@ async fn referenced_files(directory: &Path) -> HashSet<String> {
     for name in file_names(&directory.join("log/metadata")) {
         let Some(stem) = name.strip_suffix(".metadata.json") else { continue };
         let uri = format!("{location}/metadata/{name}");
-        let bytes = store.get(&uri).await.expect("read").expect("there");
-        let version =
-            MetadataVersion { stem: stem.to_owned(), metadata: decode(&location, &uri, bytes).await.expect("good") };
+        let bytes = store.get(&uri).await.expect("read").expect("exists");
+        let version = MetadataVersion {
+            stem: stem.to_owned(),
+            metadata: decode(&location, &uri, bytes).await.expect("valid metadata"),
+        };
         let list = version.metadata.current_snapshot().map(|snapshot| file_name(snapshot.manifest_list()));
         let mut pinned = IcebergTable::at_version(&store, &location, version);
-        let index = pinned.index().await.expect("whole");
+        let index = pinned.index().await.expect("readable");
         all.extend(index.files.iter().map(|file| file_name(&file.uri)));
         all.extend(index.manifests.iter().map(|manifest| file_name(&manifest.manifest_path)));
         all.extend(list);
@@ -241,7 +243,7 @@ async fn metadata_size_is_bounded_and_retained_versions_stay_readable() {
     let dir = tempfile::tempdir().expect("a directory");
     let (start, changes) = (later(), 2 * MAX_RECENT_ENTRIES as i64 + 16);
     let mut table = table_with_history(dir.path(), start, changes).await;
-    let size = |name: &String| std::fs::metadata(dir.path().join("log/metadata").join(name)).expect("there").len();
+    let size = |name: &String| std::fs::metadata(dir.path().join("log/metadata").join(name)).expect("exists").len();
     let mut versions = file_names(&dir.path().join("log/metadata"));
     versions.retain(|name| name.ends_with(".json"));
     assert_eq!(versions.len() as i64, 1 + changes + changes / 8);
@@ -249,17 +251,17 @@ async fn metadata_size_is_bounded_and_retained_versions_stay_readable() {
     assert!(largest < size(&versions[MAX_RECENT_ENTRIES]) * 11 / 10, "{largest} bytes");
     // Within the retention period, nothing expires and there are no orphans.
     let end = start + changes * 1000;
-    table.options(&expire(end)).await.expect("looked");
+    table.options(&expire(end)).await.expect("succeeds");
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
     let all =
         OrphanScanOptions { now_ms: Some(end + 2 * HOUR_MS), min_age: Duration::ZERO, ..OrphanScanOptions::default() };
-    assert_eq!(table.find_orphans(&all).await.expect("looked").orphans, []);
+    assert_eq!(table.find_orphans(&all).await.expect("succeeds").orphans, []);
     // Expire the oldest commits: exactly the files of the remaining versions must be left.
     let expired = table.options(&expire(start + 65_500 + HOUR_MS)).await.expect("expired");
     assert_eq!(expired.snapshots as i64, 65 + 8, "{expired:?}");
     assert_eq!(expired.data_files.len(), 64);
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
-    assert_eq!(table.find_orphans(&all).await.expect("looked").orphans, []);
+    assert_eq!(table.find_orphans(&all).await.expect("succeeds").orphans, []);
     // After full expiry, only the latest snapshot and the last two metadata versions remain.
     table.options(&expire(end + HOUR_MS)).await.expect("expired");
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
@@ -315,7 +317,7 @@ async fn interrupted_expiry_is_completed() {
             min_age: Duration::ZERO,
             ..OrphanScanOptions::default()
         };
-        table.find_orphans(&rest).await.expect("looked").delete(&table.store).await.expect("deleted");
+        table.find_orphans(&rest).await.expect("succeeds").delete(&table.store).await.expect("deleted");
         assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()), "cut {cut}");
         assert_eq!(table.row_count().await.expect("read") as i64, changes);
     }

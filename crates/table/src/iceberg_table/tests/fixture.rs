@@ -46,7 +46,7 @@ pub(super) fn file(table: &IcebergTable, start: i64, end: i64) -> DataFile {
 pub(super) fn named_file(table: &IcebergTable, name: &str, start: i64, end: i64) -> DataFile {
     let uri = format!("{}/data/{name}.parquet", table.location());
     let path = uri.strip_prefix("file://").expect("a local table");
-    std::fs::create_dir_all(Path::new(path).parent().expect("a parent")).expect("made");
+    std::fs::create_dir_all(Path::new(path).parent().expect("a parent")).expect("created");
     std::fs::write(path, "x").expect("written");
     let stats = |field_id, bounds: Option<(&str, &str)>| ColumnStats {
         field_id,

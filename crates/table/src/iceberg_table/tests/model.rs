@@ -101,7 +101,7 @@ async fn run(steps: Vec<ModelOperation>) -> Result<(), TestCaseError> {
             }
             ModelOperation::LoseHint => {
                 if let Some(earlier) = earlier_hint.take() {
-                    std::fs::write(&hint, &earlier).expect("put back");
+                    std::fs::write(&hint, &earlier).expect("hint reverted");
                     table = IcebergTable::open(&store, table.location()).await.expect("read").expect("a table");
                 }
             }
@@ -112,11 +112,11 @@ async fn run(steps: Vec<ModelOperation>) -> Result<(), TestCaseError> {
         let ranges: Vec<_> = files.iter().map(|file| (file.start, file.end, file.rows)).collect();
         prop_assert_eq!(&ranges, &model);
         for file in &files {
-            prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("asked"), "{}", file.uri);
+            prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("stat"), "{}", file.uri);
         }
         for snapshot in table.ordered_snapshots() {
             for file in files_at(&table, snapshot.snapshot_id()).await {
-                prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("asked"), "{}", file.uri);
+                prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("stat"), "{}", file.uri);
             }
         }
     }

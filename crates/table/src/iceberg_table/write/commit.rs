@@ -191,16 +191,16 @@ impl IcebergTable {
         // Read the list back to get the sequence numbers assigned to the new manifests.
         let listed = manifests::read_new_list(&self.store, &self.location, &list).await?;
         let index = SnapshotFileIndex { files: change.files, manifests: listed };
-        let mut snapshot_summary = snapshot_summary(&change.added, &change.removed, &index);
-        snapshot_summary.insert(OFFSETS_SUMMARY_KEY.to_owned(), format!("{}-{}", change.range.0, change.range.1));
-        snapshot_summary.extend(commit.writer_epoch.map(|epoch| (EPOCH_SUMMARY_KEY.to_owned(), epoch.to_string())));
+        let mut summary = snapshot_summary(&change.added, &change.removed, &index);
+        summary.insert(OFFSETS_SUMMARY_KEY.to_owned(), format!("{}-{}", change.range.0, change.range.1));
+        summary.extend(commit.writer_epoch.map(|epoch| (EPOCH_SUMMARY_KEY.to_owned(), epoch.to_string())));
         let snapshot = Snapshot::builder()
             .with_snapshot_id(draft.snapshot_id)
             .with_parent_snapshot_id(draft.parent_id)
             .with_sequence_number(draft.sequence_number)
             .with_timestamp_ms(draft.timestamp_ms)
             .with_manifest_list(list)
-            .with_summary(Summary { operation: change.operation, additional_properties: snapshot_summary })
+            .with_summary(Summary { operation: change.operation, additional_properties: summary })
             .with_schema_id(self.metadata().current_schema_id())
             .build();
         let mut properties: HashMap<_, _> =
@@ -276,8 +276,8 @@ impl IcebergTable {
 fn snapshot_summary(added: &[LiveFile], removed: &[LiveFile], after: &SnapshotFileIndex) -> HashMap<String, String> {
     let rows = |files: &[LiveFile]| files.iter().map(|file| file.rows).sum::<u64>();
     let bytes = |files: &[LiveFile]| files.iter().map(|file| file.size_bytes).sum::<u64>();
-    let mut snapshot_summary = HashMap::new();
-    let mut put = |key: &str, value: u64| snapshot_summary.insert(key.to_owned(), value.to_string());
+    let mut summary = HashMap::new();
+    let mut put = |key: &str, value: u64| summary.insert(key.to_owned(), value.to_string());
     if !added.is_empty() {
         put("added-data-files", added.len() as u64);
         put("added-records", rows(added));
@@ -294,5 +294,5 @@ fn snapshot_summary(added: &[LiveFile], removed: &[LiveFile], after: &SnapshotFi
     put("total-delete-files", 0);
     put("total-position-deletes", 0);
     put("total-equality-deletes", 0);
-    snapshot_summary
+    summary
 }

@@ -1,3 +1,5 @@
+//! Commits that add, replace or remove data files.
+
 pub(crate) mod append;
 pub(crate) mod commit;
 pub(crate) mod purge;

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long `If-Match` is omitted after a store rejected it. The rejection may have come from a gateway and be
+/// Time for which `If-Match` is omitted after a store rejected it. The rejection may have come from a gateway and be
 /// temporary.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 

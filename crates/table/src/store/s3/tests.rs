@@ -6,9 +6,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::super::config::S3Secret;
 use super::limits::UPLOAD_BUDGET_MIB;
 use super::*;
+use crate::store::S3Secret;
 
 fn resolve_with(config: &S3Config, variables: &[(&str, &str)]) -> Result<ResolvedS3Config, StoreError> {
     let files = [(
@@ -43,7 +43,7 @@ fn config_overrides_environment_overrides_profile() {
         (&given, &environment[..], Some("OWN"), "ap-east-1"),
         (&chosen, &environment[..], Some("P"), "us-west-2"),
     ] {
-        let resolved = resolve_with(config, variables).expect("settled");
+        let resolved = resolve_with(config, variables).expect("resolved");
         assert_eq!((key_id(&resolved), resolved.region.as_str()), (id, region), "{config:?} {variables:?}");
     }
 }
@@ -53,7 +53,7 @@ fn partial_credentials_and_empty_profile_are_rejected() {
     let half = S3Config { access_key_id: Some(S3Secret::new("OWN")), ..S3Config::default() };
     assert!(matches!(resolve_with(&half, &[]), Err(StoreError::InvalidConfig { .. })));
     let empty = S3Config { profile: Some("none".to_owned()), ..S3Config::default() };
-    let error = resolve_with(&empty, &[]).expect_err("refused").to_string();
+    let error = resolve_with(&empty, &[]).expect_err("rejected").to_string();
     assert!(error.contains("none"), "{error}");
     assert!(matches!(
         resolve_with(&S3Config::default(), &[("AWS_PROFILE", "none")]),
@@ -67,7 +67,7 @@ fn malformed_region_or_credential_is_rejected() {
         (&[("AWS_REGION", "eu west")][..], "region"),
         (&[("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "hidden\r")], "line break"),
     ] {
-        let error = resolve_with(&S3Config::default(), variables).expect_err("refused").to_string();
+        let error = resolve_with(&S3Config::default(), variables).expect_err("rejected").to_string();
         assert!(error.contains(named) && !error.contains("hidden"), "{error}");
     }
 }
@@ -119,20 +119,20 @@ fn rotated_credentials_are_loaded_after_a_denial() {
     };
     let (config, old, new) = (S3Config::default(), env_with_key("old"), env_with_key("new"));
     let bucket = connect("b", &config, &old).expect("connected");
-    assert!(!bucket.is_outdated(&config, &new), "what works is kept");
+    assert!(!bucket.is_outdated(&config, &new), "a working client is kept");
     let deny = || {
         let source = "403: <Error><Code>SignatureDoesNotMatch</Code></Error>".into();
         bucket.map_error(RequestKind::Read, "k")(object_store::Error::PermissionDenied { path: "k".to_owned(), source })
     };
     deny();
-    assert!(!bucket.is_outdated(&config, &old), "there are no others");
+    assert!(!bucket.is_outdated(&config, &old), "the credentials are unchanged");
     deny();
     assert!(bucket.is_outdated(&config, &new));
 
     let keyless = connect("b", &config, &AwsEnv::fake(&[("HOME", "/nowhere")], &[])).expect("connected");
     let source = "Error performing PUT http://169.254.169.254/latest/api/token".into();
     keyless.map_error(RequestKind::Read, "k")(object_store::Error::Generic { store: "S3", source });
-    assert!(keyless.is_outdated(&config, &new), "nor were there any");
+    assert!(keyless.is_outdated(&config, &new), "credentials were added");
 }
 
 /// Starts a fake S3 server that only answers multipart initiation. Returns its client and a channel of the pending
@@ -152,7 +152,7 @@ async fn unresponsive_bucket() -> (S3Bucket, mpsc::UnboundedReceiver<(String, Tc
                     format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
                 socket.write_all(response.as_bytes()).await.expect("written");
             } else {
-                waits.send((line, socket)).expect("somebody looks");
+                waits.send((line, socket)).expect("receiver alive");
             }
         }
     });
@@ -189,7 +189,7 @@ async fn upload_budget_limits_parts_but_not_small_or_urgent_files() {
     let directory = tempfile::tempdir().expect("a directory");
     let upload = |name: &'static str, bytes| {
         let (bucket, path) = (bucket.clone(), directory.path().join(name));
-        std::fs::File::create(&path).and_then(|file| file.set_len(bytes)).expect("made");
+        std::fs::File::create(&path).and_then(|file| file.set_len(bytes)).expect("created");
         tokio::spawn(async move { bucket.upload(&path, name, name == "awaited").await })
     };
     let large = ["a", "b", "c"].map(|name| upload(name, 100 << 20));
@@ -213,7 +213,8 @@ async fn bulk_delete_reports_the_failed_key_and_continues() {
     let keys = Vec::from_iter((0..25_000).map(|number| number.to_string()));
     let deleted = tokio::spawn(async move { bucket.delete(keys).await });
     for _ in 0..25 {
-        let (_, mut socket) = timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few").expect("asked");
+        let (_, mut socket) =
+            timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few").expect("a request");
         let mut request = Vec::new();
         while !request.ends_with(b"</Delete>") {
             assert_ne!(socket.read_buf(&mut request).await.expect("read"), 0);
@@ -227,7 +228,7 @@ async fn bulk_delete_reports_the_failed_key_and_continues() {
         let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult>{entry}</DeleteResult>");
         socket.write_all(response.as_bytes()).await.expect("written");
     }
-    let error = deleted.await.expect("ended").expect_err("one stays").to_string();
+    let error = deleted.await.expect("ended").expect_err("one key fails").to_string();
     assert!(error.contains("s3://b/999"), "{error}");
 }
 
@@ -240,9 +241,9 @@ async fn delete_error_for_an_unrequested_key_does_not_panic() {
         let (bucket, mut waiting) = unresponsive_bucket().await;
         let keys = Vec::from_iter((0..count).map(|number| format!("k{number}")));
         let deleted = tokio::spawn(async move { bucket.delete(keys).await });
-        let (_, mut socket) = waiting.recv().await.expect("asked");
+        let (_, mut socket) = waiting.recv().await.expect("a request");
         socket.write_all(response.as_bytes()).await.expect("written");
-        let error = deleted.await.expect("ended").expect_err("refused");
+        let error = deleted.await.expect("ended").expect_err("rejected");
         assert!(error.is_transient() && error.to_string().contains("s3://b/k0: the response names a key"), "{error}");
     }
 }
@@ -254,7 +255,7 @@ async fn large_range_is_split_into_requests() {
     let fetched = tokio::spawn(async move { bucket.get_range("k", 7..end).await });
     // The client rejects a response whose range differs from the request's.
     for (first, last, byte) in [(7, MAX_RANGE_BYTES + 6, 1), (MAX_RANGE_BYTES + 7, end - 1, 2)] {
-        let (_, mut socket) = waiting.recv().await.expect("asked");
+        let (_, mut socket) = waiting.recv().await.expect("a request");
         let length = last + 1 - first;
         let head = format!(
             "HTTP/1.1 206 Partial Content\r\nConnection: close\r\nContent-Length: {length}\r\n\
