@@ -104,7 +104,7 @@ impl<'a> IpcLengthCheck<'a> {
         Ok(())
     }
 
-    /// Returns the total size of a batch's buffers after decompression.
+    /// Returns the memory that a batch needs after decompression, in bytes.
     fn decoded_bytes(&self, batch: &RecordBatch<'_>, body_start: u64, body_bytes: u64) -> Result<u64, InputFileError> {
         let codec = batch.compression().map(|compression| compression.codec());
         let mut total = 0_u64;
@@ -118,6 +118,11 @@ impl<'a> IpcLengthCheck<'a> {
                 _ => length,
             };
             total = total.saturating_add(decoded);
+        }
+        // List items of the null type take no bytes in the file, but a slot each when they are cast to a column's type.
+        let items = batch.nodes().into_iter().flatten().map(|node| node.length().cast_unsigned()).max().unwrap_or(0);
+        if items > batch.length().cast_unsigned().max(total.saturating_mul(8)) {
+            total = total.saturating_add(items.saturating_mul(8));
         }
         Ok(total)
     }
@@ -207,7 +212,9 @@ mod tests {
     use std::io::Write as _;
     use std::sync::Arc;
 
-    use arrow::array::{ArrayRef, DictionaryArray, Int32Array, RecordBatch, StringArray};
+    use arrow::array::{ArrayRef, DictionaryArray, Int32Array, ListArray, NullArray, RecordBatch, StringArray};
+    use arrow::buffer::OffsetBuffer;
+    use arrow::datatypes::{DataType, Field};
     use arrow::ipc::writer::{FileWriter, IpcWriteOptions, StreamWriter};
 
     use super::*;
@@ -269,6 +276,15 @@ mod tests {
         let bytes = with_declared_size(stream(text(), Some(CompressionType::LZ4_FRAME)), 10);
         let error = check_stream(&bytes, TEXT_BYTES / 2).unwrap_err().to_string();
         assert!(error.contains("declared size"), "{error}");
+    }
+
+    #[test]
+    fn null_typed_list_items_count_against_the_limit() {
+        let item = Arc::new(Field::new("item", DataType::Null, true));
+        let list = ListArray::new(item, OffsetBuffer::from_lengths([1 << 20]), Arc::new(NullArray::new(1 << 20)), None);
+        let bytes = stream(Arc::new(list), None);
+        check_stream(&bytes, 9 << 20).unwrap();
+        assert!(matches!(check_stream(&bytes, 1 << 20), Err(InputFileError::BatchTooLarge { .. })));
     }
 
     #[test]
