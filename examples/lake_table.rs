@@ -131,7 +131,7 @@ impl TableDriver {
             TableRequest::Expire { retention_s, now_ms } => {
                 let expire =
                     ExpiryOptions { retention: Duration::from_secs(retention_s), now_ms, ..ExpiryOptions::default() };
-                let expired = self.table()?.options(&expire).await?;
+                let expired = self.table()?.expire(&expire).await?;
                 Ok(
                     json!({"snapshots": expired.snapshots, "data_files": expired.data_files, "metadata_files": expired.metadata_files}),
                 )

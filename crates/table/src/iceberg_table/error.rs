@@ -89,7 +89,7 @@ pub enum TableError {
         /// URI of the table.
         location: String,
     },
-    /// The [`TableSpec`] of a new table is invalid.
+    /// The [`TableSpec`](crate::TableSpec) of a new table is invalid.
     #[error("cannot create table {location}: {reason}")]
     #[diagnostic(code(table_spec_invalid))]
     InvalidSpec {

@@ -92,7 +92,7 @@ impl IcebergTable {
     /// # Errors
     /// As for [`IcebergTable::open`]. [`TableError::NotFound`] if the table was deleted, and [`TableError::Diverged`]
     /// if it was replaced or may have lost rows; discard the handle after either.
-    pub(crate) async fn refresh(&mut self) -> Result<bool, TableError> {
+    pub async fn refresh(&mut self) -> Result<bool, TableError> {
         let missing = || TableError::NotFound { location: self.location.clone() };
         let hinted = version::read_hint(&self.store, &self.location).await?.ok_or_else(missing)?;
         let table = self.metadata().uuid();

@@ -44,7 +44,7 @@ pub enum PutOutcome {
     Conflict,
 }
 
-/// Guard of an advisory file lock, released on drop. See [`ObjectStoreClient::lock`].
+/// Guard of an advisory file lock, released on drop.
 #[derive(Debug)]
 pub struct StoreLock {
     _file: Option<File>,

@@ -166,7 +166,7 @@ pub(crate) async fn expire_snapshots(
         now_ms: None,
     };
     let began = Instant::now();
-    let result = table.options(&options).await;
+    let result = table.expire(&options).await;
     match &result {
         Err(error @ TableError::CleanupFailed(_)) if began.elapsed() >= SLOW_EXPIRY_THRESHOLD => {
             *stream.expiry_paused_until() = Some(Instant::now() + EXPIRY_BACKOFF_FACTOR * began.elapsed());

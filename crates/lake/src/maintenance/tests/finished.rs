@@ -77,7 +77,7 @@ fn future_dated_finished_log_is_collected() {
         || env.lake.block_on(IcebergTable::open(env.lake.store(), &stream.location)).expect("read").expect("a table");
     let year = Duration::from_secs(365 * 86_400);
     let ahead = ExpiryOptions { now_ms: Some(eviction::deadline_us(year) / 1000), ..ExpiryOptions::default() };
-    env.lake.block_on(open().options(&ahead)).expect("a future-dated version");
+    env.lake.block_on(open().expire(&ahead)).expect("a future-dated version");
     let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("present");
     version.set_modified(std::time::SystemTime::now() + year).expect("dated");
     assert!(env.lake.block_on(open().has_future_timestamp()).expect("checked"));

@@ -1,6 +1,6 @@
 //! Finds and commits Iceberg metadata versions.
 //!
-//! Versions form a chain in which each name is derived from the previous one ([`next_stem`](crate::iceberg_table::paths::next_stem)).
+//! Versions form a chain in which each name is derived from the previous one ([`next_stem`](super::paths::next_stem)).
 //! A put-if-absent of the next version is the commit point, so exactly one concurrent writer wins. `version-hint.text`
 //! is updated afterwards; if a crash leaves it stale, the next writer follows the chain and repairs it.
 

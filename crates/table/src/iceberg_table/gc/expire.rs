@@ -60,7 +60,7 @@ impl IcebergTable {
     ///
     /// # Errors
     /// If the table has another owner, commits keep conflicting, or the store fails.
-    pub async fn options(&mut self, options: &ExpiryOptions) -> Result<ExpiryResult, TableError> {
+    pub async fn expire(&mut self, options: &ExpiryOptions) -> Result<ExpiryResult, TableError> {
         let lock = self.lock().await?;
         let retention_ms = i64::try_from(options.retention.as_millis()).unwrap_or(i64::MAX);
         let at_ms = options.now_ms.unwrap_or_else(now_ms);

@@ -115,7 +115,7 @@ async fn snapshot_with_a_corrupt_list_expires_unless_current() {
         }
         std::fs::write(&lists[corrupt_index], "no Avro").expect("corrupt");
         let expired =
-            created.options(&ExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..ExpiryOptions::default() }).await;
+            created.expire(&ExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..ExpiryOptions::default() }).await;
         let stays = corrupt_index == 2;
         assert_eq!(expired.is_err(), stays, "{expired:?}");
         assert_eq!(Vec::from_iter(lists.iter().map(|list| Path::new(list).exists())), [stays, stays, true]);

@@ -44,12 +44,12 @@ async fn snapshot_is_kept_for_an_hour_after_it_is_superseded() {
     let now = start + 100 * HOUR_MS;
     let pinned = file_names(dir.path());
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
-    let expired = table.options(&expire(now + HOUR_MS)).await.expect("succeeds");
+    let expired = table.expire(&expire(now + HOUR_MS)).await.expect("succeeds");
     assert_eq!(expired.data_files.len(), 0, "{expired:?}");
     let existing: HashSet<_> = file_names(dir.path()).into_iter().collect();
     let missing: Vec<_> = pinned.iter().filter(|name| !existing.contains(*name)).collect();
     assert!(missing.iter().all(|name| name.starts_with("00000-")), "{missing:?}");
-    let expired = table.options(&expire(now + HOUR_MS + 1)).await.expect("expired");
+    let expired = table.expire(&expire(now + HOUR_MS + 1)).await.expect("expired");
     assert_eq!((expired.snapshots, expired.data_files.len()), (1, 2), "{expired:?}");
     let data = file_names(&dir.path().join("log/data"));
     assert_eq!(data, ["1.parquet"]);
@@ -68,9 +68,9 @@ async fn future_commit_time_does_not_delay_expiry() {
     table.append(&[file(&table, 10, 20)], &commit_at(now)).await.expect("added");
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
     table.append(&[file(&table, 20, 30)], &commit_at(now)).await.expect("added");
-    let expired = table.options(&expire(now)).await.expect("succeeds");
+    let expired = table.expire(&expire(now)).await.expect("succeeds");
     assert_eq!((expired.snapshots, expired.data_files.len()), (0, 0), "{expired:?}");
-    let expired = table.options(&expire(now + 2 * HOUR_MS)).await.expect("expired");
+    let expired = table.expire(&expire(now + 2 * HOUR_MS)).await.expect("expired");
     assert_eq!((expired.snapshots, expired.data_files.len()), (3, 2), "{expired:?}");
     assert_eq!(file_names(&dir.path().join("log/data")).len(), 2);
     let mut other =
@@ -90,8 +90,8 @@ async fn future_commit_and_file_times_do_not_delay_expiry() {
         let then = std::time::SystemTime::now() + Duration::from_secs(9000 * 3600);
         std::fs::File::open(entry.expect("listed").path()).and_then(|file| file.set_modified(then)).expect("mtime set");
     }
-    assert_eq!(table.options(&expire(now)).await.expect("succeeds").data_files.len(), 0);
-    assert_eq!(table.options(&expire(now + 2 * HOUR_MS)).await.expect("expired").data_files.len(), 2);
+    assert_eq!(table.expire(&expire(now)).await.expect("succeeds").data_files.len(), 0);
+    assert_eq!(table.expire(&expire(now + 2 * HOUR_MS)).await.expect("expired").data_files.len(), 2);
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn expiry_honors_the_keep_set() {
     table.append(&files, &commit_at(now)).await.expect("added");
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
     let keep = HashSet::from([files[0].uri.clone()]);
-    let expired = table.options(&ExpiryOptions { keep, ..expire(now + HOUR_MS + 1) }).await.expect("expired");
+    let expired = table.expire(&ExpiryOptions { keep, ..expire(now + HOUR_MS + 1) }).await.expect("expired");
     assert_eq!(expired.data_files, [files[1].uri.clone()]);
 }
 
@@ -116,7 +116,7 @@ async fn metadata_is_bounded_by_age_and_not_by_number() {
     for commit in 0..70 {
         let now = start + commit * 120_000;
         table.append(&[file(&table, commit + 1, commit + 2)], &commit_at(now)).await.expect("added");
-        table.options(&expire(now)).await.expect("expired");
+        table.expire(&expire(now)).await.expect("expired");
         let existing = file_names(&dir.path().join("log/metadata")).len();
         most = most.max(existing);
     }
@@ -251,19 +251,19 @@ async fn metadata_size_is_bounded_and_retained_versions_stay_readable() {
     assert!(largest < size(&versions[MAX_RECENT_ENTRIES]) * 11 / 10, "{largest} bytes");
     // Within the retention period, nothing expires and there are no orphans.
     let end = start + changes * 1000;
-    table.options(&expire(end)).await.expect("succeeds");
+    table.expire(&expire(end)).await.expect("succeeds");
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
     let all =
         OrphanScanOptions { now_ms: Some(end + 2 * HOUR_MS), min_age: Duration::ZERO, ..OrphanScanOptions::default() };
     assert_eq!(table.find_orphans(&all).await.expect("succeeds").orphans, []);
     // Expire the oldest commits: exactly the files of the remaining versions must be left.
-    let expired = table.options(&expire(start + 65_500 + HOUR_MS)).await.expect("expired");
+    let expired = table.expire(&expire(start + 65_500 + HOUR_MS)).await.expect("expired");
     assert_eq!(expired.snapshots as i64, 65 + 8, "{expired:?}");
     assert_eq!(expired.data_files.len(), 64);
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
     assert_eq!(table.find_orphans(&all).await.expect("succeeds").orphans, []);
     // After full expiry, only the latest snapshot and the last two metadata versions remain.
-    table.options(&expire(end + HOUR_MS)).await.expect("expired");
+    table.expire(&expire(end + HOUR_MS)).await.expect("expired");
     assert_eq!(referenced_files(dir.path()).await, files_on_disk(dir.path()));
     let mut left = file_names(&dir.path().join("log/metadata"));
     left.retain(|name| name.ends_with(".json"));
@@ -311,7 +311,7 @@ async fn interrupted_expiry_is_completed() {
             std::fs::remove_file(path).expect("deleted");
         }
         let end = start + changes * 1000;
-        table.options(&expire(end + HOUR_MS)).await.expect("expired");
+        table.expire(&expire(end + HOUR_MS)).await.expect("expired");
         let rest = OrphanScanOptions {
             now_ms: Some(end + 3 * HOUR_MS),
             min_age: Duration::ZERO,
@@ -334,7 +334,7 @@ async fn previous_owner_cannot_expire_after_a_takeover() {
     let owner = Some(StreamOwner::new(dir.path(), String::new()));
     new_owner.take_over(&CommitOptions { owner: owner.clone(), ..CommitOptions::default() }).await.expect("taken over");
     let (before, late) = (file_names(dir.path()), expire(later() + HOUR_MS));
-    assert!(matches!(former.options(&late).await, Err(TableError::OwnerMismatch { .. })));
+    assert!(matches!(former.expire(&late).await, Err(TableError::OwnerMismatch { .. })));
     assert_eq!(file_names(dir.path()), before);
-    assert_eq!(new_owner.options(&ExpiryOptions { owner, ..late }).await.expect("expired").snapshots, 1);
+    assert_eq!(new_owner.expire(&ExpiryOptions { owner, ..late }).await.expect("expired").snapshots, 1);
 }

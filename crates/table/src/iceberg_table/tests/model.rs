@@ -94,7 +94,7 @@ async fn run(steps: Vec<ModelOperation>) -> Result<(), TestCaseError> {
             ModelOperation::Expire(minutes) => {
                 let expire =
                     ExpiryOptions { now_ms: Some(now_ms + i64::from(minutes) * 60_000), ..ExpiryOptions::default() };
-                table.options(&expire).await.expect("expired");
+                table.expire(&expire).await.expect("expired");
             }
             ModelOperation::Reopen => {
                 table = IcebergTable::open(&store, table.location()).await.expect("read").expect("a table")
