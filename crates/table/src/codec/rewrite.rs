@@ -1,5 +1,6 @@
 //! Rewrites a Parquet file without selected rows, to purge erased rows.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use arrow::array::{AsArray as _, BooleanArray};
@@ -31,12 +32,12 @@ pub struct RewrittenFile {
 ///
 /// # Errors
 /// [`ParquetCodecError::Unreadable`] if the input is corrupt or `is_omitted` fails, or a write error.
-pub fn rewrite_without_rows(
+pub fn rewrite_without_rows<E: Display>(
     input: &ParquetSource,
     layout: &TableLayout,
     directory: &Path,
     options: &ParquetWriteOptions,
-    is_omitted: &mut dyn FnMut(i64) -> Result<bool, String>,
+    is_omitted: &mut dyn FnMut(i64) -> Result<bool, E>,
 ) -> Result<RewrittenFile, ParquetCodecError> {
     let unreadable = |reason: String| ParquetCodecError::file(input.name(), reason);
     let before = read_data_file(input.clone(), layout, input.name())?;
@@ -45,7 +46,8 @@ pub fn rewrite_without_rows(
     for_each_batch(input, layout, |rows| {
         let offsets = rows.column(0).as_primitive::<Int64Type>().values();
         let kept = offsets.iter().map(|offset| is_omitted(*offset).map(|is_omitted| !is_omitted));
-        let kept: BooleanArray = kept.collect::<Result<Vec<bool>, _>>().map_err(unreadable)?.into();
+        let kept: BooleanArray =
+            kept.collect::<Result<Vec<bool>, _>>().map_err(|error| unreadable(error.to_string()))?.into();
         omitted += (kept.len() - kept.true_count()) as u64;
         let rows = filter_record_batch(&rows, &kept).map_err(|error| unreadable(error.to_string()))?;
         for rows in split_for_row_groups(&rows, options) {

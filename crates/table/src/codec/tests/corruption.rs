@@ -221,9 +221,10 @@ fn corrupt_local_row_group_fails_replay_merge_and_rewrite() {
                 Ok(())
             });
             let merged = merge_files(&[source()], &layout, directory.path(), u64::MAX, &options).map(drop);
-            let rewritten =
-                rewrite_without_rows(&source(), &layout, directory.path(), &options, &mut |offset| Ok(offset == 1))
-                    .map(drop);
+            let rewritten = rewrite_without_rows(&source(), &layout, directory.path(), &options, &mut |offset| {
+                Ok::<_, String>(offset == 1)
+            })
+            .map(drop);
             for result in [replayed, merged, rewritten] {
                 let error = result.expect_err("corrupt").to_string();
                 assert!(error.contains(&name) && error.contains("checksum"), "{error}");

@@ -113,7 +113,7 @@ async fn snapshot_with_a_corrupt_list_expires_unless_current() {
             created.append(&[file(&created, start, start + 10)], &commit_at(start)).await.expect("appended");
             lists.push(created.current_snapshot().expect("a snapshot").manifest_list().replace("file://", ""));
         }
-        std::fs::write(&lists[corrupt_index], "no Avro").expect("corrupt");
+        std::fs::write(&lists[corrupt_index], "not Avro").expect("corrupt");
         let expired =
             created.expire(&ExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..ExpiryOptions::default() }).await;
         let stays = corrupt_index == 2;
