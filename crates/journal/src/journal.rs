@@ -184,7 +184,7 @@ impl Journal {
         let record = match self.record(&spec.name) {
             Some(recorded) => recorded.clone(),
             None => {
-                let fail = |source| JournalError::sql("record a stream", &self.path, source);
+                let fail = |source| JournalError::sql("create a stream", &self.path, source);
                 let created =
                     in_transaction(&mut self.connection, |transaction| stream_records::create(transaction, spec));
                 let record = created.map_err(|failed| fail(failed.source))?;
@@ -206,7 +206,7 @@ impl Journal {
     pub fn set_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
         let position = self.position_of(stream)?;
         stream_records::set_exactly_once(&self.connection, stream, exactly_once)
-            .map_err(|source| JournalError::sql("record a choice", &self.path, source))?;
+            .map_err(|source| JournalError::sql("update exactly_once", &self.path, source))?;
         self.streams[position].exactly_once = exactly_once;
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Journal {
         let record = &self.streams[self.position_of(stream)?];
         let end = StreamEnd { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
-        let fail = |source| JournalError::sql("delete rows that were moved", &path, source);
+        let fail = |source| JournalError::sql("evict sealed rows", &path, source);
         let mut batches = 0;
         loop {
             // A deferred transaction that starts with a read would not wait for the write lock.
@@ -267,7 +267,7 @@ impl Journal {
         floor: Option<i64>,
     ) -> Result<StreamRecord, JournalError> {
         let path = self.path.clone();
-        let fail = |source| JournalError::sql("begin a log", &path, source);
+        let fail = |source| JournalError::sql("start a new log", &path, source);
         let position = self.position_of(stream)?;
         let record = &mut self.streams[position];
         let changed = StreamRecord {
@@ -334,7 +334,7 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn recorded(&self) -> Result<RecordedStreamState, JournalError> {
-        let fail = |source| JournalError::sql("read what is recorded", &self.path, source);
+        let fail = |source| JournalError::sql("load stream state", &self.path, source);
         Ok(RecordedStreamState {
             unserved: Vec::new(),
             names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),

@@ -32,12 +32,12 @@ mod tests {
             try_pin_current_thread(&[libc::CPU_SETSIZE as usize - 1]);
             try_pin_current_thread(&[usize::MAX]);
             assert_eq!(allowed(), before);
-            let last = *before.last().expect("somewhere");
+            let last = *before.last().expect("at least one core is allowed");
             try_pin_current_thread(&[last]);
             request_time_slice(WRITER_SLICE_NS);
             assert_eq!(allowed(), [last]);
         })
         .join()
-        .expect("no panic");
+        .expect("lock is not poisoned");
     }
 }

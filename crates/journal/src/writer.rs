@@ -54,7 +54,7 @@ pub struct JournalWriter {
 
 impl std::fmt::Debug for JournalWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer").field("queued", &self.commands.len()).finish_non_exhaustive()
+        f.debug_struct("JournalWriter").field("queued", &self.commands.len()).finish_non_exhaustive()
     }
 }
 
@@ -329,7 +329,7 @@ impl WriterThread {
                     self.evictions.request(stream, below);
                 }
                 WriterJob::SetInterest(..) | WriterJob::Drain(_) | WriterJob::Admin(_) => {
-                    debug_assert!(false, "no group has them")
+                    debug_assert!(false, "these jobs are handled during collection")
                 }
             }
         }
@@ -506,7 +506,7 @@ impl WriterThread {
         let mark = match mark {
             Ok(mark) => mark,
             Err(error) => {
-                tracing::error!(%error, stream = state.name, "a publisher's mark cannot be read");
+                tracing::error!(%error, stream = state.name, "cannot read a publisher's mark");
                 self.sink.claim_failed(state.id, token, error.to_string());
                 return;
             }
@@ -543,7 +543,7 @@ impl WriterThread {
                 step
             }
             Err(error) => {
-                tracing::warn!(%error, stream = self.streams[index].name, "rows that were moved cannot be deleted yet");
+                tracing::warn!(%error, stream = self.streams[index].name, "cannot evict sealed rows");
                 self.maybe_checkpoint();
                 EvictionProgress::default()
             }

@@ -24,8 +24,8 @@ fn reader_panic_is_detected_and_fails_the_stop() {
         reply: Box::new(|_| panic!("for this test")),
     });
     broker.telemetry.panic_monitor.wait_for_panic();
-    assert_eq!(broker.failed_component(), Some("a reader"));
-    assert!(matches!(broker.stop(), Err(BrokerError::ComponentPanicked { component: "a reader" })));
+    assert_eq!(broker.failed_component(), Some("journal reader"));
+    assert!(matches!(broker.stop(), Err(BrokerError::ComponentPanicked { component: "journal reader" })));
 }
 
 #[test]

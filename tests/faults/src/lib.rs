@@ -43,7 +43,7 @@ pub fn inject_fault(call: FaultyCall, path: &Path, errno: i32, times: usize) -> 
 pub fn inject_fault_after(skip: usize, call: FaultyCall, path: &Path, errno: i32, times: usize) -> FaultGuard {
     ACTIVE_GUARDS.fetch_add(1, Ordering::SeqCst);
     let path = std::fs::canonicalize(path).expect("the file exists");
-    FAULTS.lock().expect("no panic").push(InjectedFault { call, path: path.clone(), errno, skip, times });
+    FAULTS.lock().expect("lock is not poisoned").push(InjectedFault { call, path: path.clone(), errno, skip, times });
     FaultGuard(path, call)
 }
 
@@ -55,14 +55,14 @@ impl FaultGuard {
 
     /// Number of failures not yet injected.
     pub fn remaining(&self) -> usize {
-        let faults = FAULTS.lock().expect("no panic");
+        let faults = FAULTS.lock().expect("lock is not poisoned");
         faults.iter().filter(|fault| fault.path == self.0 && fault.call == self.1).map(|fault| fault.times).sum()
     }
 }
 
 impl Drop for FaultGuard {
     fn drop(&mut self) {
-        FAULTS.lock().expect("no panic").retain(|fault| fault.path != self.0 || fault.call != self.1);
+        FAULTS.lock().expect("lock is not poisoned").retain(|fault| fault.path != self.0 || fault.call != self.1);
         ACTIVE_GUARDS.fetch_sub(1, Ordering::SeqCst);
     }
 }
@@ -73,7 +73,7 @@ fn should_fail(call: FaultyCall, fd: libc::c_int) -> bool {
         return false;
     }
     let Ok(path) = std::fs::read_link(format!("/proc/self/fd/{fd}")) else { return false };
-    let mut faults = FAULTS.lock().expect("no panic");
+    let mut faults = FAULTS.lock().expect("lock is not poisoned");
     let hit = faults.iter_mut().find(|fault| {
         fault.call == call && fault.times > 0 && fault.path.as_os_str().as_bytes() == path.as_os_str().as_bytes()
     });
@@ -241,8 +241,11 @@ pub mod power {
     pub struct PowerLossSimulator(PathBuf);
 
     pub fn track_directory(root: &Path) -> PowerLossSimulator {
-        let root = std::fs::canonicalize(root).expect("it exists");
-        DIRECTORIES.lock().expect("no panic").push(TrackedDirectory { root: root.clone(), files: BTreeMap::new() });
+        let root = std::fs::canonicalize(root).expect("directory exists");
+        DIRECTORIES
+            .lock()
+            .expect("lock is not poisoned")
+            .push(TrackedDirectory { root: root.clone(), files: BTreeMap::new() });
         super::ACTIVE_GUARDS.fetch_add(1, Ordering::SeqCst);
         PowerLossSimulator(root)
     }
@@ -250,7 +253,7 @@ pub mod power {
     impl Drop for PowerLossSimulator {
         fn drop(&mut self) {
             super::ACTIVE_GUARDS.fetch_sub(1, Ordering::SeqCst);
-            DIRECTORIES.lock().expect("no panic").retain(|directory| directory.root != self.0);
+            DIRECTORIES.lock().expect("lock is not poisoned").retain(|directory| directory.root != self.0);
         }
     }
 
@@ -259,8 +262,9 @@ pub mod power {
         /// unsynced change and decides whether that change survives.
         pub fn write_crash_image(&self, target: &Path, mut persists: impl FnMut() -> bool) {
             let mut images = Vec::new();
-            let directories = DIRECTORIES.lock().expect("no panic");
-            let directory = directories.iter().find(|directory| directory.root == self.0).expect("it is followed");
+            let directories = DIRECTORIES.lock().expect("lock is not poisoned");
+            let directory =
+                directories.iter().find(|directory| directory.root == self.0).expect("directory is tracked");
             for (path, file) in &directory.files {
                 let mut bytes = file.record_sync.clone();
                 file.changes.iter().filter(|_| persists()).for_each(|change| apply(&mut bytes, change));
@@ -291,7 +295,7 @@ pub mod power {
     }
 
     fn with_file<T: Default>(path: &Path, action: impl FnOnce(&mut TrackedFile) -> T) -> T {
-        let mut directories = DIRECTORIES.lock().expect("no panic");
+        let mut directories = DIRECTORIES.lock().expect("lock is not poisoned");
         match directories.iter_mut().find(|directory| path.starts_with(&directory.root)) {
             Some(directory) => action(directory.files.entry(path.to_owned()).or_default()),
             None => T::default(),
@@ -308,7 +312,7 @@ pub mod power {
 
     /// Treats an unlink as durable, because the journal syncs the directory before its first commit.
     pub(super) fn record_unlink(path: &Path) {
-        let mut directories = DIRECTORIES.lock().expect("no panic");
+        let mut directories = DIRECTORIES.lock().expect("lock is not poisoned");
         for directory in directories.iter_mut() {
             directory.files.remove(path);
         }

@@ -54,7 +54,7 @@ impl AdminCommand {
 
 impl std::fmt::Debug for AdminCommand {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Errand")
+        f.write_str("AdminCommand")
     }
 }
 
@@ -78,7 +78,7 @@ pub struct WriterContext<'a> {
 
 impl std::fmt::Debug for WriterContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Office").field("path", &self.path).field("streams", &self.streams.len()).finish()
+        f.debug_struct("WriterContext").field("path", &self.path).field("streams", &self.streams.len()).finish()
     }
 }
 
@@ -101,7 +101,7 @@ impl WriterContext<'_> {
             }
             None => {
                 check_durable_name(&spec.name)?;
-                let record = self.transact("record a stream", |transaction| {
+                let record = self.transact("create a stream", |transaction| {
                     let record = stream_records::create(transaction, spec)?;
                     if validator.is_some() {
                         record_validator(transaction, record.id, validator)?;
@@ -111,7 +111,7 @@ impl WriterContext<'_> {
                 (record, None)
             }
         };
-        let fail = |source| JournalError::sql("read what is kept of a stream", self.path, source);
+        let fail = |source| JournalError::sql("load a stream's state", self.path, source);
         let validator_version = receipts::validator_version(self.connection, record.id).map_err(fail)?;
         let counters = counters(&record);
         journal::init_row_counters(self.connection, &record, &counters).map_err(fail)?;
@@ -153,7 +153,7 @@ impl WriterContext<'_> {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn set_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
-        self.transact("record a choice", |connection| {
+        self.transact("update exactly_once", |connection| {
             stream_records::set_exactly_once(connection, stream, exactly_once)
         })
     }

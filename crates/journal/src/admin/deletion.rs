@@ -77,7 +77,7 @@ impl WriterContext<'_> {
     /// Fails if SQLite fails.
     pub fn set_validator(&mut self, stream: u32, source: Option<&str>) -> Result<u64, JournalError> {
         let version =
-            self.transact("record a validator", |transaction| record_validator(transaction, stream, source))?;
+            self.transact("store a validator", |transaction| record_validator(transaction, stream, source))?;
         if let Some(position) = self.index.get(&stream) {
             self.streams[*position].validator_version = version;
         }
@@ -155,7 +155,9 @@ impl WriterContext<'_> {
     /// Fails if SQLite fails.
     pub fn mark_deletion_purged(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
         let sql = "UPDATE deleted SET purged_us = ?2 WHERE stream_id = ?1";
-        self.transact("note a deletion", |connection| connection.execute(sql, params![stream_id, now_us]).map(drop))
+        self.transact("mark a deleted stream as purged", |connection| {
+            connection.execute(sql, params![stream_id, now_us]).map(drop)
+        })
     }
 }
 

@@ -32,7 +32,7 @@ impl WriterContext<'_> {
     pub fn evict(&mut self, name: &str, below: i64) -> Result<bool, JournalError> {
         let (record, last_ts_us) = self.require_record(name)?;
         let end = StreamEnd { offset: record.end_offset, last_ts_us };
-        let step = self.transact("delete rows that were moved", |connection| {
+        let step = self.transact("evict sealed rows", |connection| {
             eviction::step(connection, record.id, below, end, eviction::ONLINE_STEP)
         })?;
         Ok(step.has_more)
@@ -58,7 +58,7 @@ impl WriterContext<'_> {
             floor,
             ..record
         };
-        match self.transact("begin a log", |connection| begin_log(connection, &changed))? {
+        match self.transact("start a new log", |connection| begin_log(connection, &changed))? {
             None => Ok(()),
             Some(first) => Err(JournalError::UnsealedRows { name: name.to_owned(), first }),
         }
@@ -69,7 +69,7 @@ impl WriterContext<'_> {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn clear_marks(&mut self, stream: u32) -> Result<bool, JournalError> {
-        self.transact("forget publishers", |connection| delete_some_marks(connection, stream))
+        self.transact("clear publisher marks", |connection| delete_some_marks(connection, stream))
     }
 
     /// Looks up a stream's name by its id.

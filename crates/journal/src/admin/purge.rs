@@ -117,7 +117,7 @@ impl WriterContext<'_> {
             Err(error) if is_busy(&error) => Ok(WalResetOutcome::BlockedByReader),
             Err(error) => {
                 self.checkpointer.record_reset_failure(&error);
-                Err(self.sql_error("begin the write-ahead log anew")(error))
+                Err(self.sql_error("reset the WAL")(error))
             }
         }
     }
@@ -130,7 +130,7 @@ impl WriterContext<'_> {
         let sql =
             "UPDATE erasures SET purged_us = ?4 WHERE stream = ?1 AND marker BETWEEN ?2 AND ?3 AND purged_us IS NULL";
         let (first, last) = markers.into_inner();
-        self.transact("note a purge", |connection| {
+        self.transact("mark erasures as purged", |connection| {
             connection.execute(sql, params![stream, first, last, now_us]).map(drop)
         })
     }
@@ -224,8 +224,7 @@ fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, en
     // Rows are identified by line number. With a wrong line count, this would destroy recoverable rows and miss the
     // erased ones.
     if memchr::memchr_iter(b'\n', &body).count() as u64 != count {
-        let message =
-            format!("the batch at offset {first_offset} of the journal is damaged: it does not have {count} lines");
+        let message = format!("journal batch at offset {first_offset} is corrupt: expected {count} rows");
         return Err(rusqlite::Error::SqliteFailure(
             rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CORRUPT),
             Some(message),

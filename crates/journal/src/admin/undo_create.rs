@@ -10,7 +10,7 @@ impl WriterContext<'_> {
     /// Fails if SQLite fails. The stream then stays recorded but detached.
     pub fn undo_create(&mut self, stream: u32) -> Result<(), JournalError> {
         self.detach(stream);
-        self.transact("forget a stream", |connection| {
+        self.transact("undo a stream's creation", |connection| {
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream])?;
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))

@@ -48,7 +48,7 @@ impl Journal {
     pub fn adopt(&mut self, adopted: &AdoptedStream) -> Result<StreamRecord, JournalError> {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
-        let fail = |source| JournalError::sql("take up a stream", &path, source);
+        let fail = |source| JournalError::sql("adopt a stream", &path, source);
         if let Some(existing) = self.record(&adopted.name)
             && existing.end_offset > existing.first_offset
         {
@@ -102,7 +102,7 @@ impl Journal {
     /// Fails if the stream is unknown or SQLite fails.
     pub fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
         let name = self.stream_name(stream)?;
-        let fail = |source| JournalError::sql("move the end of a stream", &self.path, source);
+        let fail = |source| JournalError::sql("advance a stream's end offset", &self.path, source);
         advance_stream_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
         self.reload(&name)
     }
@@ -112,7 +112,7 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn clear_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        let fail = |source| JournalError::sql("forget publishers", &self.path, source);
+        let fail = |source| JournalError::sql("clear publisher marks", &self.path, source);
         self.connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(|_| ()).map_err(fail)
     }
 
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn adopted_stream_continues_at_its_end_offset() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut journal = open_journal(dir.path(), JournalSettings::default()).expect("opened");
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let mut journal = open_journal(dir.path(), JournalSettings::default()).expect("open");
         let spec = StreamSpec {
             name: "t".to_owned(),
             schema_canonical: "{}".to_owned(),
@@ -204,16 +204,16 @@ mod tests {
         };
         let empty = journal.declare(&spec).expect("created");
         // A stream that was created by mistake and has no rows is replaced.
-        let record = journal.adopt(&adopted(1 << 40)).expect("taken up");
+        let record = journal.adopt(&adopted(1 << 40)).expect("adopt stream");
         assert_eq!((record.id, record.end_offset, record.floor), (empty.id, 1 << 40, Some(5)));
         assert_eq!((record.log.as_str(), journal.streams().len()), ("t-v2", 1));
-        journal.adopt(&adopted(7)).expect_err("it has rows");
-        let record = journal.advance_end(record.id, (1 << 40) + 3, 70).expect("moved");
+        journal.adopt(&adopted(7)).expect_err("stream already has rows");
+        let record = journal.advance_end(record.id, (1 << 40) + 3, 70).expect("rename");
         assert_eq!((record.end_offset, journal.last_ts_us(record.id)), ((1 << 40) + 3, Some(77)));
-        assert_eq!(journal.advance_end(record.id, 4, 80).expect("known").end_offset, (1 << 40) + 3);
-        journal.clear_marks(record.id).expect("none");
+        assert_eq!(journal.advance_end(record.id, 4, 80).expect("advance is idempotent").end_offset, (1 << 40) + 3);
+        journal.clear_marks(record.id).expect("clear marks");
         drop(journal);
-        let journal = open_journal(dir.path(), JournalSettings::default()).expect("opened again");
+        let journal = open_journal(dir.path(), JournalSettings::default()).expect("reopen");
         assert_eq!(journal.streams(), [record]);
     }
 }

@@ -54,7 +54,7 @@ impl Journal {
             write_holes(transaction, stream.into(), &repair.holes, &repair.erasures)?;
             advance_stream_end(transaction, stream, repair.end_offset, repair.last_ts_us)
         });
-        recorded.map_err(|failed| JournalError::sql("give up rows", &self.path, failed.source))?;
+        recorded.map_err(|failed| JournalError::sql("record lost rows", &self.path, failed.source))?;
         self.reload(&name).map(drop)
     }
 }

@@ -249,8 +249,8 @@ impl<'a> PageBuilder<'a> {
             }
             Ok(_) => {
                 let message = format!(
-                    "rows from offset {} on are neither in the journal nor in a file that replays read; retention or \
-                     eviction may have overtaken this one",
+                    "rows from offset {} are neither in the journal nor in a replayable \
+                     file; retention or eviction may have removed them",
                     self.next
                 );
                 self.failure = Some(PageReadError::Unreadable(message));
@@ -330,7 +330,7 @@ mod tests {
         fn log_facts_match_a_model_of_rows_and_holes(
             parts in prop::collection::vec((any::<bool>(), 1_i64..6), 0..12),
         ) {
-            let connection = Connection::open_in_memory().expect("opens");
+            let connection = Connection::open_in_memory().expect("open");
             connection
                 .execute_batch(
                     "CREATE TABLE batches_1 (first_offset INTEGER PRIMARY KEY, count INTEGER);
@@ -353,12 +353,12 @@ mod tests {
             for frontier in 1..=next {
                 for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
                     let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));
-                    prop_assert_eq!(facts.first_row_at_or_above(offset, frontier).expect("asked"), first);
+                    prop_assert_eq!(facts.first_row_at_or_above(offset, frontier).expect("query"), first);
                     let skipped = holes.iter().filter(|hole| (offset..frontier).contains(hole)).count() as u64;
                     if offset <= frontier {
-                        prop_assert_eq!(facts.skipped_between(offset, frontier).expect("asked"), skipped);
+                        prop_assert_eq!(facts.skipped_between(offset, frontier).expect("query"), skipped);
                         let outside = (offset..frontier).find(|each| !holes.contains(each)).unwrap_or(frontier);
-                        prop_assert_eq!(holes::first_outside(&connection, 1, offset, frontier).expect("asked"), outside);
+                        prop_assert_eq!(holes::first_outside(&connection, 1, offset, frontier).expect("query"), outside);
                     }
                 }
             }

@@ -285,7 +285,7 @@ mod tests {
 
     /// Creates an in-memory journal whose stream 1 has rows of varying length at offsets 1 to 30.
     fn journal() -> Connection {
-        let connection = Connection::open_in_memory().expect("opens");
+        let connection = Connection::open_in_memory().expect("open");
         let tables = "CREATE TABLE streams (id INTEGER); INSERT INTO streams VALUES (1);
                       CREATE TABLE skipped (stream INTEGER, first_offset INTEGER, end_offset INTEGER);";
         connection.execute_batch(&format!("{tables} {}", database::create_batches(1))).expect("created");
@@ -299,7 +299,7 @@ mod tests {
     }
 
     fn read(connection: &Connection, query: &PageQuery<'_>) -> ReplayPage {
-        page::read(connection, &EmptyArchive, query, false).expect("read").expect("near")
+        page::read(connection, &EmptyArchive, query, false).expect("read").expect("rows are local")
     }
 
     proptest! {
@@ -310,7 +310,7 @@ mod tests {
             let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
             for (requested, erased) in steps {
                 let requested = query(requested);
-                if let Some(shared @ ReplayPage::Rows { next, done, .. }) = cache.page(&connection, &requested).expect("asked") {
+                if let Some(shared @ ReplayPage::Rows { next, done, .. }) = cache.page(&connection, &requested).expect("query") {
                     prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
                     let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
                     prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
@@ -339,7 +339,7 @@ mod tests {
                 let filter: ReplayFilter = Arc::new(CompiledFilter::compile(&filter, None).expect("compiled"));
                 let requested = PageQuery { filter: Some(&filter), ..query(requested) };
                 let shared_read = has_peers.then_some(|all: &PageQuery<'_>| Ok(Some(read(&connection, all))));
-                match cache.filtered_page(&connection, &requested, shared_read).expect("asked") {
+                match cache.filtered_page(&connection, &requested, shared_read).expect("query") {
                     Some(shared @ ReplayPage::Rows { next, done, .. }) => {
                         prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
                         let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
@@ -359,7 +359,7 @@ mod tests {
     fn cache_misses_for_filters_other_streams_and_deleted_streams() {
         let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
         let all = query((1, 30, 1 << 20));
-        let gets = |query: &PageQuery<'_>| cache.page(&connection, query).expect("asked");
+        let gets = |query: &PageQuery<'_>| cache.page(&connection, query).expect("query");
         cache.insert(&all, &read(&connection, &all));
         assert_eq!(gets(&all), Some(read(&connection, &all)));
         connection.execute("INSERT INTO streams VALUES (2)", []).expect("inserted");

@@ -146,7 +146,7 @@ pub struct ReplayPageRequest {
 impl std::fmt::Debug for ReplayPageRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, from, until, .. } = self;
-        f.debug_struct("PageRequest")
+        f.debug_struct("ReplayPageRequest")
             .field("stream", stream)
             .field("from", from)
             .field("until", until)
@@ -295,7 +295,7 @@ pub struct ReaderPool {
 
 impl std::fmt::Debug for ReaderPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Readers").field("threads", &self.threads.len()).finish_non_exhaustive()
+        f.debug_struct("ReaderPool").field("threads", &self.threads.len()).finish_non_exhaustive()
     }
 }
 
@@ -308,7 +308,7 @@ pub struct ReaderPoolHandle {
 
 impl std::fmt::Debug for ReaderPoolHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReaderHandle").field("waiting", &self.waiting).finish_non_exhaustive()
+        f.debug_struct("ReaderPoolHandle").field("waiting", &self.waiting).finish_non_exhaustive()
     }
 }
 
@@ -386,7 +386,7 @@ impl Drop for ReaderPool {
             // process exits.
             wait_for_exit(&self.remote_threads, REMOTE_SHUTDOWN_TIMEOUT);
         } else {
-            tracing::warn!("a directory or a disk does not answer; a replay that reads from it is not waited for");
+            tracing::warn!("a reader thread is blocked on an unresponsive disk; shutting down without it");
         }
     }
 }
@@ -434,7 +434,7 @@ impl ReaderPoolHandle {
         let waiting = self.waiting.fetch_add(1, Relaxed);
         if waiting >= MAX_QUEUED_READS && !matches!(request, ReaderRequest::Stop) {
             self.waiting.fetch_sub(1, Relaxed);
-            reject(request, "too many replays wait for the journal");
+            reject(request, "too many queued replay requests");
             return;
         }
         if let Err(rejected) = self.requests.send(request) {
@@ -469,7 +469,7 @@ struct ReaderThread {
 
 impl ReaderThread {
     fn run(mut self) {
-        let _panic_guard = self.telemetry.panic_monitor.guard("a reader");
+        let _panic_guard = self.telemetry.panic_monitor.guard("journal reader");
         let mut last = (RequestLane::default(), Duration::ZERO);
         while let Some((request, has_peers)) = RequestQueue::next(&self.queue, last, &self.cache) {
             last = match &request {
@@ -502,7 +502,7 @@ impl ReaderThread {
         let (lane, started) = (request.lane(), Instant::now());
         match request {
             request if self.closing.load(Relaxed) => reject(request, CLOSED_MESSAGE),
-            request if request.is_abandoned() => reject(request, "nobody wants it any more"),
+            request if request.is_abandoned() => reject(request, "the request was cancelled"),
             ReaderRequest::Stop => {}
             ReaderRequest::Resolve { stream, request, reply, .. } => {
                 let archive = Arc::clone(&self.archive);
@@ -545,7 +545,7 @@ impl ReaderThread {
                 return;
             }
             (Ok(Some(page)), _) => page,
-            (Ok(None), None) => ReplayPage::Failed("nobody reads these rows".to_owned()),
+            (Ok(None), None) => ReplayPage::Failed("no reader is available for remote rows".to_owned()),
             (Err(reason), _) => ReplayPage::Failed(reason),
         };
         if let ReplayPage::Rows { rows, .. } = &page {
@@ -568,9 +568,9 @@ impl ReaderThread {
         };
         let explain = |error| page::explain_deleted_stream(&connection, stream, error);
         let result = catch_unwind(AssertUnwindSafe(|| operation(&connection).map_err(explain)));
-        let answer = result.map_err(|_| "a defect; see the broker's standard error for where".to_owned())?;
+        let answer = result.map_err(|_| "the reader panicked; see the broker's standard error".to_owned())?;
         if let Err(PageReadError::Sql(error)) = &answer {
-            tracing::error!(%error, journal = %self.path.display(), "the journal cannot be read");
+            tracing::error!(%error, journal = %self.path.display(), "cannot read the journal");
         } else {
             self.connection = Some(connection);
         }

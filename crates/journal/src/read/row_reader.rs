@@ -19,7 +19,7 @@ pub struct JournalRowReader {
 
 impl std::fmt::Debug for JournalRowReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RowReader").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("JournalRowReader").field("path", &self.path).finish_non_exhaustive()
     }
 }
 

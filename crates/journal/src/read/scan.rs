@@ -13,7 +13,7 @@ pub(crate) enum BatchScanError {
     #[error(transparent)]
     Sql(#[from] rusqlite::Error),
     /// The batch at this offset fails its checksum or contradicts its row count.
-    #[error("the batch at offset {0} of the journal is damaged")]
+    #[error("journal batch at offset {0} is corrupt")]
     Corrupt(i64),
 }
 

@@ -75,7 +75,7 @@ const MIGRATIONS: [&str; 7] = [
 const MIN_READABLE_FORMAT: i32 = 2;
 
 /// Placeholder for the migration that adds checksums, whose SQL depends on the existing streams.
-const CHECKSUM_MIGRATION: &str = "a column in each table of batches";
+const CHECKSUM_MIGRATION: &str = "add a checksum column to each batch table";
 
 /// Returns the SQL that creates a stream's batch table.
 pub(crate) fn create_batches(stream: u32) -> String {
@@ -99,9 +99,8 @@ pub(crate) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
     let version = check_format(&connection, path)?;
-    configure_writer(&connection, settings).map_err(fail("choose settings"))?;
-    let unsynced =
-        |WalSyncError { wal: log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
+    configure_writer(&connection, settings).map_err(fail("configure the connection"))?;
+    let unsynced = |WalSyncError { wal: log, source }| JournalError::Io { action: "sync the WAL", path: log, source };
     rewrite_wal(&connection, path).map_err(unsynced)?;
     if version < MIN_READABLE_FORMAT {
         upgrade(&connection, path)?;
@@ -116,16 +115,16 @@ pub(crate) fn prepare_for_commits(
     settings: &JournalSettings,
 ) -> Result<(), JournalError> {
     upgrade(connection, path)?;
-    let fail = |source| JournalError::sql("choose settings", path, source);
+    let fail = |source| JournalError::sql("configure the connection", path, source);
     keep_wal_on_close(connection, false).map_err(fail)?;
     if let Err(error) = drop_statistics(connection) {
-        tracing::warn!(%error, journal = %path.display(), "what ANALYZE has left in the journal cannot be deleted yet");
+        tracing::warn!(%error, journal = %path.display(), "cannot drop ANALYZE statistics from the journal");
     }
     if let Err(error) = empty_wal(connection, path, settings) {
-        tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
+        tracing::warn!(%error, journal = %path.display(), "cannot checkpoint the WAL at startup");
     }
     if let Err(error) = preallocation::extend_wal_index(connection, path, settings.wal_reserve_bytes) {
-        tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
+        tracing::warn!(%error, "cannot preallocate the WAL index; commits will fail if it cannot grow");
     }
     Ok(())
 }
@@ -205,7 +204,7 @@ pub(crate) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
 
 /// Checks that the database is empty or a journal in a supported format, and returns the format version.
 fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
-    let fail = |source| JournalError::sql("read the format", path, source);
+    let fail = |source| JournalError::sql("read the format version", path, source);
     let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
     let (found, version) = (number("application_id")?, number("user_version")?);
     if version > MIGRATIONS.len() as i32 && found == APPLICATION_ID {
@@ -253,11 +252,11 @@ fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusq
 }
 
 fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
-    let fail = |source| JournalError::sql("bring the tables to the current format", path, source);
+    let fail = |source| JournalError::sql("migrate the format", path, source);
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
     if (1..MIGRATIONS.len() as i32).contains(&version) {
         let (from, to) = (version, MIGRATIONS.len());
-        tracing::warn!(journal = %path.display(), from, to, "the format is raised; earlier versions cannot open the journal then");
+        tracing::warn!(journal = %path.display(), from, to, "migrating the journal format; earlier versions will not be able to open it");
     }
     for (step, tables) in MIGRATIONS.iter().enumerate().skip(version.max(0) as usize) {
         let next = step + 1;

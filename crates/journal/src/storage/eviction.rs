@@ -211,14 +211,14 @@ mod tests {
         let mut evictions = EvictionScheduler::default();
         evictions.request(1, 10);
         evictions.record_commit(1_000, 8 << 20);
-        assert_eq!(evictions.budget(), ONLINE_STEP, "a burst is not held up");
+        assert_eq!(evictions.budget(), ONLINE_STEP, "no debt accrues during a burst");
         evictions.pending_since = Instant::now().checked_sub(WRITE_BURST_GRACE);
         assert_eq!(evictions.budget(), EvictionBudget { batches: 2_000, bytes: 16 << 20 });
         evictions.record_step(EvictionProgress { batches: 2, bytes: 2 << 20, ..EvictionProgress::default() });
         assert_eq!(
             evictions.budget(),
             EvictionBudget { batches: 1_998, bytes: 14 << 20 },
-            "a quiet stream has had that one"
+            "a small step leaves most of the debt"
         );
         evictions.record_commit(1 << 20, 1 << 30);
         assert_eq!(evictions.budget(), OFFLINE_STEP);
@@ -238,7 +238,7 @@ mod tests {
         assert!(evictions.is_due());
         assert_eq!(evictions.next(), Some((1, 20)));
         evictions.record_step(EvictionProgress::default());
-        assert!(!evictions.is_due(), "the next step is not made at once");
+        assert!(!evictions.is_due(), "steps are rate-limited");
         assert_eq!(evictions.idle_delay(), Some(IDLE_DELAY));
         let ago = |time| Instant::now().checked_sub(time);
         (evictions.pending_since, evictions.last_step) = (ago(WRITE_BURST_GRACE), ago(OVERDUE_STEP_INTERVAL));
@@ -248,6 +248,6 @@ mod tests {
         evictions.record_step(EvictionProgress::default());
         assert!(evictions.idle_delay().is_none() && !evictions.is_due());
         evictions.request(1, 30);
-        assert_eq!(evictions.idle_delay(), Some(IDLE_DELAY), "nothing was left");
+        assert_eq!(evictions.idle_delay(), Some(IDLE_DELAY), "an empty queue restarts the grace period");
     }
 }

@@ -102,7 +102,7 @@ pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
 fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Result<()>) {
     let position = u64::from(stream) * SLOT_BYTES as u64;
     if let Err(error) = open(&root.join(HIGH_WATERMARK_FILE)).and_then(|file| write(&file, position)) {
-        tracing::debug!(%error, stream, "the next start may ask again whether the data root is an older copy");
+        tracing::debug!(%error, stream, "cannot update the high-watermark file; the next start may repeat the stale-copy check");
     }
 }
 
@@ -190,7 +190,7 @@ impl HighWatermarkFile {
                 Ok(map) => (self.map, self.failed_at) = (Some(map), None),
                 Err(error) => {
                     if self.failed_at.is_none() {
-                        tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed until this file can grow");
+                        tracing::warn!(%error, path = %self.path.display(), "cannot extend the high-watermark file; a lost WAL may go undetected");
                     }
                     self.failed_at = Some(Instant::now());
                 }
@@ -278,12 +278,12 @@ mod tests {
         let copied = |root: &Path| streams.each_ref().map(|record| may_be_stale_copy(root, record));
         assert_eq!(copied(original.path()), [true; 3]);
         HighWatermarkFile::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
-        assert_eq!(copied(original.path()), [true; 3], "one without rows may have some elsewhere");
+        assert_eq!(copied(original.path()), [true; 3], "an empty stream may have rows in another data root");
         streams[..2].iter().for_each(|record| mark_not_stale(original.path(), record));
         fs::copy(original.path().join(HIGH_WATERMARK_FILE), copy.path().join(HIGH_WATERMARK_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
         HighWatermarkFile::open(copy.path(), &streams[..2]).record(1, StreamTag::of(&streams[0]), 6);
-        assert_eq!(copied(copy.path()), [true; 3], "a row tells nothing");
+        assert_eq!(copied(copy.path()), [true; 3], "a commit does not clear the stale flag");
         mark_not_stale_while_serving(copy.path(), 1);
         assert_eq!(copied(copy.path()), [false, true, true]);
         streams.iter().for_each(|record| mark_not_stale(copy.path(), record));

@@ -285,10 +285,10 @@ mod tests {
         assert!(!counter.has_capacity(&connection, 0, NOW_US));
         put("far ahead", NOW_US + 2 * RECEIPT_MIN_RETENTION_US);
         assert!(counter.has_capacity(&connection, 0, NOW_US));
-        counter.add(&connection, 0, NOW_US).expect("noted");
+        counter.add(&connection, 0, NOW_US).expect("count receipts");
         assert!(has("far ahead"));
         put("new", NOW_US);
-        counter.add(&connection, 1, NOW_US).expect("noted");
+        counter.add(&connection, 1, NOW_US).expect("count receipts");
         assert_eq!(
             (["a little ahead", "far ahead", "new"].map(has), counter.get()),
             ([true, false, true], MAX_RECEIPTS)

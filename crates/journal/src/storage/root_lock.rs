@@ -62,7 +62,7 @@ impl DataRootLock {
         // Overwrite in place, since a full disk may not return the block of a truncated file. The pid is only
         // informational, so a failure is not fatal.
         if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
-            tracing::warn!(%error, path = %path.display(), "the lock file does not name this process");
+            tracing::warn!(%error, path = %path.display(), "cannot write the process id to the lock file");
         }
         Ok(Self { root, file, directory })
     }
@@ -103,7 +103,7 @@ impl Drop for DataRootLock {
         // the lock.
         if let Err(error) = self.directory.iter().chain([&self.file]).try_for_each(File::unlock) {
             let root = self.root.display();
-            tracing::warn!(%error, %root, "the data root is not given up before the process ends");
+            tracing::warn!(%error, %root, "cannot unlock the data root; it stays locked until the process exits");
         }
     }
 }
@@ -125,13 +125,13 @@ mod tests {
 
     #[test]
     fn second_acquire_reports_the_root_and_the_holder() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let root = dir.path().join("deep/root");
         let held = DataRootLock::acquire(&root).expect("free");
         let error = DataRootLock::acquire(&root).expect_err("held").to_string();
         assert!(error.contains(&held.root().display().to_string()), "{error}");
         assert!(error.contains(&format!("process {}:", std::process::id())), "{error}");
-        fs::remove_file(root.join(ROOT_LOCK_FILE)).expect("taken for a stale one");
+        fs::remove_file(root.join(ROOT_LOCK_FILE)).expect("remove lock file");
         assert!(DataRootLock::is_held(&root));
         assert!(matches!(DataRootLock::acquire(&root), Err(JournalError::InUse { .. })));
         drop(held);
@@ -141,10 +141,10 @@ mod tests {
     #[test]
     fn symlinks_in_the_data_root_are_rejected() {
         for file in ["journal.db", "journal.db-wal", "journal.ends", ROOT_LOCK_FILE, "lake.db", "registry.db"] {
-            let dir = tempfile::tempdir().expect("a directory");
+            let dir = tempfile::tempdir().expect("create temp dir");
             let other = dir.path().join("other");
             fs::write(&other, "precious").expect("written");
-            std::os::unix::fs::symlink(&other, dir.path().join(file)).expect("made");
+            std::os::unix::fs::symlink(&other, dir.path().join(file)).expect("create");
             assert!(
                 matches!(DataRootLock::acquire(dir.path()), Err(JournalError::Symlink { path }) if path.ends_with(file))
             );

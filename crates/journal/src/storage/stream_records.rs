@@ -79,7 +79,8 @@ fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> R
     match highest.filter(|highest| *highest >= record.end_offset) {
         Some(highest) => {
             let (name, end) = (&record.name, record.end_offset);
-            let what = format!("stream {name:?}: a publisher's mark is at offset {highest}, the log ends before {end}");
+            let what =
+                format!("stream {name:?}: a publisher's mark is at offset {highest}, but the end offset is {end}");
             Err(JournalError::Corrupt { path: path.to_owned(), detail: what })
         }
         None => Ok(()),
@@ -138,12 +139,12 @@ impl LastBatch {
     fn check(&self, recorded_end: i64) -> Result<(i64, i64), String> {
         let at = self.first_offset;
         if self.rows == 0 || self.body_rows != self.rows {
-            return Err(format!("the batch at offset {at} holds {} rows and says {}", self.body_rows, self.rows));
+            return Err(format!("the batch at offset {at} has {} rows, expected {}", self.body_rows, self.rows));
         }
         if let Some(stamps) = &self.stamps {
             let last = timestamps::parse(stamps, self.rows).and_then(|runs| runs.last().map(|run| run.ts_us));
             if last != Some(self.ts_us) {
-                return Err(format!("the stamps of the batch at offset {at} are not those of its rows"));
+                return Err(format!("the timestamps of the batch at offset {at} do not match its rows"));
             }
         }
         if self.previous_end.is_some_and(|end| end > at) {
@@ -151,10 +152,10 @@ impl LastBatch {
         }
         let end = at
             .checked_add(i64::from(self.rows))
-            .ok_or_else(|| format!("the batch at offset {at} leaves the offset space"))?;
+            .ok_or_else(|| format!("the batch at offset {at} overflows the offset range"))?;
         // After an eviction the recorded end may equal the batch's end; it is higher only if offsets were skipped.
         if at < FIRST_OFFSET || (recorded_end > at && recorded_end < end) {
-            return Err(format!("the batch at offset {at} does not fit the recorded end {recorded_end}"));
+            return Err(format!("the batch at offset {at} conflicts with the recorded end offset {recorded_end}"));
         }
         Ok((end, self.ts_us))
     }

@@ -32,7 +32,7 @@ fn large(kib: usize) -> [String; 1] {
 
 #[test]
 fn backfill_is_overtaken_only_by_other_streams() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = four_at_a_time(dir.path());
     let held = rig.hold();
     (0..10).for_each(|token| rig.append(1, token, 0, &large(256)));
@@ -46,7 +46,7 @@ fn backfill_is_overtaken_only_by_other_streams() {
 
 #[test]
 fn backfill_of_small_frames_is_overtaken() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let small_groups = JournalSettings { max_group_rows: 100, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b")], small_groups);
     let held = rig.hold();
@@ -59,7 +59,7 @@ fn backfill_of_small_frames_is_overtaken() {
 
 #[test]
 fn a_backfill_keeps_half_of_each_transaction() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = four_at_a_time(dir.path());
     let held = rig.hold();
     (0..8).for_each(|token| rig.append(1, token, 0, &large(32)));
@@ -71,7 +71,7 @@ fn a_backfill_keeps_half_of_each_transaction() {
 
 #[test]
 fn ungrouped_frames_are_limited_during_a_backfill() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let small_groups = JournalSettings { max_group_rows: 4, ..settings() };
     let rig = TestJournal::start_with(
         dir.path(),
@@ -88,14 +88,14 @@ fn ungrouped_frames_are_limited_during_a_backfill() {
 
 #[test]
 fn claim_waits_for_a_backfill_and_admin_command_only_when_draining() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = four_at_a_time(dir.path());
     let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(32)));
     let (sender, receiver) = std::sync::mpsc::channel();
     let count = || {
         let (sender, counters) = (sender.clone(), rig.counters[0].clone());
         rig.send(WriterJob::Admin(AdminCommand::new(move |_| {
-            sender.send(counters.rows_total.load(Relaxed)).expect("awaited")
+            sender.send(counters.rows_total.load(Relaxed)).expect("send result")
         })));
     };
     rig.claim("p", 1);
@@ -150,7 +150,7 @@ proptest! {
     fn offsets_follow_submission_order_within_a_stream(
         jobs in prop::collection::vec((1_u32..4, prop::sample::select(&[0, 0, 20, 100][..]), 0..20), 1..120),
     ) {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let small_groups = JournalSettings { max_group_rows: 6, ..settings() };
         let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b"), StreamSpec { group_commit: false, ..spec("c") }], small_groups);
         let (held, mut ends, mut expected) = (rig.hold(), [1; 4], Vec::new());

@@ -21,10 +21,10 @@ fn occupy_writer(rig: &TestJournal) {
 
 #[test]
 fn rows_get_adjacent_offsets_and_frames_carry_them() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     rig.append(1, 7, 100, &[r#"{"x":1}"#]);
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit comes first") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
     assert_eq!(commit.outcomes, [(7, 1, ok(1, 1))]);
     let (stream, block, rows, last_ts_us) = &commit.blocks[0];
     assert_eq!((*stream, *rows, *last_ts_us, block.end_offset), (1, 1, 100, Some(2)));
@@ -44,7 +44,7 @@ fn rows_get_adjacent_offsets_and_frames_carry_them() {
 
 #[test]
 fn merged_frames_are_counted_individually() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.send(WriterJob::Append(AppendRequest {
         stream: 1,
@@ -64,7 +64,7 @@ fn merged_frames_are_counted_individually() {
 
 #[test]
 fn shared_core_reports_writer_activity() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let core = rig.writer.core();
     let is_working = |core: Arc<SharedCoreSignals>| run_admin(&rig, move |_| core.is_writer_busy());
@@ -75,7 +75,7 @@ fn shared_core_reports_writer_activity() {
     assert!(is_working(Arc::clone(&core)) && core.take_commit());
     let begun = Instant::now();
     while core.is_writer_busy() {
-        assert!(begun.elapsed() < TEST_TIMEOUT, "it has nothing to do and does not say so");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "the idle writer is still reported as busy");
         std::thread::sleep(Duration::from_millis(1));
     }
     rig.stop();
@@ -83,13 +83,13 @@ fn shared_core_reports_writer_activity() {
 
 #[test]
 fn frames_without_subscribers_are_counted_but_not_encoded() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let specs: Vec<_> = (1..=UNSUBSCRIBED_STREAM).map(|number| spec(&format!("s{number}"))).collect();
     let rig = TestJournal::start(dir.path(), &specs);
     let mut blocks = Vec::new();
     for stream in [1, UNSUBSCRIBED_STREAM] {
         rig.append(stream, 1, 100, &["{}", r#"{"x":1}"#]);
-        let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit comes") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
         assert_eq!(commit.outcomes, [(1, stream, ok(1, 2))]);
         let (_, block, rows, last_ts_us) = &commit.blocks[0];
         assert_eq!((*rows, *last_ts_us, block.end_offset), (2, 100, Some(3)));
@@ -103,7 +103,7 @@ fn frames_without_subscribers_are_counted_but_not_encoded() {
 
 #[test]
 fn frames_that_queued_together_share_a_transaction_over_all_streams() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     occupy_writer(&rig);
     assert_eq!(rig.outcomes(1), [(999, ok(1, 20_000))]);
@@ -112,20 +112,20 @@ fn frames_that_queued_together_share_a_transaction_over_all_streams() {
         rig.append(1 + index % 2, u64::from(index), 10 + i64::from(index), &["{}"]);
     }
     drop(held);
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
     assert_eq!(Vec::from_iter(commit.outcomes.iter().map(|(token, _, _)| *token)), Vec::from_iter(0..30));
     rig.stop();
-    let mut journal = open_journal(dir.path(), settings()).expect("opens again");
+    let mut journal = open_journal(dir.path(), settings()).expect("reopen");
     let record = journal.declare(&spec("a")).expect("recorded");
     assert_eq!(record.end_offset, 20_016);
 }
 
 #[test]
 fn a_transaction_takes_one_sync_for_all_its_streams_and_marks() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     // An open reader prevents a WAL reset, which would add a sync of its own.
-    let reader = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let reader = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     reader.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
     rig.append(2, 1, 0, &["{}"]);
     rig.claim("p", 5);
@@ -143,7 +143,7 @@ fn a_transaction_takes_one_sync_for_all_its_streams_and_marks() {
 
 #[test]
 fn transaction_stops_at_the_row_limit() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let small_groups = JournalSettings { max_group_rows: 10, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], small_groups);
     occupy_writer(&rig);
@@ -153,16 +153,16 @@ fn transaction_stops_at_the_row_limit() {
     rig.outcomes(1);
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 9 {
-        let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
         sizes.push(commit.outcomes.len());
     }
-    assert!(sizes.iter().all(|frames| *frames <= 4), "four frames of three rows pass ten: {sizes:?}");
+    assert!(sizes.iter().all(|frames| *frames <= 4), "four frames of three rows exceed the limit of ten: {sizes:?}");
     rig.stop();
 }
 
 #[test]
 fn stream_without_group_commit_commits_each_frame() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
     occupy_writer(&rig);
     for token in 0..40 {
@@ -170,7 +170,7 @@ fn stream_without_group_commit_commits_each_frame() {
     }
     rig.outcomes(1);
     for token in 0..40 {
-        let SinkEvent::Commit(commit) = rig.event() else { panic!("only commits") };
+        let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
         assert_eq!(commit.outcomes, [(token, 2, ok(1 + 2 * token as i64, 2))]);
         assert_eq!(commit.blocks.len(), 1);
     }
@@ -179,7 +179,7 @@ fn stream_without_group_commit_commits_each_frame() {
 
 #[test]
 fn timestamps_never_decrease_within_a_stream() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     occupy_writer(&rig);
     for (token, ts_us) in [(1, 500), (2, 400), (3, 600)] {
@@ -189,7 +189,7 @@ fn timestamps_never_decrease_within_a_stream() {
     rig.stop();
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 4, 100, &["{}"]);
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
     assert_eq!(block_texts(&commit.blocks[0].1), ["[20004,600,{}]"]);
     let (frames, _) = rig.replay(1, 20_001, 20_005, 1 << 20);
     assert_eq!(
@@ -201,7 +201,7 @@ fn timestamps_never_decrease_within_a_stream() {
 
 #[test]
 fn interest_change_follows_delivery_and_splits_no_transaction() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 100, 0, &["{}"]);
     let held = rig.hold();
@@ -218,7 +218,7 @@ fn interest_change_follows_delivery_and_splits_no_transaction() {
 
 #[test]
 fn each_admin_command_admits_one_ungrouped_frame() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
     let held = rig.hold();
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
@@ -235,7 +235,7 @@ fn each_admin_command_admits_one_ungrouped_frame() {
 
 #[test]
 fn stop_commits_and_answers_queued_jobs() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     occupy_writer(&rig);
     for token in 0..500 {
@@ -248,15 +248,15 @@ fn stop_commits_and_answers_queued_jobs() {
         .map(|event| if let SinkEvent::Commit(commit) = event { commit.outcomes.len() } else { 0 })
         .sum();
     assert_eq!(answered, 501);
-    let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
+    let log = dir.path().join("journal.db-wal").metadata().expect("file exists");
     assert_eq!(log.len(), 0, "a clean stop leaves an empty write-ahead log");
-    let journal = open_journal(dir.path(), settings()).expect("opens again");
+    let journal = open_journal(dir.path(), settings()).expect("reopen");
     assert_eq!(journal.streams()[0].end_offset, 20_501);
 }
 
 #[test]
 fn sequence_numbers_are_checked_in_queue_order() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 5);
     assert_eq!(rig.claimed(), (0, None));
@@ -279,7 +279,7 @@ fn sequence_numbers_are_checked_in_queue_order() {
     assert_eq!(
         rig.telemetry.writer.frames_total.load(std::sync::atomic::Ordering::Relaxed),
         4,
-        "two have stored nothing"
+        "the duplicate and the gap are not counted"
     );
     rig.stop();
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
@@ -293,7 +293,7 @@ fn sequence_numbers_are_checked_in_queue_order() {
 
 #[test]
 fn newest_claim_wins_and_its_mark_covers_queued_frames() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 1);
     rig.claimed();
@@ -305,7 +305,7 @@ fn newest_claim_wins_and_its_mark_covers_queued_frames() {
     rig.append_as("p", 2, 3, &["{}"]);
     let mut seen = Vec::new();
     for _ in 0..16 {
-        match rig.events.recv_timeout(TEST_TIMEOUT).expect("an answer") {
+        match rig.events.recv_timeout(TEST_TIMEOUT).expect("expected a commit") {
             SinkEvent::Commit(commit) => {
                 seen.extend(commit.outcomes.into_iter().map(|(token, _, outcome)| format!("{token} {outcome:?}")))
             }
@@ -323,8 +323,8 @@ fn newest_claim_wins_and_its_mark_covers_queued_frames() {
         seen.iter().position(|line| line.starts_with(prefix)).unwrap_or_else(|| panic!("{prefix} in {seen:?}"))
     };
     assert!(at("1 Ok") < at("superseded 1") && at("superseded 1") < at("claimed 2 at least 2"), "{seen:?}");
-    assert!(seen.contains(&"1 Lost".to_owned()), "{seen:?}");
-    assert!(at("2 Ok") > at("1 Lost"), "{seen:?}");
+    assert!(seen.contains(&"1 Fenced".to_owned()), "{seen:?}");
+    assert!(at("2 Ok") > at("1 Fenced"), "{seen:?}");
     assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
     rig.stop();
 }

@@ -73,17 +73,17 @@ fn child() {
             let AppendOutcome::Ok { first, count, .. } = outcome else { panic!("{outcome:?}") };
             lines.push_str(&format!("A {stream} {first} {count}\n"));
         }
-        out.write_all(lines.as_bytes()).and_then(|()| out.flush()).expect("the parent listens");
+        out.write_all(lines.as_bytes()).and_then(|()| out.flush()).expect("write to parent");
     }
 }
 
 fn start(root: &Path) -> Child {
-    Command::new(std::env::current_exe().expect("this test"))
-        .args(["--exact", "journal::tests::crash::child", "--nocapture"])
+    Command::new(std::env::current_exe().expect("test executable"))
+        .args(["--exact", "tests::crash::child", "--nocapture"])
         .env(ROOT, root)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("the test starts itself")
+        .expect("spawn child")
 }
 
 /// A stream's delivered frames by offset, and its acknowledged end offset, as printed by the child.
@@ -106,7 +106,7 @@ fn observe_and_kill(child: &mut Child, observed: &mut [ObservedStream; 2], mut l
             Some("V") => {
                 let offset = rest[1..].split(',').next().expect("an offset").parse().expect("a number");
                 let before = observed[stream - 1].frames.insert(offset, rest.to_owned());
-                assert!(before.is_none(), "offset {offset} was given twice");
+                assert!(before.is_none(), "offset {offset} was assigned twice");
             }
             Some("A") => {
                 let (first, count) = rest.split_once(' ').expect("two numbers");
@@ -118,16 +118,16 @@ fn observe_and_kill(child: &mut Child, observed: &mut [ObservedStream; 2], mut l
         line.clear();
         lines_left = lines_left.saturating_sub(1);
         if lines_left == 0 {
-            child.kill().expect("it was still running");
+            child.kill().expect("kill child");
         }
     }
-    let status = child.wait().expect("it is dead");
-    assert_eq!(status.signal(), Some(libc::SIGKILL), "it has ended before it was killed: {status}");
+    let status = child.wait().expect("wait for child");
+    assert_eq!(status.signal(), Some(libc::SIGKILL), "the child exited before it was killed: {status}");
 }
 
 #[test]
 fn delivered_and_acknowledged_rows_survive_sigkill_exactly_once() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let mut rng = XorShiftRng(u64::from(std::process::id()) << 16 | 1);
     let mut observed = [ObservedStream::default(), ObservedStream::default()];
     for round in 0..ROUNDS {
@@ -148,7 +148,7 @@ fn delivered_and_acknowledged_rows_survive_sigkill_exactly_once() {
         for (offset, text) in &observed[0].frames {
             assert!(
                 text.contains(&format!(r#"{{"seq":{offset},"#)),
-                "round {round}: every row of the publisher once: {text}"
+                "round {round}: each sequence number is stored once: {text}"
             );
         }
         rig.claim("p", 9);
@@ -156,11 +156,11 @@ fn delivered_and_acknowledged_rows_survive_sigkill_exactly_once() {
         assert_eq!(
             rig.claimed(),
             (last as u64, (last > 0).then_some(last)),
-            "round {round}: the mark is that of the rows"
+            "round {round}: the mark matches the stored rows"
         );
         rig.stop();
     }
-    assert!(observed.iter().all(|observed| observed.frames.len() > 500), "the rounds got somewhere");
+    assert!(observed.iter().all(|observed| observed.frames.len() > 500), "too few rows were written");
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn acknowledged_rows_survive_power_loss_during_wal_preallocation() {
 }
 
 fn check_power_loss(wal_reserve_bytes: u64) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let disk = power::track_directory(dir.path());
     let small = JournalSettings { wal_reserve_bytes, ..frequent_checkpoints() };
     let rig = TestJournal::start_with(dir.path(), &specs(), small.clone());
@@ -192,7 +192,7 @@ fn check_power_loss(wal_reserve_bytes: u64) {
             ends[stream as usize - 1] += frame.len() as i64;
             rig.outcomes(1);
         }
-        let copy = tempfile::tempdir().expect("a directory");
+        let copy = tempfile::tempdir().expect("create temp dir");
         let keep = rng.below(3);
         disk.write_crash_image(copy.path(), || rng.below(2) < keep);
         let after = TestJournal::start_with(copy.path(), &specs(), small.clone());
@@ -209,16 +209,16 @@ fn check_power_loss(wal_reserve_bytes: u64) {
 
     // A clean stop truncates the WAL without a sync. The old WAL may reappear, but must not undo a later commit.
     let wal_after_power_loss = |keeps: bool, ends: [i64; 2]| {
-        let copy = tempfile::tempdir().expect("a directory");
+        let copy = tempfile::tempdir().expect("create temp dir");
         disk.write_crash_image(copy.path(), || keeps);
-        let log_bytes = copy.path().join("journal.db-wal").metadata().expect("it is there").len();
-        let journal = open_journal(copy.path(), small.clone()).expect("opens");
+        let log_bytes = copy.path().join("journal.db-wal").metadata().expect("file exists").len();
+        let journal = open_journal(copy.path(), small.clone()).expect("open");
         let found: Vec<i64> = journal.streams().iter().map(|stream| stream.end_offset).collect();
-        assert_eq!(found, ends, "what was not synced is kept: {keeps}");
+        assert_eq!(found, ends, "unsynced changes persisted: {keeps}");
         log_bytes
     };
-    let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
-    assert_eq!(wal_after_power_loss(true, ends), log.len(), "the emptying is followed");
+    let log = dir.path().join("journal.db-wal").metadata().expect("file exists");
+    assert_eq!(wal_after_power_loss(true, ends), log.len(), "the simulator records the truncation");
     wal_after_power_loss(false, ends);
     let rig = TestJournal::start_with(dir.path(), &specs(), small.clone());
     rig.append(1, 1, 1, &["{}"]);

@@ -49,12 +49,12 @@ fn publish(rig: &TestJournal, next: &mut i64, sizes: &[usize]) {
 
 #[test]
 fn erasure_consumes_an_offset_and_announces_the_new_end() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[3, 3]);
     let marker = erase(&rig, &[2, 3, 5], Some(("k", 1)));
     assert_eq!((marker.offset, marker.records, marker.ts_us, marker.duplicate), (7, 3, 7, false));
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("the end is told") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit with the new end offset") };
     assert_eq!((commit.blocks[0].1.count(), commit.blocks[0].1.end_offset), (0, Some(8)));
     publish(&rig, &mut 8, &[1]);
     assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row(8)]);
@@ -64,29 +64,29 @@ fn erasure_consumes_an_offset_and_announces_the_new_end() {
             IdempotencyKey { operation: IdempotentOperation::Erase, key: "k".to_owned(), body_hash: [2; 32] };
         context.erase(1, &[1], Some(&idempotency_key), 60)
     });
-    assert_eq!(reused.expect("asked"), ErasureOutcome::KeyReused);
-    assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "only what is there, once");
+    assert_eq!(reused.expect("query"), ErasureOutcome::KeyReused);
+    assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "erased and repeated offsets are not counted");
     rig.stop();
 }
 
 #[test]
 fn batch_is_evicted_with_its_last_live_row() {
     for (erased, left) in [(&[4, 5][..], None), (&[5], Some(1)), (&[4], Some(1))] {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let rig = TestJournal::start(dir.path(), &[spec("a")]);
         publish(&rig, &mut 1, &[5]);
         erase(&rig, erased, None);
         rig.stop();
-        open_journal(dir.path(), settings()).expect("opens").evict(1, 4).expect("deleted");
-        assert_eq!(open_journal(dir.path(), settings()).expect("opens").streams()[0].end_offset, 7);
-        let reader = JournalRowReader::open(&dir.path().join(JOURNAL_FILE)).expect("opens");
+        open_journal(dir.path(), settings()).expect("open").evict(1, 4).expect("deleted");
+        assert_eq!(open_journal(dir.path(), settings()).expect("open").streams()[0].end_offset, 7);
+        let reader = JournalRowReader::open(&dir.path().join(JOURNAL_FILE)).expect("open");
         assert_eq!(reader.first_offset(1).expect("read"), left, "{erased:?}");
     }
 }
 
 #[test]
 fn rows_end_excludes_trailing_erased_rows() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let rows_end = |rig: &TestJournal, end| rig.counters[0].rows_end(end);
     publish(&rig, &mut 1, &[5]);
@@ -98,13 +98,13 @@ fn rows_end_excludes_trailing_erased_rows() {
     }
     rig.stop();
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    assert_eq!(rows_end(&rig, 11), 1, "after a start");
+    assert_eq!(rows_end(&rig, 11), 1, "after a restart");
     rig.stop();
 }
 
 #[test]
 fn rows_end_skips_long_runs_of_holes() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let rows_end_without = |offsets: &[i64]| rig.counters[0].rows_end(erase(&rig, offsets, None).offset + 1);
     // Twice: publish 12,000 rows, keep the first, and turn each other row into a separate hole.
@@ -117,13 +117,13 @@ fn rows_end_skips_long_runs_of_holes() {
     assert_eq!(rows_end_without(&[12_003]), 2);
     rig.stop();
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a start");
+    assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a restart");
     rig.stop();
 }
 
 #[test]
 fn deleted_stream_has_no_unpurged_erasures() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[5]);
     erase(&rig, &[2], None);
@@ -138,7 +138,7 @@ fn deleted_stream_has_no_unpurged_erasures() {
 
 #[test]
 fn replay_from_an_erased_offset_resumes_at_the_next_row() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[5]);
     let marker = erase(&rig, &[1, 3], None);
@@ -160,12 +160,12 @@ fn replay_from_an_erased_offset_resumes_at_the_next_row() {
         assert_eq!(
             resolve(RequestedOffset::At(3), Some(2)),
             ReplayDecision::Serve { start: 3 },
-            "two rows are left behind it"
+            "only two rows remain after this offset"
         );
         assert_eq!(
             resolve(RequestedOffset::At(3), Some(1)),
             ReplayDecision::Serve { start: 3 },
-            "no table has a row to go on at"
+            "an erased offset cannot be resumed from the Iceberg table"
         );
         assert!(matches!(
             resolve(RequestedOffset::At(2), Some(2)),
@@ -188,7 +188,7 @@ fn publish_and_evict(rig: &TestJournal, root: &Path, next: &mut i64, word: &str)
         *next += 20;
     }
     rig.send(WriterJob::Evict { stream: 1, below: *next });
-    let file = Connection::open(root.join(JOURNAL_FILE)).expect("opens");
+    let file = Connection::open(root.join(JOURNAL_FILE)).expect("open");
     let held = || file.query_row("SELECT count(*) FROM batches_1", [], |row| row.get::<_, i64>(0)).expect("counted");
     while held() > 0 {
         std::thread::yield_now();
@@ -197,17 +197,17 @@ fn publish_and_evict(rig: &TestJournal, root: &Path, next: &mut i64, word: &str)
 
 #[test]
 fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let mut next = 1;
     publish_and_evict(&rig, dir.path(), &mut next, "earlier");
     // Interrupt the scrub during its release phase.
     let step = |first| run_admin(&rig, move |context| context.scrub_step(first)).expect("a step");
-    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     let is_releasing = || file.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).is_ok();
     assert!(step(true));
     while !is_releasing() {
-        assert!(step(false), "it has several steps");
+        assert!(step(false), "the scrub takes several steps");
     }
     drop(file);
     publish_and_evict(&rig, dir.path(), &mut next, "later");
@@ -215,7 +215,7 @@ fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
     while step(first) {
         first = false;
     }
-    while run_admin(&rig, |context| context.reset_wal()).expect("asked") != WalResetOutcome::Done {
+    while run_admin(&rig, |context| context.reset_wal()).expect("query") != WalResetOutcome::Done {
         std::thread::yield_now();
     }
     rig.stop();
@@ -227,19 +227,20 @@ fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
 
 #[test]
 fn purge_preserves_batch_size_and_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let (rig, mut next) = (TestJournal::start(dir.path(), &[spec("a")]), 1);
     publish(&rig, &mut next, &[2; 10]);
     rig.stop();
-    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     file.execute_batch("ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run; PRAGMA user_version = 5")
-        .expect("as an earlier version left it");
+        .expect("downgrade to format 5");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut next, &[2; 10]);
-    file.execute("UPDATE batches_1 SET body = replace(body, '32', '33') WHERE first_offset = 31", []).expect("damaged");
+    file.execute("UPDATE batches_1 SET body = replace(body, '32', '33') WHERE first_offset = 31", [])
+        .expect("corrupt the file");
     let bytes =
         || file.query_row("SELECT sum(payload) FROM dbstat WHERE name = 'batches_1'", [], |row| row.get::<_, i64>(0));
-    let before = bytes().expect("told");
+    let before = bytes().expect("query payload size");
     purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
     assert_eq!(bytes(), Ok(before));
     assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
@@ -254,7 +255,7 @@ fn rows_in_the_file(rig: TestJournal, root: &Path) -> Vec<i64> {
     while run_admin(&rig, move |context| context.scrub_step(first)).expect("a step") {
         first = false;
     }
-    while run_admin(&rig, |context| context.reset_wal()).expect("asked") != WalResetOutcome::Done {
+    while run_admin(&rig, |context| context.reset_wal()).expect("query") != WalResetOutcome::Done {
         std::thread::yield_now();
     }
     rig.stop();
@@ -268,7 +269,7 @@ fn rows_in_the_file(rig: TestJournal, root: &Path) -> Vec<i64> {
 
 #[test]
 fn purge_leaves_no_copies_of_erased_rows() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let mut next = 1;
     for _ in 0..400 {
@@ -288,12 +289,12 @@ fn purge_leaves_no_copies_of_erased_rows() {
     let found = rows_in_the_file(rig, dir.path());
     let left: Vec<&i64> = erased.iter().filter(|offset| found.contains(offset)).collect();
     assert!(left.is_empty(), "{left:?}");
-    assert!(found.contains(&5), "the others are there");
+    assert!(found.contains(&5), "rows that were not erased remain");
 }
 
 #[test]
 fn page_rebalancing_leaves_no_duplicate_rows() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     // Varying row sizes make SQLite repack pages occasionally.
     for offset in 1..=800_usize {
@@ -317,7 +318,7 @@ proptest! {
         sizes in prop::collection::vec(1_usize..40, 1..8),
         erasures in prop::collection::vec((prop::collection::vec(1_i64..200, 1..30), any::<bool>()), 1..5),
     ) {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let mut rig = TestJournal::start(dir.path(), &[spec("a")]);
         let mut next = 1;
         publish(&rig, &mut next, &sizes);
@@ -342,7 +343,7 @@ proptest! {
             left.extend([next - 2, next - 1]);
         }
         rig.stop();
-        let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+        let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
         let mut statement = file.prepare("SELECT first_offset, count, body FROM batches_1 ORDER BY first_offset").expect("prepared");
         let batches = statement
             .query_map([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, String>(2)?)))

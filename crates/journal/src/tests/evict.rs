@@ -16,7 +16,7 @@ struct MemoryArchive(Mutex<BTreeMap<i64, (i64, Vec<u8>)>>);
 
 impl RowArchive for MemoryArchive {
     fn range_at_or_above(&self, _stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
-        let archived = self.0.lock().expect("no panic");
+        let archived = self.0.lock().expect("lock is not poisoned");
         let Some(first) = archived.range(offset..).next().map(|(first, _)| *first) else { return Ok(None) };
         let last = archived.last_key_value().map_or(first, |(last, _)| *last);
         Ok(Some((first, last + 1)))
@@ -29,15 +29,15 @@ impl RowArchive for MemoryArchive {
         until: i64,
         take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
     ) -> Result<(), String> {
-        let archived = self.0.lock().expect("no panic");
+        let archived = self.0.lock().expect("lock is not poisoned");
         let _ = archived.range(from..until).all(|(offset, (ts_us, line))| take(*offset, *ts_us, line));
         Ok(())
     }
 }
 
 fn copy_to_archive(journal_path: &std::path::Path, archived: &MemoryArchive, until: i64) {
-    let reader = JournalRowReader::open(journal_path).expect("opens");
-    let mut all = archived.0.lock().expect("no panic");
+    let reader = JournalRowReader::open(journal_path).expect("open");
+    let mut all = archived.0.lock().expect("lock is not poisoned");
     reader
         .rows(1, 0, until, |offset, ts_us, line| {
             all.insert(offset, (ts_us, line.to_vec()));
@@ -66,7 +66,7 @@ fn publish(rig: &TestJournal, frames: usize, per_frame: usize) -> Vec<String> {
 
 fn first_in_journal(path: &std::path::Path) -> Option<i64> {
     let mut first = None;
-    let reader = JournalRowReader::open(path).expect("opens");
+    let reader = JournalRowReader::open(path).expect("open");
     reader
         .rows(1, 0, i64::MAX, |offset, _, _| {
             first = Some(offset);
@@ -86,7 +86,7 @@ fn wait_for_first(path: &std::path::Path, first: Option<i64>) {
 
 #[test]
 fn evicted_rows_are_replayed_from_the_archive() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let archived = Arc::new(MemoryArchive::default());
     let rig = TestJournal::start_with_archive(
         dir.path(),
@@ -128,14 +128,14 @@ fn evicted_rows_are_replayed_from_the_archive() {
     assert_eq!(resolve(281), ReplayDecision::Serve { start: 281 });
     let (frames, _) = rig.replay(1, 1, 281, 4096);
     assert_eq!(texts(&frames), live);
-    archived.0.lock().expect("no panic").retain(|offset, _| *offset >= 200);
+    archived.0.lock().expect("lock is not poisoned").retain(|offset, _| *offset >= 200);
     assert_eq!(resolve(100), ReplayDecision::Refuse(ReplayRefusal::Evicted { offset: 100, earliest: 200 }));
     rig.stop();
 
-    let mut journal = open_journal(dir.path(), settings()).expect("opens");
+    let mut journal = open_journal(dir.path(), settings()).expect("open");
     assert_eq!(journal.streams()[0].end_offset, 281);
     assert_eq!(journal.last_ts_us(1), Some(1_039));
-    journal.evict(1, 500).expect("nothing to do");
+    journal.evict(1, 500).expect("eviction is a no-op");
     drop(journal);
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     // Timestamps must not decrease, although the last row was evicted.
@@ -150,14 +150,14 @@ fn evicted_rows_are_replayed_from_the_archive() {
         ts_us: 7,
         insert: None,
     }));
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("a commit") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
     assert_eq!(block_texts(&commit.blocks[0].1), [r#"[281,1039,{}]"#]);
     rig.stop();
 }
 
 #[test]
 fn eviction_bounds_the_file_size() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let path = dir.path().join("journal.db");
     let mut sizes = Vec::new();
@@ -167,32 +167,32 @@ fn eviction_bounds_the_file_size() {
         end += 20 * 400;
         rig.send(WriterJob::Evict { stream: 1, below: end });
         wait_for_first(&path, None);
-        sizes.push(std::fs::metadata(&path).expect("there").len());
+        sizes.push(std::fs::metadata(&path).expect("file exists").len());
     }
     assert_eq!(end, 96_001);
     // Each round writes and evicts about 900 KB.
-    assert!(*sizes.last().expect("twelve") < 6 << 20, "{sizes:?}");
+    assert!(*sizes.last().expect("sizes were recorded") < 6 << 20, "{sizes:?}");
     rig.stop();
 }
 
 #[test]
 fn new_log_starts_after_offline_eviction() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, 10, 3);
     rig.stop();
-    let mut journal = open_journal(dir.path(), settings()).expect("opens");
+    let mut journal = open_journal(dir.path(), settings()).expect("open");
     let wider = r#"{"type":"object","properties":{"b":{}},"required":[]}"#;
     journal.evict(1, 9).expect("deleted");
     let error = journal.begin_log(1, "a-v2", wider, &["b".to_owned()], Some(31)).expect_err("rows are left");
     assert!(matches!(error, JournalError::UnsealedRows { first: 7, .. }), "{error}");
     journal.evict(1, 31).expect("deleted");
     for _ in 0..2 {
-        let record = journal.begin_log(1, "a-v2", wider, &["b".to_owned()], Some(31)).expect("begun");
+        let record = journal.begin_log(1, "a-v2", wider, &["b".to_owned()], Some(31)).expect("start new log");
         assert_eq!((record.log.as_str(), record.floor, record.end_offset), ("a-v2", Some(31), 31));
     }
     drop(journal);
-    let journal = open_journal(dir.path(), settings()).expect("opens");
+    let journal = open_journal(dir.path(), settings()).expect("open");
     let record = &journal.streams()[0];
     assert_eq!((record.name.as_str(), record.log.as_str(), record.end_offset), ("a", "a-v2", 31));
     assert_eq!((record.schema_canonical.as_str(), record.sort_by.as_slice()), (wider, &["b".to_owned()][..]));
@@ -203,11 +203,11 @@ struct PanickingArchive;
 
 impl RowArchive for PanickingArchive {
     fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
-        panic!("for this test")
+        panic!("intentional panic")
     }
 
     fn read_rows(&self, _: u32, _: i64, _: i64, _: &mut dyn FnMut(i64, i64, &[u8]) -> bool) -> Result<(), String> {
-        panic!("for this test")
+        panic!("intentional panic")
     }
 }
 
@@ -227,15 +227,15 @@ impl RowArchive for HangingArchive {
         if stream == 2 {
             drop(self.0.lock());
         }
-        Err("nobody is there".to_owned())
+        Err("bucket is unreachable".to_owned())
     }
 }
 
 #[test]
 fn hanging_bucket_blocks_neither_other_reads_nor_shutdown() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let lock = Arc::new(Mutex::new(()));
-    let hang = lock.lock().expect("no panic");
+    let hang = lock.lock().expect("lock is not poisoned");
     let archive = Arc::new(HangingArchive(Arc::clone(&lock)));
     let rig = TestJournal::start_with_archive(dir.path(), &[spec("a"), spec("b"), spec("c")], settings(), archive);
     publish(&rig, 1, 3);
@@ -244,7 +244,7 @@ fn hanging_bucket_blocks_neither_other_reads_nor_shutdown() {
     assert!(matches!(rig.page(1, 1, 4, 1 << 20, None), ReplayPage::Rows { rows: 3, .. }));
     // Reads from another remote location are still answered.
     assert!(
-        matches!(rig.page(3, 1, 4, 1 << 20, None), ReplayPage::Failed(reason) if reason.contains("nobody is there"))
+        matches!(rig.page(3, 1, 4, 1 << 20, None), ReplayPage::Failed(reason) if reason.contains("bucket is unreachable"))
     );
     let began = Instant::now();
     rig.stop();
@@ -257,12 +257,12 @@ fn hanging_bucket_blocks_neither_other_reads_nor_shutdown() {
 
 #[test]
 fn reader_panic_fails_only_the_request() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start_with_archive(dir.path(), &[spec("a")], settings(), Arc::new(PanickingArchive));
     for _ in 0..3 {
         // The journal is empty, so the read goes to the archive.
         let page = rig.page(1, 1, 100, 1 << 20, None);
-        assert!(matches!(&page, ReplayPage::Failed(reason) if reason.contains("a defect")), "{page:?}");
+        assert!(matches!(&page, ReplayPage::Failed(reason) if reason.contains("panicked")), "{page:?}");
     }
     publish(&rig, 1, 3);
     rig.stop();

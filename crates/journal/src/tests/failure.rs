@@ -27,17 +27,17 @@ fn rows_after_crash(root: &Path) -> i64 {
 /// Runs `inspect` on a recovered copy of the journal. A child process copies the files, because closing them here would
 /// release SQLite's POSIX locks.
 fn inspect_after_crash<T>(root: &Path, inspect: impl FnOnce(&Journal) -> T) -> T {
-    let copy = tempfile::tempdir().expect("a directory");
+    let copy = tempfile::tempdir().expect("create temp dir");
     for name in ["journal.db", "journal.db-wal"] {
         let copied = Command::new("cp").arg(root.join(name)).arg(copy.path()).status().expect("cp runs");
         assert!(copied.success());
     }
-    inspect(&open_journal(copy.path(), settings()).expect("it recovers"))
+    inspect(&open_journal(copy.path(), settings()).expect("recover the copy"))
 }
 
 #[test]
 fn full_disk_fails_frames_without_advancing_offsets() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.claim("p", 1);
     rig.claimed();
@@ -67,14 +67,14 @@ fn full_disk_fails_frames_without_advancing_offsets() {
 
 #[test]
 fn failed_commit_is_voided_before_the_reply() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.outcomes(1);
     let _fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
     rig.append(1, 2, 0, &["{}", "{}", "{}"]);
     assert!(failed(&rig.outcomes(1)));
-    assert_eq!(rows_after_crash(dir.path()), 2, "rows that were answered commit_failed come back after a crash");
+    assert_eq!(rows_after_crash(dir.path()), 2, "rows of a failed commit reappeared after a crash");
     rig.append(1, 3, 0, &["{}"]);
     assert_eq!(rig.outcomes(1), [(3, ok(3, 1))]);
     assert_eq!(rows_after_crash(dir.path()), 3);
@@ -83,7 +83,7 @@ fn failed_commit_is_voided_before_the_reply() {
 
 #[test]
 fn failed_admin_commit_is_reported_and_voided() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     assert_eq!(run_admin(&rig, |context| context.set_validator(1, Some("1 > 0"))).expect("recorded"), 1);
     let stream_id = inspect_after_crash(dir.path(), |journal| journal.streams()[0].stream_id.clone());
@@ -101,13 +101,13 @@ fn failed_admin_commit_is_reported_and_voided() {
     let _fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
     let rejected = run_admin(&rig, move |context| context.delete(&tombstone));
     assert!(rejected.is_err());
-    assert_eq!(rows_after_crash(dir.path()), 2, "the stream is there, with its rows");
+    assert_eq!(rows_after_crash(dir.path()), 2, "the stream and its rows still exist");
     rig.stop();
 }
 
 #[test]
 fn stream_and_first_validator_are_created_atomically() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let create = || {
         run_admin(&rig, |context| {
@@ -122,7 +122,7 @@ fn stream_and_first_validator_are_created_atomically() {
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);
     assert_eq!(inspect_after_crash(dir.path(), recorded), (1, HashMap::new()));
-    let record = create().expect("there is room again");
+    let record = create().expect("create after the fault is gone");
     let validators = HashMap::from([(record.id, (1, Some("1 > 0".to_owned())))]);
     assert_eq!(inspect_after_crash(dir.path(), recorded), (2, validators));
     rig.stop();
@@ -130,7 +130,7 @@ fn stream_and_first_validator_are_created_atomically() {
 
 #[test]
 fn frames_for_a_detached_stream_release_their_queue_credit() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     run_admin(&rig, |context| context.detach(2));
     rig.append(2, 1, 0, &["{}"]);
@@ -143,13 +143,13 @@ fn frames_for_a_detached_stream_release_their_queue_credit() {
 
 #[test]
 fn jobs_from_an_earlier_generation_are_rejected() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let mut rig = TestJournal::start(dir.path(), &[spec("a")]);
     let new_counters = Arc::new(StreamCounters::new("a", true, None));
     let counters = Arc::clone(&new_counters);
     run_admin(&rig, |context| {
         context.detach(1);
-        context.attach(&spec("a"), None, |_| counters).expect("it is recorded")
+        context.attach(&spec("a"), None, |_| counters).expect("re-attach stream")
     });
     rig.append(1, 1, 0, &["{}"]);
     assert!(failed(&rig.outcomes(1)));
@@ -164,7 +164,7 @@ fn jobs_from_an_earlier_generation_are_rejected() {
 
 #[test]
 fn nothing_is_committed_while_a_commit_is_in_doubt() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);
@@ -173,9 +173,9 @@ fn nothing_is_committed_while_a_commit_is_in_doubt() {
         rig.append(1, token, 0, &["{}", "{}"]);
         let answers = rig.outcomes(1);
         let [(_, AppendOutcome::CommitFailed(detail))] = &answers[..] else { panic!("{answers:?}") };
-        assert_eq!(detail.contains("an earlier commit failed and is not yet undone"), token > 2, "{detail}");
+        assert_eq!(detail.contains("an earlier failed commit is not rolled back yet"), token > 2, "{detail}");
     }
-    assert_eq!(rig.replay(1, 1, 2, 1 << 20).1, 1, "what is committed is still served");
+    assert_eq!(rig.replay(1, 1, 2, 1 << 20).1, 1, "committed rows are still served");
     drop(fault);
     rig.append(1, 6, 0, &["{}"]);
     assert_eq!(rig.outcomes(1), [(6, ok(2, 1))]);
@@ -185,7 +185,7 @@ fn nothing_is_committed_while_a_commit_is_in_doubt() {
 
 #[test]
 fn idle_writer_retries_voiding_a_failed_commit() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let wal = dir.path().join("journal.db-wal");
     let fault = inject_fault(FaultyCall::Sync, &wal, libc::EIO, ALWAYS);
@@ -193,7 +193,7 @@ fn idle_writer_retries_voiding_a_failed_commit() {
     assert!(failed(&rig.outcomes(1)));
     let (answered, begun) = (fault.remaining(), std::time::Instant::now());
     while answered - fault.remaining() < 4 {
-        assert!(begun.elapsed() < TEST_TIMEOUT, "it is not tried again");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "voiding is not retried");
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     drop(fault);
@@ -202,7 +202,7 @@ fn idle_writer_retries_voiding_a_failed_commit() {
 
 #[test]
 fn failed_main_file_sync_keeps_the_wal() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let frequent_checkpoints = JournalSettings { wal_step_bytes: 1 << 16, wal_checkpoint_bytes: 1 << 18, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], frequent_checkpoints);
     let fault = inject_fault(FaultyCall::Sync, &dir.path().join(JOURNAL_FILE), libc::EIO, 1);
@@ -217,42 +217,42 @@ fn failed_main_file_sync_keeps_the_wal() {
         }
         assert_eq!(outcomes, [(stored, ok(1 + 3 * stored as i64, 3))]);
         stored += 1;
-        assert!(stored < 10_000, "nobody has noticed");
+        assert!(stored < 10_000, "the failed sync was not detected");
     }
     assert!(rig.writer.has_sync_failed());
     drop(fault);
     rig.append(1, 0, 0, &[&row]);
-    assert!(failed(&rig.outcomes(1)), "the disk is well, and nobody knows what it has");
+    assert!(failed(&rig.outcomes(1)), "commits stay disabled after the disk recovers");
     let rejected = run_admin(&rig, |context| {
         let (chosen, erased) = (context.set_exactly_once(1, true).err(), context.erase(1, &[1], None, 0).err());
         [chosen, erased, context.purge_step(1, PurgeCursor::default()).err(), context.scrub_step(true).err()]
     });
     for error in rejected {
-        let text = error.expect("nothing else is committed, either").to_string();
+        let text = error.expect("admin commits fail too").to_string();
         assert!(text.contains("could not be synced"), "{text}");
     }
     rig.stop();
-    assert!(dir.path().join("journal.db-wal").metadata().expect("the log is kept").len() > stored * 3000);
-    let journal = open_journal(dir.path(), settings()).expect("opens again");
+    assert!(dir.path().join("journal.db-wal").metadata().expect("WAL is kept").len() > stored * 3000);
+    let journal = open_journal(dir.path(), settings()).expect("reopen");
     assert_eq!(journal.streams()[0].end_offset, 1 + 3 * stored as i64);
 }
 
 #[test]
 fn leftover_wal_is_rewritten_on_open() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut journal = open_journal(dir.path(), settings()).expect("opens");
-    let reader = rusqlite::Connection::open(journal.path()).expect("opens");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let mut journal = open_journal(dir.path(), settings()).expect("open");
+    let reader = rusqlite::Connection::open(journal.path()).expect("open");
     reader.execute_batch("BEGIN; SELECT count(*) FROM streams").expect("reads");
     journal.declare(&spec("a")).expect("recorded");
     drop(journal);
     let wal = dir.path().join("journal.db-wal");
     let fault = inject_fault(FaultyCall::Write, &wal, libc::ENOSPC, 1);
-    assert_eq!(open_journal(dir.path(), settings()).expect("can be read nevertheless").streams().len(), 1);
+    assert_eq!(open_journal(dir.path(), settings()).expect("open despite the failed rewrite").streams().len(), 1);
     assert!(fault.is_exhausted());
     drop(fault);
     let _fault = inject_fault(FaultyCall::Sync, &wal, libc::EIO, ALWAYS);
-    let rejected = open_journal(dir.path(), settings()).expect_err("nothing is built on it").to_string();
-    assert!(rejected.contains("sync the write-ahead log"), "{rejected}");
+    let rejected = open_journal(dir.path(), settings()).expect_err("a failed sync fails the open").to_string();
+    assert!(rejected.contains("sync the WAL"), "{rejected}");
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn writeback_error_counts_as_a_failed_sync() {
         (FaultyCall::StartWriteback, libc::ENOMEM, false),
     ];
     for (call, errno, lost) in cases {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let frequent_checkpoints =
             JournalSettings { wal_step_bytes: 1 << 19, wal_checkpoint_bytes: 1 << 21, ..settings() };
         let rig = TestJournal::start_with(dir.path(), &[spec("a")], frequent_checkpoints);
@@ -281,20 +281,20 @@ fn writeback_error_counts_as_a_failed_sync() {
                 wait_for_checkpoint(&rig);
             }
         }
-        assert!(fault.is_exhausted(), "nothing was sent on its way");
+        assert!(fault.is_exhausted(), "writeback was never started");
         assert_eq!((rig.writer.has_sync_failed(), stored < 200), (lost, lost), "{call:?} {errno}");
         drop(fault);
         rig.stop();
-        let journal = open_journal(dir.path(), settings()).expect("opens again");
+        let journal = open_journal(dir.path(), settings()).expect("reopen");
         assert_eq!(journal.streams()[0].end_offset, 1 + stored as i64);
     }
 }
 
 #[test]
 fn claim_fails_if_the_mark_is_unreadable() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     other.execute_batch("ALTER TABLE marks RENAME TO gone").expect("renamed");
     rig.claim("p", 1);
     assert!(matches!(rig.events.recv_timeout(TEST_TIMEOUT), Ok(SinkEvent::ClaimFailed)));
@@ -308,10 +308,10 @@ fn claim_fails_if_the_mark_is_unreadable() {
 
 #[test]
 fn a_journal_that_another_program_locks_fails_frames_and_recovers() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let short_timeout = JournalSettings { busy_timeout_ms: 10, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], short_timeout);
-    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
     rig.append(1, 1, 0, &["{}"]);
     assert!(failed(&rig.outcomes(1)));
@@ -324,9 +324,9 @@ fn a_journal_that_another_program_locks_fails_frames_and_recovers() {
 
 #[test]
 fn rows_from_another_writer_are_not_acknowledged() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("opened");
+    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     let insert = "INSERT INTO batches_1 (first_offset, count, ts_us, body) VALUES (1, 1, 0, '{}')";
     other.execute_batch(insert).expect("written");
     rig.append(1, 1, 0, &[r#"{"n":1}"#]);
@@ -337,7 +337,7 @@ fn rows_from_another_writer_are_not_acknowledged() {
 
 #[test]
 fn journal_opens_on_a_full_disk() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);

@@ -50,7 +50,7 @@ fn inserted(outcome: &AppendOutcome) -> (i64, u32, bool) {
 
 #[test]
 fn retries_return_the_original_result() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     // A large frame keeps the writer busy while the inserts are queued.
     rig.append(1, 999, 0, &vec!["{}"; 20_000]);
@@ -67,7 +67,7 @@ fn retries_return_the_original_result() {
     assert_eq!(inserted(&outcomes[4].1), (20_004, 2, false));
     assert_eq!(outcomes[5].1, AppendOutcome::StaleValidator);
     insert(&rig, 6, Some(("k", 1)), 3, 0);
-    let SinkEvent::Commit(commit) = rig.event() else { panic!("an answer") };
+    let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
     assert!(commit.blocks.is_empty(), "a retry writes nothing");
     assert_eq!(commit.outcomes[0].2, { outcomes[2].1.clone() });
     rig.stop();
@@ -81,7 +81,7 @@ fn retries_return_the_original_result() {
 
 #[test]
 fn keys_are_scoped_to_their_stream() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b"), spec("c")]);
     // Each stream gets as many rows as its id, which distinguishes the receipts.
     let insert_in_one_transaction = |streams: &[u32]| {
@@ -102,7 +102,7 @@ fn keys_are_scoped_to_their_stream() {
 
 #[test]
 fn failed_transaction_releases_its_keys() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("old", 1)), 1, 0);
     rig.outcomes(1);
@@ -116,7 +116,10 @@ fn failed_transaction_releases_its_keys() {
     let outcomes = rig.outcomes(3);
     drop(fault);
     assert!(matches!(outcomes[0].1, AppendOutcome::CommitFailed(_)), "{outcomes:?}");
-    assert!(matches!(outcomes[1].1, AppendOutcome::CommitFailed(_)), "nobody has the key: {outcomes:?}");
+    assert!(
+        matches!(outcomes[1].1, AppendOutcome::CommitFailed(_)),
+        "a failed insert does not own its key: {outcomes:?}"
+    );
     assert_eq!(outcomes[2].1, AppendOutcome::KeyReused);
     insert(&rig, 5, Some(("new", 2)), 1, 0);
     assert!(!inserted(&rig.outcomes(1)[0].1).2);
@@ -125,7 +128,7 @@ fn failed_transaction_releases_its_keys() {
 
 #[test]
 fn insert_from_an_earlier_generation_leaves_the_queue_gauge_unchanged() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let late = AppendRequest { generation: rig.generation(1).wrapping_sub(1), ..request(&rig, 1, None, 9, 0) };
     rig.jobs.send(WriterJob::Append(late)).expect("the writer runs");
@@ -136,7 +139,7 @@ fn insert_from_an_earlier_generation_leaves_the_queue_gauge_unchanged() {
 
 #[test]
 fn receipts_of_a_transaction_that_failed_are_not_counted() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("kept", 1)), 1, 0);
     rig.outcomes(1);
@@ -157,7 +160,7 @@ fn receipts_of_a_transaction_that_failed_are_not_counted() {
 
 #[test]
 fn receipt_count_includes_erasures_and_drops_on_purge() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("k", 1)), 1, 0);
     let counts = run_admin(&rig, |context| {
@@ -175,7 +178,7 @@ fn receipt_count_includes_erasures_and_drops_on_purge() {
 #[test]
 fn a_receipt_is_kept_for_seven_days_while_others_are_written() {
     const WEEK_US: i64 = 7 * 86_400_000_000;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("k", 1)), 3, 0);
     let AppendOutcome::Inserted { ts_us, .. } = rig.outcomes(1)[0].1 else { panic!("inserted") };
@@ -198,33 +201,33 @@ fn a_receipt_is_kept_for_seven_days_while_others_are_written() {
 
 #[test]
 fn expired_receipt_is_ignored() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     for key in ["x", "y", "z"] {
         insert(&rig, 1, Some((key, 1)), 1, 0);
         rig.outcomes(1);
     }
     rig.stop();
-    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
-    file.execute("UPDATE receipts SET kept_until_us = 1 WHERE key <> 'z'", []).expect("aged");
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
+    file.execute("UPDATE receipts SET kept_until_us = 1 WHERE key <> 'z'", []).expect("expire receipts");
     drop(file);
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("x", 2)), 1, 0);
     assert_eq!(inserted(&rig.outcomes(1)[0].1), (4, 1, false));
     rig.stop();
-    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     let mut statement = file.prepare("SELECT key, first_offset FROM receipts ORDER BY key").expect("prepared");
     let left: Vec<(String, i64)> = statement
         .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
         .expect("read")
         .map(|row| row.expect("a row"))
         .collect();
-    assert_eq!(left, [("x".to_owned(), 4), ("z".to_owned(), 3)], "the old one of y was forgotten on the way");
+    assert_eq!(left, [("x".to_owned(), 4), ("z".to_owned(), 3)], "the expired receipt of y was deleted");
 }
 
 #[test]
 fn insert_timestamps_never_decrease() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let late = i64::MAX / 2;
     insert(&rig, 1, None, 1, 0);
@@ -232,8 +235,8 @@ fn insert_timestamps_never_decrease() {
     rig.outcomes(2);
     insert(&rig, 3, None, 1, 0);
     let AppendOutcome::Inserted { ts_us, .. } = rig.outcomes(1)[0].1 else { panic!("inserted") };
-    assert_eq!(ts_us, late, "the clock is behind the last stamp");
+    assert_eq!(ts_us, late, "the clock is behind the last timestamp");
     rig.stop();
-    let record = open_journal(dir.path(), settings()).expect("opens").streams().remove(0);
+    let record = open_journal(dir.path(), settings()).expect("open").streams().remove(0);
     assert_eq!(record.end_offset, 4);
 }

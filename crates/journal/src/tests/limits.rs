@@ -33,7 +33,7 @@ fn commit_rows(rig: &TestJournal, count: u64) {
 
 #[test]
 fn wal_is_reset_and_keeps_its_file_size() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let frequent_checkpoints = JournalSettings { wal_step_bytes: 1 << 17, wal_checkpoint_bytes: 1 << 19, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], frequent_checkpoints);
     let mut longest = 0;
@@ -45,21 +45,21 @@ fn wal_is_reset_and_keeps_its_file_size() {
         wait_for_checkpoint(&rig);
     }
     assert!(rig.telemetry.writer.checkpoints_total.load(Relaxed) >= 3);
-    let file = dir.path().join("journal.db-wal").metadata().expect("it is there").len();
-    assert!(longest < 4 << 20, "800 rows of 4 KB went through a log of {longest} bytes");
-    assert!(file >= 1 << 20, "the log's file has {file} bytes");
+    let file = dir.path().join("journal.db-wal").metadata().expect("file exists").len();
+    assert!(longest < 4 << 20, "the WAL grew to {longest} bytes for 800 rows of 4 KB");
+    assert!(file >= 1 << 20, "the WAL file has {file} bytes");
     rig.stop();
 }
 
 #[test]
 fn wal_is_preallocated_between_commits() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig =
         TestJournal::start_with(dir.path(), &[spec("a")], JournalSettings { wal_reserve_bytes: 8 << 20, ..settings() });
     commit_rows(&rig, 20);
     let is_long = |_| {
         std::thread::sleep(Duration::from_millis(10));
-        dir.path().join("journal.db-wal").metadata().expect("it is there").len() == 8 << 20
+        dir.path().join("journal.db-wal").metadata().expect("file exists").len() == 8 << 20
     };
     assert!((0..6_000).any(is_long));
     assert_eq!(texts(&rig.replay(1, 1, 21, 1 << 20).0).len(), 20);
@@ -68,7 +68,7 @@ fn wal_is_preallocated_between_commits() {
 
 #[test]
 fn long_reader_grows_the_wal_without_blocking_commits() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let tight = JournalSettings {
         wal_step_bytes: 1 << 16,
         wal_checkpoint_bytes: 1 << 17,
@@ -76,7 +76,7 @@ fn long_reader_grows_the_wal_without_blocking_commits() {
         ..settings()
     };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], tight);
-    let other = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let other = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     other.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
     commit_rows(&rig, 200);
     assert!(wal_bytes(&rig) > 1 << 20, "{}", wal_bytes(&rig));
@@ -89,7 +89,7 @@ fn long_reader_grows_the_wal_without_blocking_commits() {
 
 #[test]
 fn a_large_batch_is_spread_over_rows_of_bounded_size() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let small = JournalSettings { max_batch_bytes: 1000, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], small);
     let long = format!(r#"{{"t":"{}"}}"#, "x".repeat(2000));
@@ -98,7 +98,7 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
     rig.append(1, 1, 0, &frame);
     assert_eq!(rig.outcomes(1), [(1, ok(1, 500))]);
     rig.stop();
-    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     let (rows, sum, over): (i64, i64, i64) = file
         .query_row("SELECT count(*), sum(count), sum(length(body) > 1000 AND count > 1) FROM batches_1", [], |row| {
             Ok((row.get(0)?, row.get(1)?, row.get(2)?))
@@ -109,7 +109,7 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
 
 #[test]
 fn a_step_of_a_deletion_is_bounded_by_bytes() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);
     rig.outcomes(1);
@@ -123,7 +123,7 @@ fn a_step_of_a_deletion_is_bounded_by_bytes() {
 
 #[test]
 fn ungrouped_frames_do_not_block_other_streams() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let ungrouped = |name| StreamSpec { group_commit: false, ..spec(name) };
     let rig = TestJournal::start(dir.path(), &[spec("a"), ungrouped("b"), ungrouped("c")]);
     let (release, held) = bounded::<()>(0);
@@ -141,7 +141,7 @@ fn ungrouped_frames_do_not_block_other_streams() {
 
 #[test]
 fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
     let others = |count| (0..count).for_each(|_| rig.append(1, 0, 0, &["{}"]));
     let held = rig.hold();
@@ -158,7 +158,7 @@ fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
         match rig.event() {
             SinkEvent::Commit(_) => frames += 1,
             SinkEvent::Claimed { token, last_seq, .. } => claims.push((token, last_seq, frames)),
-            _ => panic!("nobody is superseded"),
+            _ => panic!("unexpected sink event"),
         }
     }
     assert_eq!(claims, [(1, 0, 16), (3, 0, 16), (2, 1, 48)]);
@@ -167,7 +167,7 @@ fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
 
 #[test]
 fn overtaking_claims_do_not_reorder_ungrouped_frames() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
     let held = rig.hold();
     (0..20).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
@@ -179,7 +179,7 @@ fn overtaking_claims_do_not_reorder_ungrouped_frames() {
 
 #[test]
 fn admin_command_waits_for_draining_streams_and_stop_for_all() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
     let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
     let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
@@ -199,14 +199,14 @@ fn admin_command_waits_for_draining_streams_and_stop_for_all() {
 
 #[test]
 fn cancelled_page_request_is_skipped() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let present = Arc::new(());
     for (requester, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
         let (sender, answer) = bounded(1);
         let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
         rig.reader.page(ReplayPageRequest { requester: Some(requester), ..request(1, 1..1, reply) });
-        answer.recv_timeout(TEST_TIMEOUT).expect("answered either way");
+        answer.recv_timeout(TEST_TIMEOUT).expect("cancelled requests are answered too");
         assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
     }
     rig.stop();
@@ -214,7 +214,7 @@ fn cancelled_page_request_is_skipped() {
 
 #[test]
 fn cancelled_resolve_request_is_skipped() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let (turn, turns) = bounded::<()>(0);
     rig.reader.page(request(1, 1..1, Box::new(move |_| turns.iter().for_each(drop))));
@@ -230,7 +230,7 @@ fn cancelled_resolve_request_is_skipped() {
 
 #[test]
 fn full_read_queue_rejects_requests() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let (started, starts) = bounded(1);
     let (release, held) = bounded::<()>(1);
@@ -246,7 +246,7 @@ fn full_read_queue_rejects_requests() {
         ask(Box::new(move |page| sender.send(page).unwrap_or_default()));
     }
     let rejected: Vec<ReplayPage> = pages.try_iter().collect();
-    assert_eq!(rejected, [ReplayPage::Failed("too many replays wait for the journal".to_owned())]);
+    assert_eq!(rejected, [ReplayPage::Failed("too many queued replay requests".to_owned())]);
     assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_QUEUED_READS);
     drop(release);
     for _ in 0..MAX_QUEUED_READS {
@@ -293,14 +293,14 @@ fn append(stream: u32) -> WriterJob {
 
 #[test]
 fn stop_times_out() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut journal = open_journal(dir.path(), settings()).expect("opens");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let mut journal = open_journal(dir.path(), settings()).expect("open");
     journal.declare(&spec("a")).expect("created");
     let (release, held) = bounded::<()>(1);
     let sink = CallbackSink(move || held.recv().unwrap_or_default());
     let writer = journal.start(Box::new(sink), BrokerTelemetry::new(1).into(), None).expect("starts");
     let jobs = writer.sender();
-    jobs.send(append(1)).expect("it runs");
+    jobs.send(append(1)).expect("writer is running");
     let late = writer.stop(Duration::from_millis(20));
     assert!(matches!(late, Err(JournalError::StopTimeout { .. })), "{late:?}");
     drop(release);
@@ -308,26 +308,26 @@ fn stop_times_out() {
 
 #[test]
 fn panicked_writer_is_reported_and_rejects_jobs() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut journal = open_journal(dir.path(), settings()).expect("opens");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let mut journal = open_journal(dir.path(), settings()).expect("open");
     journal.declare(&spec("a")).expect("created");
     let writer = journal
-        .start(Box::new(CallbackSink(|| panic!("on purpose"))), BrokerTelemetry::new(1).into(), None)
+        .start(Box::new(CallbackSink(|| panic!("intentional panic"))), BrokerTelemetry::new(1).into(), None)
         .expect("starts");
     let jobs = writer.sender();
-    jobs.send(append(1)).expect("it runs");
+    jobs.send(append(1)).expect("writer is running");
     assert!(matches!(writer.stop(TEST_TIMEOUT), Err(JournalError::WriterPanicked)));
     assert!(matches!(jobs.send(WriterJob::SetInterest(1, 2, 3)), Err(WriterJob::SetInterest(1, 2, 3))));
 }
 
 #[test]
 fn rows_for_an_unknown_stream_are_rejected() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let journal = open_journal(dir.path(), settings()).expect("opens");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let journal = open_journal(dir.path(), settings()).expect("open");
     let (sender, events) = unbounded();
     let writer = journal.start(Box::new(RecordingSink(sender)), BrokerTelemetry::new(1).into(), None).expect("starts");
-    writer.sender().send(append(7)).expect("it runs");
-    let Ok(SinkEvent::Commit(commit)) = events.recv_timeout(TEST_TIMEOUT) else { panic!("no answer") };
+    writer.sender().send(append(7)).expect("writer is running");
+    let Ok(SinkEvent::Commit(commit)) = events.recv_timeout(TEST_TIMEOUT) else { panic!("expected a commit") };
     assert_eq!(commit.outcomes.len(), 1);
     assert!(commit.blocks.is_empty());
     writer.stop(TEST_TIMEOUT).expect("stops");

@@ -16,7 +16,7 @@ const WAL_FILE: &str = "journal.db-wal";
 /// Returns a crash image in which streams `a` and `b` have one row each in the main file, and the commits of `then` are
 /// only in the WAL.
 fn crashed(then: impl FnOnce(&TestJournal)) -> tempfile::TempDir {
-    let (live, left) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let (live, left) = (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
     let copy = |name: &str| {
         // Copy in a child process, because closing the files here would release SQLite's POSIX locks.
         assert!(Command::new("cp").arg(live.path().join(name)).arg(left.path()).status().expect("cp runs").success());
@@ -29,7 +29,7 @@ fn crashed(then: impl FnOnce(&TestJournal)) -> tempfile::TempDir {
     copy(JOURNAL_FILE);
     let rig = TestJournal::start(live.path(), &specs);
     // A reader on the old snapshot prevents checkpoints.
-    let reader = rusqlite::Connection::open(live.path().join(JOURNAL_FILE)).expect("opens");
+    let reader = rusqlite::Connection::open(live.path().join(JOURNAL_FILE)).expect("open");
     reader.execute_batch("BEGIN; SELECT * FROM streams").expect("reads");
     then(&rig);
     [WAL_FILE, HIGH_WATERMARK_FILE].into_iter().for_each(copy);
@@ -58,24 +58,24 @@ fn lost_ranges(root: &Path) -> Vec<(String, i64, i64)> {
 fn missing_wal_is_detected_until_restored() {
     let root = crashed(three_commits);
     let (wal, moved_wal) = (root.path().join(WAL_FILE), root.path().join("aside"));
-    fs::rename(&wal, &moved_wal).expect("moved");
+    fs::rename(&wal, &moved_wal).expect("rename");
     assert_eq!(lost_ranges(root.path()), [("a".to_owned(), 2, 5)]);
-    let message = open_journal(root.path(), settings()).expect_err("again").to_string();
+    let message = open_journal(root.path(), settings()).expect_err("rows are still lost").to_string();
     assert!(message.contains("offsets 2 to 4 of stream \"a\"") && message.contains("accept-loss"), "{message}");
     fs::rename(&moved_wal, &wal).expect("moved back");
-    assert_eq!(open_journal(root.path(), settings()).expect("whole").streams()[0].end_offset, 5);
+    assert_eq!(open_journal(root.path(), settings()).expect("open with the restored WAL").streams()[0].end_offset, 5);
 }
 
 #[test]
 fn corrupt_wal_is_detected_and_left_unchanged() {
     let root = crashed(three_commits);
     let mut wal = fs::read(root.path().join(WAL_FILE)).expect("read");
-    let at = memchr::memmem::find(&wal, b"third").expect("it is there");
+    let at = memchr::memmem::find(&wal, b"third").expect("file exists");
     wal[at] ^= 1;
     fs::write(root.path().join(WAL_FILE), &wal).expect("written");
     let file = fs::read(root.path().join(JOURNAL_FILE)).expect("read");
     assert_eq!(lost_ranges(root.path()), [("a".to_owned(), 3, 5)]);
-    assert!(fs::read(root.path().join(WAL_FILE)).expect("kept") == wal);
+    assert!(fs::read(root.path().join(WAL_FILE)).expect("read WAL") == wal);
     assert!(fs::read(root.path().join(JOURNAL_FILE)).expect("read") == file);
 }
 
@@ -92,8 +92,8 @@ fn lost_erasure_is_detected() {
 fn repair_skips_the_lost_offsets() {
     let root = crashed(three_commits);
     fs::remove_file(root.path().join(WAL_FILE)).expect("removed");
-    let mut journal = open_journal_for_repair(root.path(), settings()).expect("opens");
-    journal.check_integrity().expect("the file is whole");
+    let mut journal = open_journal_for_repair(root.path(), settings()).expect("open");
+    journal.check_integrity().expect("integrity check");
     journal
         .repair_loss(
             1,
@@ -121,6 +121,6 @@ fn corrupt_main_file_fails_the_integrity_check() {
     // Corrupt the free page count in the database header.
     file[39] = 9;
     fs::write(root.path().join(JOURNAL_FILE), file).expect("written");
-    let checked = open_journal_for_repair(root.path(), settings()).expect("opens").check_integrity();
+    let checked = open_journal_for_repair(root.path(), settings()).expect("open").check_integrity();
     assert!(matches!(checked, Err(JournalError::Corrupt { .. })), "{checked:?}");
 }

@@ -27,10 +27,10 @@ const PLACEHOLDERS: [(&str, &str); 5] =
 
 #[test]
 fn only_allowlisted_statements_scan_a_table() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let connection = database::open_writer(&dir.path().join(JOURNAL_FILE), &JournalSettings::default()).expect("opens");
-    connection.execute_batch(&database::create_batches(1)).expect("made");
-    connection.execute_batch("CREATE TABLE zeros (id INTEGER PRIMARY KEY, bytes BLOB)").expect("made");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let connection = database::open_writer(&dir.path().join(JOURNAL_FILE), &JournalSettings::default()).expect("open");
+    connection.execute_batch(&database::create_batches(1)).expect("create");
+    connection.execute_batch("CREATE TABLE zeros (id INTEGER PRIMARY KEY, bytes BLOB)").expect("create");
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).expect("listed");
     let mut checked = 0;
     for path in files.map(|file| file.expect("listed").path()).filter(|path| path.is_file()) {

@@ -31,15 +31,15 @@ fn publish(rig: &TestJournal) -> Vec<u8> {
 
 #[test]
 fn replay_matches_the_live_bytes_for_every_page_size() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let small = JournalSettings { max_batch_bytes: 700, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], small);
     let live = publish(&rig);
     let end = texts(&live).len() as i64 + 1;
     for max_bytes in [1, 100, 333, 4096, 1 << 20] {
         let (replayed, pages) = rig.replay(1, 1, end, max_bytes);
-        assert!(replayed == live, "pages of {max_bytes} bytes give other bytes");
-        assert!(max_bytes > 1 || pages as i64 == end - 1, "one frame a page");
+        assert!(replayed == live, "replay differs with pages of {max_bytes} bytes");
+        assert!(max_bytes > 1 || pages as i64 == end - 1, "one frame per page");
     }
     for from in [2, 17, end - 1, end] {
         let (tail, _) = rig.replay(1, from, end, 500);
@@ -52,7 +52,7 @@ fn replay_matches_the_live_bytes_for_every_page_size() {
 
 #[test]
 fn concurrent_replays_share_pages() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let live = texts(&publish(&rig));
     let ((release, held), (sender, pages)) = (bounded::<()>(0), unbounded());
@@ -75,7 +75,7 @@ fn concurrent_replays_share_pages() {
 
 #[test]
 fn filter_selects_rows_and_empty_pages_make_progress() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let live = publish(&rig);
     let end = texts(&live).len() as i64 + 1;
@@ -89,7 +89,9 @@ fn filter_selects_rows_and_empty_pages_make_progress() {
     rig.outcomes(1);
     let nothing = Arc::new(|_: &[u8]| false);
     let first = rig.page(1, 1, end + 60_000, 1 << 20, Some(nothing.clone()));
-    let ReplayPage::Rows { next, done: false, rows: 0, .. } = first else { panic!("the scan takes turns: {first:?}") };
+    let ReplayPage::Rows { next, done: false, rows: 0, .. } = first else {
+        panic!("expected the scan limit to end the page: {first:?}")
+    };
     let rest = rig.page(1, next, end + 60_000, 1 << 20, Some(nothing));
     assert!(matches!(rest, ReplayPage::Rows { done: true, rows: 0, .. }));
     rig.stop();
@@ -97,7 +99,7 @@ fn filter_selects_rows_and_empty_pages_make_progress() {
 
 #[test]
 fn an_offset_is_resolved_against_the_log() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let resolve =
         |offset, frontier, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier, floor: None, max_replay });
@@ -124,13 +126,13 @@ fn an_offset_is_resolved_against_the_log() {
 #[test]
 fn skipped_offsets_are_a_hole_that_replays_pass() {
     const END: i64 = 1_048_582;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 1, 1, &["{}"; 5]);
     rig.outcomes(1);
     rig.stop();
     // Create a hole as a restore would.
-    let journal = open_journal(dir.path(), settings()).expect("opens");
+    let journal = open_journal(dir.path(), settings()).expect("open");
     let skip = format!(
         "INSERT INTO skipped (stream, first_offset, end_offset) VALUES (1, 6, {END});
          UPDATE streams SET end_offset = {END} WHERE id = 1"
@@ -159,13 +161,13 @@ fn skipped_offsets_are_a_hole_that_replays_pass() {
 
 #[test]
 fn missing_rows_fail_the_replay() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     for token in 0..5 {
         rig.append(1, token, 0, &["{}", "{}"]);
         rig.outcomes(1);
     }
-    let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
+    let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("open");
     file.execute("DELETE FROM batches_1 WHERE first_offset IN (5, 9)", []).expect("deleted");
     drop(file);
     let is_missing = |from| matches!(rig.page(1, from, 11, 1 << 20, None), ReplayPage::Failed(reason) if reason.contains("from offset"));
@@ -184,18 +186,18 @@ fn corrupt_batch_is_not_served_until_its_checksum_is_cleared() {
     for corruption in
         ["body = replace(body, '7', '6')", "body = replace(body, ':', char(10))", "ts_us = 1", "count = 1"]
     {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let rig = TestJournal::start(dir.path(), &[spec("a")]);
         rig.append(1, 0, 0, &[r#"{"x":7}"#, r#"{"x":8}"#]);
         rig.outcomes(1);
-        let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
-        file.execute(&format!("UPDATE batches_1 SET {corruption}"), []).expect("damaged");
+        let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("open");
+        file.execute(&format!("UPDATE batches_1 SET {corruption}"), []).expect("corrupt the file");
         let page = rig.page(1, 1, 2, 1 << 20, None);
         assert!(
-            matches!(&page, ReplayPage::Failed(reason) if reason.contains("offset 1 of the journal is damaged")),
+            matches!(&page, ReplayPage::Failed(reason) if reason.contains("batch at offset 1 is corrupt")),
             "{corruption}: {page:?}"
         );
-        file.execute("UPDATE batches_1 SET checksum = NULL", []).expect("vouched for");
+        file.execute("UPDATE batches_1 SET checksum = NULL", []).expect("clear checksum");
         assert!(matches!(rig.page(1, 1, 2, 1 << 20, None), ReplayPage::Rows { rows: 1, .. }), "{corruption}");
         rig.stop();
     }
@@ -203,7 +205,7 @@ fn corrupt_batch_is_not_served_until_its_checksum_is_cleared() {
 
 #[test]
 fn checksum_matches_the_documented_format_and_covers_timestamps() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     // Block the writer so that both frames form one batch.
     let hold = rig.hold();
@@ -213,7 +215,7 @@ fn checksum_matches_the_documented_format_and_covers_timestamps() {
     rig.outcomes(2);
     rig.append(1, 0, 1_795_979_200_461_520, &[r#"{"x":10}"#]);
     rig.outcomes(1);
-    let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
+    let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("open");
     let stored = |first: i64| -> (Option<String>, String) {
         let query = "SELECT stamps, hex(checksum) FROM batches_1 WHERE first_offset = ?1";
         file.query_row(query, [first], |row| Ok((row.get(0)?, row.get(1)?))).expect("a batch")
@@ -223,10 +225,10 @@ fn checksum_matches_the_documented_format_and_covers_timestamps() {
     assert_eq!(stored(4), (None, "334BCA6C".to_owned()));
     // Each variant is well-formed for three rows with the same last timestamp, so only the checksum detects it.
     for stamps in [Some("1795979200460600x2 +13"), Some("1795979200460601 +12x2"), None] {
-        file.execute("UPDATE batches_1 SET stamps = ?1 WHERE first_offset = 1", [stamps]).expect("damaged");
+        file.execute("UPDATE batches_1 SET stamps = ?1 WHERE first_offset = 1", [stamps]).expect("corrupt the file");
         let page = rig.page(1, 1, 4, 1 << 20, None);
         assert!(
-            matches!(&page, ReplayPage::Failed(reason) if reason.contains("offset 1 of the journal is damaged")),
+            matches!(&page, ReplayPage::Failed(reason) if reason.contains("batch at offset 1 is corrupt")),
             "{stamps:?}: {page:?}"
         );
     }
@@ -235,24 +237,24 @@ fn checksum_matches_the_documented_format_and_covers_timestamps() {
 
 #[test]
 fn journal_without_checksums_is_migrated() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     for round in 1..=2 {
         let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
         rig.append(1, 0, 0, &["{}"]);
         rig.outcomes(1);
         assert_eq!(texts(&rig.replay(1, 1, round + 1, 1 << 20).0).len() as i64, round);
         rig.stop();
-        let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("opens");
+        let file = rusqlite::Connection::open(dir.path().join(crate::JOURNAL_FILE)).expect("open");
         assert_eq!(file.query_row("SELECT count(checksum) FROM batches_1", [], |row| row.get(0)), Ok(1));
         let downgrade = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum;
                     ALTER TABLE marks DROP run; PRAGMA user_version = 5";
-        file.execute_batch(downgrade).expect("as an earlier version left it");
+        file.execute_batch(downgrade).expect("downgrade to format 5");
     }
 }
 
 #[test]
 fn deleted_stream_is_not_reported_as_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let is_missing = "the stream has been deleted".to_owned();
     assert_eq!(rig.page(7, 1, 2, 1 << 20, None), ReplayPage::Failed(is_missing.clone()));

@@ -288,8 +288,8 @@ impl TestJournal {
         loop {
             match self.page(stream, next, until, max_bytes, None) {
                 ReplayPage::Rows { frames, next: after, done, rows } => {
-                    assert!(done || after > next, "a page moves on");
-                    assert!(rows <= 1 || frames.len() <= max_bytes, "a page of {rows} rows keeps to its bytes");
+                    assert!(done || after > next, "a page makes progress");
+                    assert!(rows <= 1 || frames.len() <= max_bytes, "a page of {rows} rows exceeds the size limit");
                     all.extend_from_slice(&frames);
                     next = after;
                     pages += 1;

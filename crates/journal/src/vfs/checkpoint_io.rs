@@ -84,7 +84,8 @@ pub(crate) fn throttle_unless(is_awaited: Arc<AtomicBool>) {
 /// could be reset. The next start checkpoints the whole WAL again.
 fn abort_process() {
     exit_immediately(
-        "the last pages of a pass cannot be written to the journal; the next start has them in the write-ahead log",
+        "cannot write the last pages of a checkpoint; exiting so that the next \
+         start recovers them from the WAL",
     );
 }
 
@@ -168,7 +169,7 @@ impl CheckpointTarget for MainDatabaseFile<'_> {
             Ok(()) => code,
             // The kernel reports a writeback error only once, so this error counts as a failed sync.
             Err(error) => {
-                tracing::error!(%error, "the disk did not take what was written to the journal");
+                tracing::error!(%error, "writeback of the journal failed");
                 ffi::SQLITE_IOERR_FSYNC
             }
         }
@@ -295,7 +296,7 @@ mod tests {
             assert_eq!(pages, checkpointed);
         }
         let after = CHECKPOINT_IO.with_borrow(|io| format!("{:?}", io.writeback));
-        assert_ne!(before, after, "the file was not opened through this module");
+        assert_ne!(before, after, "the shim was not installed on the main file");
         assert_eq!(stored_bytes(&path).unwrap(), Some(3 * 700_001));
     }
 
@@ -330,7 +331,7 @@ mod tests {
             );
         }
         let (last, others) = outcomes.split_last().unwrap();
-        assert_eq!(*last, (false, true, false), "SQLite does not notice the last one");
+        assert_eq!(*last, (false, true, false), "SQLite ignores a failure of the last write");
         assert!(!others.is_empty() && others.iter().all(|outcome| *outcome == (true, false, false)), "{outcomes:?}");
         assert_eq!(with_failures(others.len(), 3), Some((false, false, true)));
     }

@@ -62,7 +62,7 @@ pub(crate) unsafe fn exit_if_truncated(file: SqliteFilePtr, methods: &Methods, n
     let code = methods.xRead.map(|read| unsafe { read(file, magic.as_mut_ptr().cast(), magic.len() as c_int, 0) });
     if matches!(code, Some(ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ)) && magic == [0; 4] {
         exit_immediately(format_args!(
-            "{} was emptied while it was in use, and what it held is lost; nothing more is written. Start the broker again",
+            "{} was truncated while in use and its contents are lost; exiting, restart the broker",
             name()
         ));
     }

@@ -254,7 +254,7 @@ mod tests {
             assert_eq!(rows(&other), (count as i64 + 1, sum));
             assert_eq!(found_after_crash(&path), (count as i64 + 1, sum));
         }
-        assert!(WAL_SHIM.was_installed(), "the log was not opened through this module");
+        assert!(WAL_SHIM.was_installed(), "the shim was not installed on the WAL");
     }
 
     #[test]

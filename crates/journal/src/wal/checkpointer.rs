@@ -106,23 +106,22 @@ impl CheckpointerState {
             self.sync_failed.store(true, Ordering::Release);
             tracing::error!(
                 %error,
-                "the journal could not be synced, and what it had may be lost; nothing more is committed until a start moves the \
-                 write-ahead log again"
+                "the journal could not be synced; commits are disabled until a restart recovers from the WAL"
             );
         } else if !self.failing.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "the write-ahead log cannot be moved into the journal and grows until it can");
+            tracing::error!(%error, "WAL checkpoint failed; the WAL grows until a checkpoint succeeds");
         }
     }
 
     fn record_success(&self) {
         if self.failing.swap(false, Ordering::Relaxed) {
-            tracing::info!("the write-ahead log can be moved into the journal again");
+            tracing::info!("WAL checkpoints have recovered");
         }
     }
 }
 
 /// Error text for every commit attempted after a sync of the main file has failed.
-pub(crate) const SYNC_FAILED_MESSAGE: &str = "the journal could not be synced; the broker has to be started again";
+pub(crate) const SYNC_FAILED_MESSAGE: &str = "the journal could not be synced; the broker must be restarted";
 
 /// Whether `error` is a failed sync, after which the kernel may have discarded the dirty pages.
 fn is_failed_sync(error: &rusqlite::Error) -> bool {
@@ -200,7 +199,7 @@ impl WalCheckpointer {
     pub(crate) fn after_commit(&mut self, pages: u64, page_bytes: u64, settings: &JournalSettings) -> CheckpointAction {
         // Without the checkpoint thread the WAL would grow without bound. The panic stops the writer, and with it the
         // broker.
-        assert!(!self.thread.as_ref().is_some_and(JoinHandle::is_finished), "the thread that moves the log has ended");
+        assert!(!self.thread.as_ref().is_some_and(JoinHandle::is_finished), "the checkpoint thread has exited");
         if pages < self.pages {
             self.wal_generation = self.wal_generation.wrapping_add(1);
             self.tried_at_pages = 0;
@@ -247,12 +246,7 @@ impl WalCheckpointer {
                 if checkpointed < self.pages && log_bytes >= self.warn_at_bytes {
                     self.warn_at_bytes = log_bytes.saturating_mul(2);
                     let (pages, limit_bytes) = (self.pages, settings.wal_limit_bytes);
-                    tracing::warn!(
-                        pages,
-                        checkpointed,
-                        limit_bytes,
-                        "a reader keeps the write-ahead log from starting over"
-                    );
+                    tracing::warn!(pages, checkpointed, limit_bytes, "a long-running reader is blocking the WAL reset");
                 }
             }
             Err(error) => self.shared.record_failure(&error),
@@ -447,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the thread that moves the log has ended")]
+    #[should_panic(expected = "the checkpoint thread has exited")]
     fn writer_panics_if_the_checkpointer_thread_exited() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");

@@ -46,10 +46,11 @@ pub(crate) fn check_not_missing(database: &Path) -> rusqlite::Result<()> {
         Ok(false) => return Ok(()),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => return Ok(()),
         Ok(true) => format!(
-            "it is missing or empty, and its write-ahead log is there; put it back. Only if it is lost, delete {}",
+            "the database is missing or empty, but its WAL exists; restore the \
+             database or, only if it is lost, delete {}",
             wal.display()
         ),
-        Err(error) => format!("it is missing or empty; cannot read {}: {error}", wal.display()),
+        Err(error) => format!("the database is missing or empty, and {} is unreadable: {error}", wal.display()),
     };
     Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(message)))
 }
@@ -153,7 +154,7 @@ pub fn rewrite_wal(connection: &Connection, database: &Path) -> Result<(), WalSy
             WalSyncError { wal: wal_path(database), source }
         }),
         Err(error) => {
-            tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");
+            tracing::warn!(%error, database = %database.display(), "cannot rewrite the WAL after opening the database");
             Ok(())
         }
     }

@@ -47,11 +47,7 @@ impl WalPreallocator {
             // The WAL's directory entry must be durable before commits rely on the file.
             self.wal.parent().map_or(Ok(()), sync_directory)
         });
-        begun.map_err(|source| JournalError::Io {
-            action: "extend the write-ahead log",
-            path: self.wal.clone(),
-            source,
-        })
+        begun.map_err(|source| JournalError::Io { action: "preallocate the WAL", path: self.wal.clone(), source })
     }
 
     /// Runs the next step between two transactions; returns false if none was due. A failed step ends the
@@ -59,7 +55,7 @@ impl WalPreallocator {
     pub(crate) fn step(&mut self) -> bool {
         let was_due = self.is_due;
         if was_due && let Err(error) = self.extend() {
-            tracing::warn!(%error, "the write-ahead log cannot be extended ahead of commits, which take longer for that");
+            tracing::warn!(%error, "cannot preallocate the WAL; commits will be slower");
         }
         was_due
     }
@@ -77,7 +73,7 @@ impl WalPreallocator {
         let zeros = vec![0; missing.min(STEP_BYTES) as usize];
         let has_more = match require_free_space(&self.wal, missing).and_then(|()| file.write_all(&zeros)) {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                tracing::warn!(%error, "no room for the whole write-ahead log; commits fail when it is used up");
+                tracing::warn!(%error, "not enough disk space to preallocate the WAL; commits will fail if it cannot grow");
                 self.is_disk_full = true;
                 false
             }

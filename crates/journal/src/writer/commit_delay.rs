@@ -152,7 +152,7 @@ mod tests {
             (0..round_trips.len()).map(|at| begin + Duration::from_micros(90 * at as u64)).collect();
         let mut sizes = Vec::new();
         while sizes.len() < commits {
-            now = now.max(*due.iter().min().expect("publishers"));
+            now = now.max(*due.iter().min().expect("at least one publisher"));
             let mut group = Vec::new();
             loop {
                 for (at, due) in due.iter().enumerate() {

@@ -116,7 +116,7 @@ impl WriterStreamState {
 }
 
 /// Error text for a request that reaches the writer after its stream was stopped.
-pub(crate) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service meanwhile";
+pub(crate) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service before the commit";
 
 /// The rows that one transaction appends to one stream.
 pub(crate) struct PlannedBatch {
@@ -354,7 +354,8 @@ impl TransactionPlan {
             tracing::warn!(
                 stream = state.name,
                 ahead_s,
-                "the last stamp is ahead of the clock; rows get that one until then"
+                "the stream's last timestamp is ahead of the clock; new rows reuse it \
+                 until the clock catches up"
             );
         }
         let ts_us = ts_us.max(floor);
@@ -402,7 +403,7 @@ impl TransactionPlan {
 
     /// Returns the outcomes of a plan that has nothing to write: duplicates, gaps and rejections.
     pub(crate) fn into_outcomes(self) -> Vec<(u64, u32, AppendOutcome)> {
-        debug_assert!(self.is_empty(), "rows are answered by their commit");
+        debug_assert!(self.is_empty(), "a plan with rows must be committed or abandoned");
         outcomes(self.pending_outcomes, &TransactionResult::Empty)
     }
 

@@ -142,7 +142,7 @@ mod tests {
             let (sender, queue) = crossbeam_channel::unbounded();
             let mut receive = |timeout| waiter.receive(&queue, Instant::now() + timeout, &core);
             assert_eq!(receive(SLOW_YIELD), Err(RecvTimeoutError::Timeout));
-            sender.send(1).expect("taken");
+            sender.send(1).expect("send");
             assert_eq!(receive(Duration::ZERO), Ok(1));
             std::thread::spawn(move || {
                 std::thread::sleep(SLOW_YIELD_DECAY);

@@ -38,7 +38,7 @@ impl JobSender {
     /// Returns the job if the writer has stopped.
     #[expect(
         clippy::result_large_err,
-        reason = "it is given back as it came; a box would be an allocation for each frame"
+        reason = "the job is returned unchanged; boxing it would allocate for every frame"
     )]
     pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
         self.core.set_writer_busy();

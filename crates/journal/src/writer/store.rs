@@ -138,7 +138,7 @@ impl JournalStore {
     ) -> Result<CommitProof, String> {
         if self.in_doubt {
             self.void_failed_commit()
-                .map_err(|error| format!("an earlier commit failed and is not yet undone: {error}"))?;
+                .map_err(|error| format!("an earlier failed commit is not rolled back yet: {error}"))?;
         }
         let committed = match self.single_statement_batch(plan) {
             // A single statement autocommits, and can fail like a `COMMIT`, with its frames in the WAL. A busy or
@@ -172,7 +172,7 @@ impl JournalStore {
             Ok(Some(proof)) => Ok(proof),
             Ok(None) => Err(error.to_string()),
             Err(void_error) => {
-                tracing::error!(error = %void_error, "the failed commit cannot be undone yet; nothing is committed until it is");
+                tracing::error!(error = %void_error, "cannot void the failed commit; commits are blocked until a retry succeeds");
                 Err(error.to_string())
             }
         }
@@ -194,7 +194,7 @@ impl JournalStore {
         if self.in_doubt
             && let Err(error) = self.void_failed_commit()
         {
-            tracing::error!(%error, "the failed commit cannot be undone yet");
+            tracing::error!(%error, "cannot void the failed commit");
         }
         operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
         self.roll_back();
@@ -301,7 +301,7 @@ impl JournalStore {
         if !self.connection.is_autocommit()
             && let Err(error) = self.run("ROLLBACK")
         {
-            tracing::error!(%error, "a transaction cannot be rolled back");
+            tracing::error!(%error, "cannot roll back a transaction");
         }
     }
 
@@ -324,7 +324,7 @@ impl JournalStore {
         let (busy, pages, checkpointed) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
             Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
         })?;
-        tracing::warn!(busy, pages, checkpointed, "a commit that reported an error is in the log");
+        tracing::warn!(busy, pages, checkpointed, "a commit that reported an error is durable after all");
         Ok(Some(CommitProof::after_commit()))
     }
 
@@ -363,10 +363,10 @@ impl JournalStore {
         loop {
             match self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)) {
                 Ok(false) => return,
-                Ok(true) => tracing::warn!(
-                    "another process reads the journal; its write-ahead log cannot be saved until that is through"
-                ),
-                Err(error) => return tracing::error!(%error, "the newest part of the journal is not saved"),
+                Ok(true) => {
+                    tracing::warn!("waiting for a reader in another process before checkpointing the deleted WAL")
+                }
+                Err(error) => return tracing::error!(%error, "cannot checkpoint the deleted WAL; its commits are lost"),
             }
             std::thread::sleep(std::time::Duration::from_secs(1));
         }
@@ -375,7 +375,7 @@ impl JournalStore {
     /// Disables the checkpoint on close, so that the next start recovers from the WAL.
     pub(crate) fn keep_wal(&self) {
         if let Err(error) = keep_wal_on_close(&self.connection, true) {
-            tracing::error!(%error, "the write-ahead log cannot be kept");
+            tracing::error!(%error, "cannot disable the checkpoint on close");
         }
     }
 

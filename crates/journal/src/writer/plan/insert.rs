@@ -62,7 +62,7 @@ impl TransactionPlan {
         let count = append.rows.ends.len() as u32;
         let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
             Ok(Some(taken)) => taken,
-            Ok(None) => return PendingOutcome::Failed("a batch has at least one row".to_owned()),
+            Ok(None) => return PendingOutcome::Failed("a batch must have at least one row".to_owned()),
             Err(detail) => return PendingOutcome::Failed(detail),
         };
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
