@@ -160,14 +160,13 @@ impl CommitSink for CommitDispatcher {
     }
 
     /// Starts or stops sending a stream's blocks to a shard.
-    fn set_interest(&mut self, stream: u64, shard: u64, on: u64) {
+    fn set_interest(&mut self, stream: u32, shard: usize, on: bool) {
         self.refresh_table();
-        let shard = shard as usize;
         let Some((end, shards)) = self.streams.get_mut(stream as usize) else { return };
         shards.retain(|other| *other != shard);
-        if on == 1 && shard < self.inboxes.len() {
+        if on && shard < self.inboxes.len() {
             shards.push(shard);
-            let message = SessionMessage::InterestConfirmed { stream: stream as u32, end_offset: *end };
+            let message = SessionMessage::InterestConfirmed { stream, end_offset: *end };
             self.send(shard, message, 0);
         }
     }

@@ -328,7 +328,7 @@ impl WriterThread {
                 WriterJob::Evict { stream, below } => {
                     self.evictions.request(stream, below);
                 }
-                WriterJob::SetInterest(..) | WriterJob::Drain(_) | WriterJob::Admin(_) => {
+                WriterJob::SetInterest { .. } | WriterJob::Drain { .. } | WriterJob::Admin(_) => {
                     debug_assert!(false, "these jobs are handled during collection")
                 }
             }

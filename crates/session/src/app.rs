@@ -261,7 +261,7 @@ impl SessionApp {
         }
         hub.interest = BlockSubscriptionState::Requested;
         if hub.stream.durable() {
-            self.submit_job(engine, WriterJob::SetInterest(u64::from(stream), shard as u64, 1));
+            self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: true });
         } else if hub.stream.home_shard == shard {
             self.on_interest_confirmed(engine, stream, None);
         } else {

@@ -119,7 +119,7 @@ mod tests {
         for token in 0..200 {
             assert!(!batch.push(append(token, 100)));
         }
-        assert!(!batch.push(WriterJob::SetInterest(0, 0, 0)));
+        assert!(!batch.push(WriterJob::SetInterest { stream: 0, shard: 0, on: false }));
         assert_eq!(batch.take().len(), 201);
         assert!(batch.take().is_empty());
         assert!(!batch.push(append(1, FLUSH_BYTES / 2)), "take resets the byte count");

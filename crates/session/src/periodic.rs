@@ -47,7 +47,7 @@ impl SessionApp {
             hub.interest = BlockSubscriptionState::Off;
             let stream = index as u32;
             if hub.stream.durable() {
-                self.submit_job(engine, WriterJob::SetInterest(u64::from(stream), shard as u64, 0));
+                self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: false });
             } else if hub.stream.home_shard != shard {
                 let home = hub.stream.home_shard;
                 self.send_to_shard(home, SessionMessage::Interest { stream, shard, on: false }, 0);

@@ -413,7 +413,7 @@ impl StreamManager {
         let deadline = Instant::now() + timeout;
         if stream.is_none_or(ServedStream::durable) {
             // Send errors are ignored here and below: a stopped writer has no rows to deliver.
-            let _ = self.jobs.send(WriterJob::Drain(stream.and_then(|stream| stream.journal_id)));
+            let _ = self.jobs.send(WriterJob::Drain { stream: stream.and_then(|stream| stream.journal_id) });
         }
         let stream = stream.map(|stream| stream.index);
         // Two barriers: after the first, rows have reached the writer or their home shard; after the second, they have

@@ -106,7 +106,7 @@ fn claim_waits_for_a_backfill_and_admin_command_only_when_draining() {
     rig.claim("p", 2);
     backfill(21..41, 2);
     (0..40).for_each(|token| rig.append(2, 100 + token, 0, &large(32)));
-    rig.send(WriterJob::Drain(Some(1)));
+    rig.send(WriterJob::Drain { stream: Some(1) });
     backfill(41..61, 2);
     count();
     drop(held);
@@ -156,7 +156,7 @@ proptest! {
         let (held, mut ends, mut expected) = (rig.hold(), [1; 4], Vec::new());
         for (stream, kib, kind) in jobs {
             match kind {
-                0 => rig.send(WriterJob::Drain(Some(stream))),
+                0 => rig.send(WriterJob::Drain { stream: Some(stream) }),
                 1 | 2 => rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))),
                 _ => {
                     rig.append(stream, expected.len() as u64, 0, &large(kib));

@@ -207,11 +207,13 @@ fn interest_change_follows_delivery_and_splits_no_transaction() {
     let held = rig.hold();
     for index in 0..20 {
         rig.append(1, index, 0, &["{}"]);
-        rig.send(WriterJob::SetInterest(index, 0, 0));
+        rig.send(WriterJob::SetInterest { stream: 1, shard: index as usize, on: true });
     }
     drop(held);
     assert!(matches!(rig.event(), SinkEvent::Commit(commit) if commit.outcomes.len() == 1));
-    (0..20).for_each(|index| assert!(matches!(rig.event(), SinkEvent::SetInterest(note, 0, 0) if note == index)));
+    (0..20).for_each(|index| {
+        assert!(matches!(rig.event(), SinkEvent::SetInterest { stream: 1, shard, on: true } if shard == index))
+    });
     assert!(matches!(rig.event(), SinkEvent::Commit(commit) if commit.outcomes.len() == 20));
     rig.stop();
 }

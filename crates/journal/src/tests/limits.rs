@@ -186,7 +186,7 @@ fn admin_command_waits_for_draining_streams_and_stop_for_all() {
     let (release, held) = bounded::<()>(0);
     rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
     (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
-    rig.send(WriterJob::Drain(Some(1)));
+    rig.send(WriterJob::Drain { stream: Some(1) });
     let ((sender, receiver), rows_then) = (bounded(1), rows.clone());
     rig.send(WriterJob::Admin(AdminCommand::new(move |_| sender.send(rows_then()).unwrap_or_default())));
     drop(release);
@@ -273,7 +273,7 @@ impl<F: FnMut() + Send> CommitSink for CallbackSink<F> {
     fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
     fn superseded(&mut self, _: u32, _: u64) {}
-    fn set_interest(&mut self, _: u64, _: u64, _: u64) {}
+    fn set_interest(&mut self, _: u32, _: usize, _: bool) {}
 }
 
 fn append(stream: u32) -> WriterJob {
@@ -317,7 +317,8 @@ fn panicked_writer_is_reported_and_rejects_jobs() {
     let jobs = writer.sender();
     jobs.send(append(1)).expect("writer is running");
     assert!(matches!(writer.stop(TEST_TIMEOUT), Err(JournalError::WriterPanicked)));
-    assert!(matches!(jobs.send(WriterJob::SetInterest(1, 2, 3)), Err(WriterJob::SetInterest(1, 2, 3))));
+    let rejected = jobs.send(WriterJob::SetInterest { stream: 1, shard: 2, on: true });
+    assert!(matches!(rejected, Err(WriterJob::SetInterest { stream: 1, shard: 2, on: true })));
 }
 
 #[test]

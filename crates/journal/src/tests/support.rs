@@ -28,7 +28,7 @@ pub(super) enum SinkEvent {
     Claimed { token: u64, last_seq: u64, last_offset: Option<i64> },
     ClaimFailed,
     Superseded { token: u64 },
-    SetInterest(u64, u64, u64),
+    SetInterest { stream: u32, shard: usize, on: bool },
 }
 
 /// Id of the stream for which the recording sink reports no subscribers.
@@ -57,8 +57,8 @@ impl CommitSink for RecordingSink {
         let _ = self.0.send(SinkEvent::Superseded { token });
     }
 
-    fn set_interest(&mut self, a: u64, b: u64, c: u64) {
-        let _ = self.0.send(SinkEvent::SetInterest(a, b, c));
+    fn set_interest(&mut self, stream: u32, shard: usize, on: bool) {
+        let _ = self.0.send(SinkEvent::SetInterest { stream, shard, on });
     }
 }
 

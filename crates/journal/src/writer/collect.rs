@@ -83,9 +83,9 @@ impl WriterThread {
     fn route(&mut self, group: &mut CommitGroup, next: QueueItem) {
         match next {
             QueueItem::Stop => group.stop = true,
-            QueueItem::Job(WriterJob::SetInterest(a, b, c)) => self.sink.set_interest(a, b, c),
+            QueueItem::Job(WriterJob::SetInterest { stream, shard, on }) => self.sink.set_interest(stream, shard, on),
             QueueItem::Job(WriterJob::Admin(command)) => group.admin_command = Some(command),
-            QueueItem::Job(WriterJob::Drain(stream)) => {
+            QueueItem::Job(WriterJob::Drain { stream }) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
                 stopping.for_each(|state| state.is_draining = true);
                 // Route all deferred jobs again. Those of other streams are deferred again.

@@ -61,10 +61,20 @@ pub enum WriterJob {
     /// Changes a shard's interest in a stream through [`CommitSink::set_interest`]. Takes effect between two
     /// transactions: after all committed rows were delivered, and before any later job. Does not wait for queued
     /// frames, so it costs no transaction.
-    SetInterest(u64, u64, u64),
-    /// Prepares one stream (or all, with `None`) for a stop. Its deferred and future frames use group commit, since one
+    SetInterest {
+        /// Journal id of the stream.
+        stream: u32,
+        /// Index of the shard.
+        shard: usize,
+        /// Whether the shard receives the stream's blocks from now on.
+        on: bool,
+    },
+    /// Prepares one stream or all streams for a stop. Its deferred and future frames use group commit, since one
     /// sync per frame could take minutes, and no job overtakes them any more. Not answered.
-    Drain(Option<u32>),
+    Drain {
+        /// Journal id of the stream, or `None` for all streams.
+        stream: Option<u32>,
+    },
     /// Runs an admin command after all earlier jobs that were not deferred are committed and delivered, and before any
     /// later job.
     Admin(AdminCommand),
@@ -77,7 +87,7 @@ impl WriterJob {
             Self::Append(AppendRequest { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
                 Some(*stream)
             }
-            Self::Evict { .. } | Self::SetInterest(..) | Self::Drain(_) | Self::Admin(_) => None,
+            Self::Evict { .. } | Self::SetInterest { .. } | Self::Drain { .. } | Self::Admin(_) => None,
         }
     }
 
@@ -86,7 +96,7 @@ impl WriterJob {
         match self {
             Self::Append(append) => append.claim.as_ref(),
             Self::Claim { publisher, .. } | Self::Release { publisher, .. } => Some(publisher),
-            Self::Evict { .. } | Self::SetInterest(..) | Self::Drain(_) | Self::Admin(_) => None,
+            Self::Evict { .. } | Self::SetInterest { .. } | Self::Drain { .. } | Self::Admin(_) => None,
         }
     }
 }
@@ -187,5 +197,5 @@ pub trait CommitSink: Send {
     fn superseded(&mut self, stream: u32, token: u64);
 
     /// Applies a [`WriterJob::SetInterest`].
-    fn set_interest(&mut self, a: u64, b: u64, c: u64);
+    fn set_interest(&mut self, stream: u32, shard: usize, on: bool);
 }

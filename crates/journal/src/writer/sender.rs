@@ -44,7 +44,8 @@ impl JobSender {
         self.core.set_writer_busy();
         self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
             WriterMessage::Job(job) => job,
-            WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest(0, 0, 0),
+            // The channel returns the message that was sent, so this placeholder is never used.
+            WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest { stream: 0, shard: 0, on: false },
         })
     }
 

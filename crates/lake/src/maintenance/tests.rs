@@ -62,7 +62,7 @@ impl CommitSink for CountingSink {
     fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
     fn superseded(&mut self, _: u32, _: u64) {}
-    fn set_interest(&mut self, _: u64, _: u64, _: u64) {}
+    fn set_interest(&mut self, _: u32, _: usize, _: bool) {}
 }
 
 fn journal(root: &Path, sort_by: &[&str]) -> (Journal, StreamRecord) {
