@@ -22,7 +22,7 @@ pub use error::JournalError;
 pub use journal::adopt::AdoptedStream;
 pub use journal::repair::LossRepair;
 pub use journal::{Journal, RecordedStreamState, open_journal, open_journal_for_repair};
-pub use read::archive::{EmptyArchive, RowArchive};
+pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
 pub use read::pool::{
     ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget, RowMatcher,
 };

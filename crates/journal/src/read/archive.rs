@@ -1,5 +1,19 @@
 //! The interface through which replays read rows that were evicted from the journal.
 
+/// A [`RowArchive`] could not be read. The message is passed on to the replay that needed the rows.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
+#[error("{message}")]
+#[diagnostic(code(archive_read_failed), help("Check that the stream's Parquet files are reachable and intact."))]
+pub struct ArchiveReadError {
+    message: String,
+}
+
+impl From<String> for ArchiveReadError {
+    fn from(message: String) -> Self {
+        Self { message }
+    }
+}
+
 /// Source of rows that were sealed and evicted from the journal. Called on the reader threads.
 ///
 /// A row is in the archive before it is deleted from the journal, so a reader that queries the journal first and the
@@ -10,7 +24,7 @@ pub trait RowArchive: Send + Sync {
     ///
     /// # Errors
     /// Fails if the archive cannot be queried.
-    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String>;
+    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError>;
 
     /// Whether rows from `offset` on are in remote storage, where a read can block indefinitely.
     fn is_remote(&self, stream: u32, offset: i64) -> bool {
@@ -36,7 +50,7 @@ pub trait RowArchive: Send + Sync {
         from: i64,
         until: i64,
         visit: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), String>;
+    ) -> Result<(), ArchiveReadError>;
 }
 
 /// A [`RowArchive`] without rows, for a journal from which nothing is evicted.
@@ -44,7 +58,7 @@ pub trait RowArchive: Send + Sync {
 pub struct EmptyArchive;
 
 impl RowArchive for EmptyArchive {
-    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
+    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         Ok(None)
     }
 
@@ -54,7 +68,7 @@ impl RowArchive for EmptyArchive {
         _from: i64,
         _until: i64,
         _take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), ArchiveReadError> {
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use streamcast_proto::{
 };
 use streamcast_sys::throttle;
 
-use super::archive::RowArchive;
+use super::archive::{ArchiveReadError, RowArchive};
 use super::pool::{ReplayFilter, ReplayPage, ResponseBudget};
 use super::scan::{BatchScanError, scan};
 use crate::storage::holes::HoleCursor;
@@ -37,6 +37,12 @@ pub(crate) enum PageReadError {
     /// The rows are missing or corrupt.
     #[error("{0}")]
     Unreadable(String),
+}
+
+impl From<ArchiveReadError> for PageReadError {
+    fn from(error: ArchiveReadError) -> Self {
+        Self::Unreadable(error.to_string())
+    }
 }
 
 impl From<BatchScanError> for PageReadError {
@@ -138,11 +144,8 @@ impl LogOffsets for StoredLogFacts<'_> {
 impl StoredLogFacts<'_> {
     /// Offset of the first archived row in `[offset, below)`.
     fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageReadError> {
-        while let Some((start, end)) = self
-            .archive
-            .range_at_or_above(self.stream, offset)
-            .map_err(PageReadError::Unreadable)?
-            .filter(|(start, _)| *start < below)
+        while let Some((start, end)) =
+            self.archive.range_at_or_above(self.stream, offset)?.filter(|(start, _)| *start < below)
         {
             // An archived range can contain holes.
             offset = holes::first_outside(self.connection, self.stream, offset.max(start), end)?;
@@ -176,8 +179,8 @@ pub(crate) fn read(
         }
         builder.failure = None;
         let mut take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
-        if let Err(reason) = archive.read_rows(query.stream, query.from, query.until, &mut take) {
-            builder.failure = Some(PageReadError::Unreadable(reason));
+        if let Err(error) = archive.read_rows(query.stream, query.from, query.until, &mut take) {
+            builder.failure = Some(PageReadError::from(error));
         }
         if builder.next == query.from && builder.has_capacity() {
             builder.skip_to(query.until);

@@ -8,14 +8,14 @@ use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, Reques
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
 use crate::read::pool::ReplayPage;
-use crate::{AppendRequest, JournalError, JournalRowReader, RowArchive, WriterJob, open_journal};
+use crate::{AppendRequest, ArchiveReadError, JournalError, JournalRowReader, RowArchive, WriterJob, open_journal};
 
 /// In-memory archive that maps an offset to its timestamp and row.
 #[derive(Default)]
 struct MemoryArchive(Mutex<BTreeMap<i64, (i64, Vec<u8>)>>);
 
 impl RowArchive for MemoryArchive {
-    fn range_at_or_above(&self, _stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
+    fn range_at_or_above(&self, _stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         let archived = self.0.lock().expect("lock is not poisoned");
         let Some(first) = archived.range(offset..).next().map(|(first, _)| *first) else { return Ok(None) };
         let last = archived.last_key_value().map_or(first, |(last, _)| *last);
@@ -28,7 +28,7 @@ impl RowArchive for MemoryArchive {
         from: i64,
         until: i64,
         take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), ArchiveReadError> {
         let archived = self.0.lock().expect("lock is not poisoned");
         let _ = archived.range(from..until).all(|(offset, (ts_us, line))| take(*offset, *ts_us, line));
         Ok(())
@@ -202,11 +202,17 @@ fn new_log_starts_after_offline_eviction() {
 struct PanickingArchive;
 
 impl RowArchive for PanickingArchive {
-    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
+    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         panic!("intentional panic")
     }
 
-    fn read_rows(&self, _: u32, _: i64, _: i64, _: &mut dyn FnMut(i64, i64, &[u8]) -> bool) -> Result<(), String> {
+    fn read_rows(
+        &self,
+        _: u32,
+        _: i64,
+        _: i64,
+        _: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+    ) -> Result<(), ArchiveReadError> {
         panic!("intentional panic")
     }
 }
@@ -215,7 +221,7 @@ impl RowArchive for PanickingArchive {
 struct HangingArchive(Arc<Mutex<()>>);
 
 impl RowArchive for HangingArchive {
-    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, String> {
+    fn range_at_or_above(&self, _stream: u32, _offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         Ok(Some((1, 100)))
     }
 
@@ -223,11 +229,17 @@ impl RowArchive for HangingArchive {
         true
     }
 
-    fn read_rows(&self, stream: u32, _: i64, _: i64, _: &mut dyn FnMut(i64, i64, &[u8]) -> bool) -> Result<(), String> {
+    fn read_rows(
+        &self,
+        stream: u32,
+        _: i64,
+        _: i64,
+        _: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+    ) -> Result<(), ArchiveReadError> {
         if stream == 2 {
             drop(self.0.lock());
         }
-        Err("bucket is unreachable".to_owned())
+        Err("bucket is unreachable".to_owned().into())
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::RowArchive;
+use streamcast_journal::{ArchiveReadError, RowArchive};
 use streamcast_proto::ErrorExt as _;
 use streamcast_table::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
@@ -236,7 +236,7 @@ pub(crate) fn replayable_filter(stream: &MaintainedStream) -> impl Fn(&CatalogFi
 }
 
 impl RowArchive for ParquetArchive {
-    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, String> {
+    fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         let Some((state, view)) = self.view(stream) else { return Ok(None) };
         Ok(view.file_at_or_above(offset, replayable_filter(&state)).map(|(_, file)| (file.start, file.end)))
     }
@@ -262,7 +262,7 @@ impl RowArchive for ParquetArchive {
         from: i64,
         until: i64,
         take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), ArchiveReadError> {
         let (first, was_remote) = (from, self.is_remote(stream, from));
         let (mut from, mut is_resumed) = (from, false);
         while from < until {
@@ -274,7 +274,9 @@ impl RowArchive for ParquetArchive {
                 let offset = row.offset;
                 if offset >= cursor.end {
                     let (name, end) = (cursor.rows.name(), cursor.end);
-                    return Err(format!("{name} contains offset {offset}, but the catalog says it ends before {end}"));
+                    return Err(
+                        format!("{name} contains offset {offset}, but the catalog says it ends before {end}").into()
+                    );
                 }
                 if offset >= until {
                     return Ok(());

@@ -212,7 +212,9 @@ fn file_with_missing_rows_fails_replay_and_purge() {
     let env = fixture(dir.path(), &[], None, true);
     std::fs::copy(shorter, file).expect("replaced");
     let replayed = env.lake.archive().read_rows(env.record.id, 1, 91, &mut |_, _, _| true);
-    for error in [replayed.expect_err("a gap"), env.lake.purge("t").expect_err("rows are missing").to_string()] {
+    for error in
+        [replayed.expect_err("a gap").to_string(), env.lake.purge("t").expect_err("rows are missing").to_string()]
+    {
         assert!(error.contains("has 60 rows, expected 90"), "{error}");
     }
     assert_eq!(env.table_rows(), 90);
