@@ -252,13 +252,13 @@ class BatchLimitTests(ApiCase):
         self.assertEqual(api.read("s", offset=4).code, UNAVAILABLE)
         self.assertEqual(api.insert("s", [{}]).status, 200)
         await self.broker.stop()
-        with self.assertRaisesRegex(AssertionError, "batch at offset 4 of the journal is damaged"):
+        with self.assertRaisesRegex(AssertionError, "journal batch at offset 4 is corrupt"):
             self.broker.tool("flush", "s")
 
     async def test_purge_removes_no_wrong_row_when_line_separator_is_corrupt(self):
         ids = await self.corrupt_second_batch("""replace(body, 'row-4"}' || char(10), 'row-4"}*')""")
         self.assertEqual(self.api.erase("s", entryIds=[ids[4]]).json["erased"], 1)
-        until(lambda: self.purged_at() or "does not have 3 lines" in self.broker.log_path.read_text())
+        until(lambda: self.purged_at() or "is corrupt: expected 3 rows" in self.broker.log_path.read_text())
         self.assertIsNone(self.purged_at())
         await self.change_journal("UPDATE batches_1 SET body = replace(body, '*', char(10))")
         until(self.purged_at)

@@ -471,7 +471,7 @@ class PausedWriter(PausedThreadTestCase):
                 await self.stop_with_queued_row(broker, publisher)
                 await eventually(lambda: has_ended(broker), "it does not end")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 1)
-            self.assertIn("the writer did not commit what was queued", broker.log_path.read_text())
+            self.assertIn("journal writer did not drain its queue", broker.log_path.read_text())
             with self.assertRaises(Closed):
                 await publisher.first()
 

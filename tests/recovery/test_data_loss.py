@@ -104,7 +104,7 @@ class DataLoss(AsyncTestCase):
             (broker.root / "journal.db-wal").unlink()
             shutil.copy(earlier, broker.root)
 
-            with self.assertRaisesRegex(StartFailed, r"offsets 4 to 9 of stream .*accept-loss"):
+            with self.assertRaisesRegex(StartFailed, r"(?s)offsets 4 to 9 of stream .*journal_rows_lost.*accept-loss"):
                 await broker.start()
             # Not even the format upgrade may commit: its WAL would be applied to the correct database if that were restored.
             self.assertEqual([log.name for log in broker.root.glob("journal.db-wal") if log.stat().st_size], [])
@@ -139,7 +139,7 @@ class DataLoss(AsyncTestCase):
             broker.kill()
             (broker.root / "journal.db-wal").unlink()
             shutil.copy(earlier, broker.root)
-            with self.assertRaisesRegex(StartFailed, r"offsets 1 to 2 of stream .*accept-loss"):
+            with self.assertRaisesRegex(StartFailed, r"(?s)offsets 1 to 2 of stream .*journal_rows_lost.*accept-loss"):
                 await broker.start()
 
     async def test_clean_shutdown_leaves_every_wal_empty(self):
@@ -178,7 +178,7 @@ class DataLoss(AsyncTestCase):
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
     async def test_truncated_journal_or_wal_stops_the_broker_and_blocks_the_next_startup(self):
-        for name, refusal in ("journal.db-wal", "offsets 4 to .*accept-loss"), ("journal.db", "missing or empty"):
+        for name, refusal in ("journal.db-wal", "(?s)offsets 4 to .*journal_rows_lost.*accept-loss"), ("journal.db", "missing or empty"):
             with self.subTest(name):
                 async with Broker(stream("r", A)) as broker:
                     await broker.publish("r", rows(1, 3))
@@ -195,7 +195,7 @@ class DataLoss(AsyncTestCase):
                                 await broker.publish("r", row(304))
                             await asyncio.sleep(0.5)
                     self.assertEqual(broker.process.returncode, 1)
-                    self.assertIn(f"{name} was emptied", broker.log_path.read_text())
+                    self.assertIn(f"{name} was truncated while in use", broker.log_path.read_text())
                     with self.assertRaisesRegex(StartFailed, refusal):
                         await broker.start()
 
@@ -214,7 +214,7 @@ class DataLoss(AsyncTestCase):
                             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"o"}')
                     await eventually(lambda: broker.process.poll() is not None, "it serves on")
                     self.assertEqual(broker.process.returncode, 1)
-                    self.assertIn(f"{name}-wal was emptied", broker.log_path.read_text())
+                    self.assertIn(f"{name}-wal was truncated while in use", broker.log_path.read_text())
                     with closing(sqlite3.connect(broker.root / name)) as database:
                         self.assertEqual(database.execute("PRAGMA integrity_check").fetchall(), [("ok",)])
 
@@ -282,7 +282,7 @@ class DataLoss(AsyncTestCase):
                     remote(broker, "create", "m", "--schema", schema_file(broker, A))
                     (broker.root / f"{name}-wal").unlink()
                     if way == "read":
-                        await eventually(lambda: "cannot be saved until" in broker.log_path.read_text(), "it does not wait")
+                        await eventually(lambda: "before checkpointing the deleted WAL" in broker.log_path.read_text(), "it does not wait")
                     else:
                         broker.signal(signal.SIGTERM)
                     reader.close()

@@ -304,7 +304,7 @@ class DiskBackupTests(CommandCase):
                 await broker.publish(number, 1)
                 broker.kill()
                 aside = (broker.root / name).rename(broker.home / name)
-                with self.assertRaisesRegex(AssertionError, f"Only if it is lost, delete .*/{name}-wal"):
+                with self.assertRaisesRegex(AssertionError, f"only if it is lost, delete .*/{name}-wal"):
                     broker.start()
                 aside.rename(broker.root / name)
                 broker.start()

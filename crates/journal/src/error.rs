@@ -161,7 +161,7 @@ pub enum JournalError {
     },
     /// The name is not valid for a durable stream.
     #[error(transparent)]
-    #[diagnostic(code(invalid_durable_stream_name))]
+    #[diagnostic(transparent)]
     InvalidName(#[from] StreamNameError),
     /// A stream's declaration differs from its record in the journal.
     #[error("stream {name:?} is declared with {field} {declared}, but the journal records {recorded}")]

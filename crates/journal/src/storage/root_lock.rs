@@ -130,7 +130,7 @@ mod tests {
         let held = DataRootLock::acquire(&root).expect("free");
         let error = DataRootLock::acquire(&root).expect_err("held").to_string();
         assert!(error.contains(&held.root().display().to_string()), "{error}");
-        assert!(error.contains(&format!("process {}:", std::process::id())), "{error}");
+        assert!(error.ends_with(&format!("process {}", std::process::id())), "{error}");
         fs::remove_file(root.join(ROOT_LOCK_FILE)).expect("remove lock file");
         assert!(DataRootLock::is_held(&root));
         assert!(matches!(DataRootLock::acquire(&root), Err(JournalError::InUse { .. })));

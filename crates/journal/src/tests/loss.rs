@@ -60,7 +60,7 @@ fn missing_wal_is_detected_until_restored() {
     let (wal, moved_wal) = (root.path().join(WAL_FILE), root.path().join("aside"));
     fs::rename(&wal, &moved_wal).expect("rename");
     assert_eq!(lost_ranges(root.path()), [("a".to_owned(), 2, 5)]);
-    let message = open_journal(root.path(), settings()).expect_err("rows are still lost").to_string();
+    let message = open_journal(root.path(), settings()).expect_err("rows are still lost").with_help().to_string();
     assert!(message.contains("offsets 2 to 4 of stream \"a\"") && message.contains("accept-loss"), "{message}");
     fs::rename(&moved_wal, &wal).expect("moved back");
     assert_eq!(open_journal(root.path(), settings()).expect("open with the restored WAL").streams()[0].end_offset, 5);
