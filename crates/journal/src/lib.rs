@@ -1,9 +1,105 @@
 //! The journal: one SQLite database per data root, written by a single thread with group commit.
+//!
+//! Rows are stored here first. They stay until they are sealed into Parquet files and then evicted. The journal treats
+//! a row as an opaque line of bytes, and depends on no workspace crates but `streamcast-proto` and `streamcast-sys`.
+//!
+//! # Main types
+//!
+//! - [`open_journal`] locks the data root, runs crash recovery and returns a [`Journal`], on which streams are declared.
+//! - [`Journal::start`] spawns the writer thread and returns a [`JournalWriter`]. Other threads submit [`WriterJob`]s
+//!   through a [`JobSender`], and the writer reports the results to a [`CommitSink`].
+//! - An [`AdminCommand`] runs on the writer between two transactions, for example to attach a stream or erase rows.
+//! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`].
+//! - A [`JournalRowReader`] reads rows in bulk for sealing.
+//!
+//! The crate also exports its SQLite helpers, such as [`open_sqlite_database`], for the other databases of a data root.
+//!
+//! # Invariants
+//!
+//! - A row is acknowledged or delivered only after its transaction is synced.
+//! - Within a stream, offsets increase and timestamps never decrease.
+//! - Rows are committed in the same transaction as their publisher's mark or their receipt.
+//! - After a failed commit, nothing else is committed until crash recovery can no longer apply the failed one.
+//! - After a failed sync of the main database file, nothing is committed until a restart.
+//! - [`open_journal`] fails if the high-watermark file shows that acknowledged rows are missing.
+//!
+//! # Example
+//!
+//! Commit two rows, stop the writer, and read the rows back:
+//!
+//! ```
+//! use std::sync::{Arc, mpsc};
+//! use std::time::Duration;
+//!
+//! use streamcast_journal::{
+//!     AppendOutcome, AppendRequest, CommitSink, GroupCommitResult, JournalRowReader, JournalSettings, WriterJob,
+//!     open_journal,
+//! };
+//! use streamcast_proto::{RowBatch, StreamSpec};
+//! use streamcast_sys::BrokerTelemetry;
+//!
+//! struct Outcomes(mpsc::Sender<AppendOutcome>);
+//!
+//! impl CommitSink for Outcomes {
+//!     fn wants_frames(&self, _stream: u32) -> bool {
+//!         false
+//!     }
+//!
+//!     fn deliver(&mut self, commit: GroupCommitResult) {
+//!         for (_token, _stream, outcome) in commit.outcomes {
+//!             let _ = self.0.send(outcome);
+//!         }
+//!     }
+//!
+//!     // This example has no exactly-once publishers and no subscribers.
+//!     fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
+//!     fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
+//!     fn superseded(&mut self, _: u32, _: u64) {}
+//!     fn set_interest(&mut self, _: u32, _: usize, _: bool) {}
+//! }
+//!
+//! let root = tempfile::tempdir()?;
+//! let mut journal = open_journal(root.path(), JournalSettings::default())?;
+//! let stream = journal.declare(&StreamSpec {
+//!     name: "trades".to_owned(),
+//!     schema_canonical: r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#.to_owned(),
+//!     sort_by: Vec::new(),
+//!     exactly_once: false,
+//!     group_commit: true,
+//! })?;
+//! let path = journal.path().to_owned();
+//!
+//! let (sender, outcomes) = mpsc::channel();
+//! let writer = journal.start(Box::new(Outcomes(sender)), Arc::new(BrokerTelemetry::new(1)), None)?;
+//! let append = AppendRequest {
+//!     stream: stream.id,
+//!     generation: 0,
+//!     token: 1,
+//!     claim: None,
+//!     first_seq: None,
+//!     rows: RowBatch { body: b"{\"id\":7}\n{\"id\":8}\n".to_vec(), ends: vec![9, 18] },
+//!     frames: 1,
+//!     ts_us: 1_000,
+//!     insert: None,
+//! };
+//! writer.sender().send(WriterJob::Append(append)).expect("the writer is running");
+//! assert_eq!(outcomes.recv()?, AppendOutcome::Ok { prior: Vec::new(), first: 1, count: 2 });
+//! writer.stop(Duration::from_secs(30))?;
+//!
+//! let mut rows = Vec::new();
+//! JournalRowReader::open(&path)?.rows(stream.id, 1, 3, |offset, _ts_us, row| {
+//!     rows.push((offset, String::from_utf8_lossy(row).into_owned()));
+//!     true
+//! })?;
+//! assert_eq!(rows, [(1, r#"{"id":7}"#.to_owned()), (2, r#"{"id":8}"#.to_owned())]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod admin;
 mod error;
 mod journal;
 mod read;
+mod round_robin;
 mod settings;
 mod storage;
 mod thread;
@@ -23,9 +119,8 @@ pub use journal::adopt::AdoptedStream;
 pub use journal::repair::LossRepair;
 pub use journal::{Journal, RecordedStreamState, open_journal, open_journal_for_repair};
 pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
-pub use read::pool::{
-    ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget, RowMatcher,
-};
+pub use read::pool::{ReaderPool, ReaderPoolHandle};
+pub use read::request::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget, RowMatcher};
 pub use read::row_reader::JournalRowReader;
 pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
@@ -35,7 +130,7 @@ pub use storage::high_watermark::{
 };
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentOperation};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
-pub use vfs::{open_existing_sqlite_database, open_sqlite_database};
+pub use vfs::wal_index::{open_existing_sqlite_database, open_sqlite_database};
 pub use wal::file::{
     WalSyncError, checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close, rewrite_wal, sync_wal, wal_path,
 };

@@ -21,7 +21,7 @@ pub struct JournalSettings {
     pub max_group_bytes: usize,
     /// Maximum bytes of rows per SQL row. A larger batch is split.
     pub max_batch_bytes: usize,
-    /// How long a commit waits for a database lock held by another process.
+    /// Maximum time that a commit waits for a database lock held by another process.
     pub busy_timeout_ms: u64,
     /// Whether the writer runs on a CPU core that no shard uses.
     pub has_own_core: bool,

@@ -1,8 +1,5 @@
 //! Scheduler time slices of the journal's threads.
 
-#[cfg(test)]
-use streamcast_sys::{request_time_slice, try_pin_current_thread};
-
 /// Time slice that the writer requests, which is the kernel's minimum of 0.1 ms.
 pub(super) const WRITER_SLICE_NS: u64 = 100_000;
 
@@ -13,6 +10,8 @@ pub(super) const CHECKPOINT_SLICE_NS: u64 = 300_000;
 
 #[cfg(test)]
 mod tests {
+    use streamcast_sys::{request_time_slice, try_pin_current_thread};
+
     use super::*;
 
     fn allowed() -> Vec<usize> {

@@ -8,9 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// The kind of system call into which a fault is injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultyCall {
+    /// `write` or `pwrite64`.
     Write,
+    /// `fsync` or `fdatasync`.
     Sync,
     /// `sync_file_range` with `SYNC_FILE_RANGE_WAIT_BEFORE`.
     WaitWriteback,
@@ -226,7 +229,7 @@ pub mod power {
 
     #[derive(Default)]
     struct TrackedFile {
-        record_sync: Vec<u8>,
+        synced: Vec<u8>,
         changes: Vec<UnsyncedChange>,
     }
 
@@ -240,6 +243,7 @@ pub mod power {
     /// Records all writes and syncs in a directory until dropped. The directory must be empty at the start.
     pub struct PowerLossSimulator(PathBuf);
 
+    /// Starts recording the writes and syncs below `root`.
     pub fn track_directory(root: &Path) -> PowerLossSimulator {
         let root = std::fs::canonicalize(root).expect("directory exists");
         DIRECTORIES
@@ -266,7 +270,7 @@ pub mod power {
             let directory =
                 directories.iter().find(|directory| directory.root == self.0).expect("directory is tracked");
             for (path, file) in &directory.files {
-                let mut bytes = file.record_sync.clone();
+                let mut bytes = file.synced.clone();
                 file.changes.iter().filter(|_| persists()).for_each(|change| apply(&mut bytes, change));
                 images.push((path.clone(), bytes));
             }
@@ -326,7 +330,7 @@ pub mod power {
         with_file(path, |file| {
             let rest = file.changes.split_off(count.min(file.changes.len()));
             let covered = std::mem::replace(&mut file.changes, rest);
-            covered.iter().for_each(|change| apply(&mut file.record_sync, change));
+            covered.iter().for_each(|change| apply(&mut file.synced, change));
         });
     }
 }

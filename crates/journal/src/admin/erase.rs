@@ -57,6 +57,20 @@ pub enum ErasureOutcome {
 }
 
 impl WriterContext<'_> {
+    /// Looks up the unexpired receipt for an idempotency key, without comparing body hashes.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn receipt(
+        &self,
+        stream: u32,
+        idempotency_key: &IdempotencyKey,
+        now_us: i64,
+    ) -> Result<Option<IdempotencyReceipt>, JournalError> {
+        receipts::find(self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
+            .map_err(|source| JournalError::sql("read a receipt", self.path, source))
+    }
+
     /// Returns the outcome of an earlier erasure with the same idempotency key, if any.
     ///
     /// # Errors
@@ -128,9 +142,8 @@ impl WriterContext<'_> {
             counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
         // A block without frames notifies the shards of the new end offset and of the erased offsets.
-        let taken_back = if records > 0 { offsets.to_vec() } else { Vec::new() };
-        let block =
-            FrameBlock { end_offset: Some(state.end.durable()), erased_offsets: taken_back, ..FrameBlock::default() };
+        let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
+        let block = FrameBlock { end_offset: Some(state.end.durable()), erased_offsets, ..FrameBlock::default() };
         self.advanced_streams.push((stream, block, ts_us));
         Ok(ErasureOutcome::Recorded(ErasureMarker {
             offset: marker.get(),

@@ -32,7 +32,7 @@ const STEP_FREE_BYTES: i64 = 256 << 10;
 /// Number of zero-filled rows deleted per scrub step.
 const STEP_ZERO_ROWS: i64 = 4;
 
-/// How long a WAL reset waits for readers.
+/// Maximum time that a WAL reset waits for readers.
 const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Position at which the purge of a stream's batches resumes. The default starts from the beginning and covers all

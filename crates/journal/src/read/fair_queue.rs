@@ -4,71 +4,14 @@
 //! requests each get half of the reader time while both are queued. Within each class, streams are served round-robin,
 //! with a stream's filtered replays in a separate lane.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::Hash;
+use std::collections::HashMap;
 use std::time::Duration;
+
+use crate::round_robin::RoundRobinQueues;
 
 /// Cap on the excess time charged to short requests, so that one stalled request does not penalise the others for as
 /// long again.
 const MAX_SHORT_DEBT: Duration = Duration::from_millis(100);
-
-/// FIFO queues, one per key, served in round-robin order.
-pub(crate) struct RoundRobinQueues<K, T> {
-    queues: HashMap<K, VecDeque<T>>,
-    /// Keys of the non-empty queues, in service order.
-    order: VecDeque<K>,
-}
-
-impl<K: Copy + Eq + Hash, T> RoundRobinQueues<K, T> {
-    pub(crate) fn new() -> Self {
-        Self { queues: HashMap::new(), order: VecDeque::new() }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.order.is_empty()
-    }
-
-    pub(crate) fn contains_key(&self, key: K) -> bool {
-        self.queues.contains_key(&key)
-    }
-
-    pub(crate) fn push(&mut self, key: K, item: T) {
-        let waiting = self.queues.entry(key).or_default();
-        if waiting.is_empty() {
-            self.order.push_back(key);
-        }
-        waiting.push_back(item);
-    }
-
-    /// Inserts `item` after the last item in its queue for which `precedes` holds. Returns `item` if there is none.
-    pub(crate) fn insert_after(&mut self, key: K, item: T, precedes: impl Fn(&T) -> bool) -> Option<T> {
-        let Some(waiting) = self.queues.get_mut(&key) else { return Some(item) };
-        let Some(last) = waiting.iter().rposition(precedes) else { return Some(item) };
-        waiting.insert(last + 1, item);
-        None
-    }
-
-    pub(crate) fn pop(&mut self) -> Option<T> {
-        let mut first = None;
-        self.pop_while(|item| {
-            first = Some(item);
-            false
-        });
-        first
-    }
-
-    /// Pops items from the next queue and passes them to `consume` until it returns false or the queue is empty.
-    pub(crate) fn pop_while(&mut self, mut consume: impl FnMut(T) -> bool) {
-        let Some((key, mut waiting)) = self.order.pop_front().and_then(|key| self.queues.remove_entry(&key)) else {
-            return;
-        };
-        while waiting.pop_front().is_some_and(&mut consume) {}
-        if !waiting.is_empty() {
-            self.queues.insert(key, waiting);
-            self.order.push_back(key);
-        }
-    }
-}
 
 /// Scheduling key of a read request. Lanes of the same class are served round-robin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -105,7 +48,7 @@ impl<T> FairQueue<T> {
 
     /// Iterates over the requests queued in `lane`, in service order.
     pub(crate) fn waiting_in(&self, lane: RequestLane) -> impl Iterator<Item = &T> {
-        if lane.is_long { &self.long } else { &self.short }.queues.get(&lane).into_iter().flatten()
+        if lane.is_long { &self.long } else { &self.short }.iter_key(lane)
     }
 
     /// Charges the service time of a request to its class.
@@ -184,7 +127,7 @@ mod tests {
         assert_eq!(service_order(&mut queue, "aaaa........"), ".a...a...a.a");
         assert_eq!(service_order(&mut queue, "....::"), ".:.:..");
         assert_eq!(service_order(&mut queue, "AAAAaa"), "AaAaAA");
-        assert!(queue.long.queues.is_empty() && queue.short.queues.is_empty());
+        assert!(queue.long.key_count() == 0 && queue.short.key_count() == 0);
     }
 
     #[test]

@@ -1,7 +1,12 @@
+//! The read path: replays served by the reader pool, and bulk reads for maintenance.
+//!
+//! Readers use their own connections and keep transactions short, so that they do not block WAL resets.
+
 pub(crate) mod archive;
-pub(crate) mod fair_queue;
-pub(crate) mod page;
-pub(crate) mod page_cache;
+mod fair_queue;
+mod page;
+mod page_cache;
 pub(crate) mod pool;
+pub(crate) mod request;
 pub(crate) mod row_reader;
-pub(crate) mod scan;
+mod scan;

@@ -7,7 +7,7 @@ use streamcast_proto::{
 use streamcast_sys::throttle;
 
 use super::archive::{ArchiveReadError, RowArchive};
-use super::pool::{ReplayFilter, ReplayPage, ResponseBudget};
+use super::request::{ReplayFilter, ReplayPage, ResponseBudget};
 use super::scan::{BatchScanError, scan};
 use crate::storage::holes::HoleCursor;
 use crate::storage::{database, holes};
@@ -104,6 +104,7 @@ pub(crate) fn resolve(
     Ok(resolution)
 }
 
+/// Answers the queries of start offset resolution from the journal and the archive.
 struct StoredLogFacts<'a> {
     connection: &'a Connection,
     archive: &'a dyn RowArchive,

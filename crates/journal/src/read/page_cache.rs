@@ -19,7 +19,7 @@ use streamcast_proto::{CandidateRows, RowValueIndex, iter_frames, row_of_frame};
 use streamcast_sys::{BrokerTelemetry, throttle};
 
 use super::page::{MAX_SCANNED_BYTES, PageQuery, PageReadError};
-use super::pool::ReplayPage;
+use super::request::ReplayPage;
 use crate::storage::holes;
 
 /// Time to live of a cached page.
@@ -215,13 +215,13 @@ impl ReplayPageCache {
             let (count, row) = ((cached.next - cached.from) as u32, |number| cached.row(number, &scanned_bytes));
             // Conflate only if the whole page is in range: the superseding row must be among the rows returned.
             let latest_by = filter.latest_by().filter(|_| cached.next <= valid_until);
-            let CandidateRows { row_numbers: numbers, is_exact } = cached
+            let CandidateRows { row_numbers, is_exact } = cached
                 .value_index
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .select(predicate, latest_by, count, row);
-            let before = |offset: i64| numbers.partition_point(|number| cached.from + i64::from(*number) < offset);
-            for &number in &numbers[before(next)..before(valid_until)] {
+            let before = |offset: i64| row_numbers.partition_point(|number| cached.from + i64::from(*number) < offset);
+            for &number in &row_numbers[before(next)..before(valid_until)] {
                 if !is_exact && !predicate.matches(row(number)) {
                     continue;
                 }
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::read::archive::EmptyArchive;
     use crate::read::page;
-    use crate::read::pool::ReplayFilter;
+    use crate::read::request::ReplayFilter;
     use crate::storage::database;
 
     /// Creates an in-memory journal whose stream 1 has rows of varying length at offsets 1 to 30.

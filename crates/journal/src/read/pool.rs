@@ -1,6 +1,6 @@
 //! The reader pool, which serves replays from its own threads and connections, one short transaction per request.
 //!
-//! A replay requests one page at a time through a [fair queue](crate::fair_queue). Replays therefore share the threads,
+//! A replay requests one page at a time through a [fair queue](super::fair_queue). Replays therefore share the threads,
 //! and none holds a transaction that would block a WAL reset. Rows that exist only in an object store are read by
 //! separate remote threads, so an unresponsive bucket does not delay local reads. The remote threads also take over
 //! when all local threads are stalled, for example on a hung mount.
@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use rusqlite::Connection;
-use streamcast_proto::{CompiledFilter, ConflationKey, ReplayDecision, ReplayStartRequest};
+use streamcast_proto::{ReplayDecision, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::archive::RowArchive;
 use super::fair_queue::{FairQueue, LocationLimiter, RequestLane};
 use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
+use super::request::{ReplayPage, ReplayPageRequest};
 use crate::error::JournalError;
 use crate::storage::database;
 
@@ -31,14 +32,14 @@ const REMOTE_THREADS: usize = 4;
 /// Limit per remote location, so that one unresponsive bucket cannot occupy all remote threads.
 const REMOTE_THREADS_PER_LOCATION: usize = REMOTE_THREADS - 1;
 
-/// How long shutdown waits for remote threads that are blocked on an object store.
+/// Maximum time that shutdown waits for remote threads that are blocked on an object store.
 const REMOTE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time after which local reader threads count as stalled, for shutdown and for takeover. Sealed files may be on a hung
 /// mount.
 const LOCAL_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How often remote threads poll the queue of stalled local threads.
+/// Interval at which remote threads poll the queue of stalled local threads.
 const TAKEOVER_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of queued read requests. Each replay has at most one.
@@ -62,116 +63,7 @@ const SHARED_READ_LOOKAHEAD: usize = 1_024;
 /// Error text for requests that arrive after shutdown has begun.
 const CLOSED_MESSAGE: &str = "the journal is closed";
 
-/// Shared filter that selects the rows of a replay.
-pub type ReplayFilter = Arc<dyn RowMatcher>;
-
-/// Row selection for a replay, implemented by a compiled [`Predicate`] or any closure over the row's bytes.
-pub trait RowMatcher: Send + Sync {
-    /// Whether the canonically encoded `row` passes the filter.
-    fn accepts(&self, row: &[u8]) -> bool;
-
-    /// The compiled predicate, if there is one. Only replays with a predicate can share cached pages.
-    fn predicate(&self) -> Option<&CompiledFilter> {
-        None
-    }
-
-    /// Key columns for conflation. If present, a page may omit rows that a later row with the same key supersedes.
-    fn latest_by(&self) -> Option<&ConflationKey> {
-        None
-    }
-}
-
-impl<F: Fn(&[u8]) -> bool + Send + Sync> RowMatcher for F {
-    fn accepts(&self, row: &[u8]) -> bool {
-        self(row)
-    }
-}
-
-impl RowMatcher for CompiledFilter {
-    fn accepts(&self, row: &[u8]) -> bool {
-        self.matches(row)
-    }
-
-    fn predicate(&self) -> Option<&CompiledFilter> {
-        Some(self)
-    }
-}
-
-/// Remaining row and byte budget of a response that is assembled from several pages.
-///
-/// Applying the limit while reading matters: truncating a page afterwards would leave the Parquet reader past the
-/// resume offset, and the next request would have to fetch and decode the file again.
-#[derive(Debug, Clone, Copy)]
-pub struct ResponseBudget {
-    /// Maximum number of rows.
-    pub rows: usize,
-    /// Maximum number of bytes, including the per-row overhead.
-    pub bytes: usize,
-    /// Bytes charged per row in addition to its frame.
-    pub row_overhead_bytes: usize,
-    /// Whether the first row is returned even if it exceeds `bytes`.
-    pub always_allow_first: bool,
-}
-
-impl ResponseBudget {
-    /// Whether `rows` rows whose frames total `frame_bytes` fit in the budget.
-    #[must_use]
-    pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
-        rows <= self.rows
-            && (frame_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
-    }
-}
-
-/// Request for one page of a replay.
-pub struct ReplayPageRequest {
-    /// Journal id of the stream.
-    pub stream: u32,
-    /// First offset to read.
-    pub from: i64,
-    /// Exclusive end offset of the replay.
-    pub until: i64,
-    /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
-    pub max_bytes: usize,
-    /// Additional limit, which can result in an empty page that makes no progress.
-    pub budget: Option<ResponseBudget>,
-    /// Filter for the rows; `None` returns all rows.
-    pub filter: Option<ReplayFilter>,
-    /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
-    /// are read.
-    pub requester: Option<Weak<()>>,
-    /// Receives the page. Called exactly once, normally on a reader thread.
-    pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
-}
-
-impl std::fmt::Debug for ReplayPageRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { stream, from, until, .. } = self;
-        f.debug_struct("ReplayPageRequest")
-            .field("stream", stream)
-            .field("from", from)
-            .field("until", until)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Result of a [`ReplayPageRequest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplayPage {
-    /// A page of rows, which is empty if the filter matched none of the scanned rows.
-    Rows {
-        /// Concatenated WebSocket frames, byte-identical to the live frames.
-        frames: Vec<u8>,
-        /// Number of frames.
-        rows: u32,
-        /// Offset at which the next page starts.
-        next: i64,
-        /// Whether the replay has reached `until`.
-        done: bool,
-    },
-    /// The rows could not be read, with a message for the operator.
-    Failed(String),
-}
-
+/// A request in the queue of the reader pool.
 enum ReaderRequest {
     Stop,
     Resolve {
@@ -257,7 +149,7 @@ impl RequestQueue {
         (lane, elapsed): (RequestLane, Duration),
         cache: &ReplayPageCache,
     ) -> Option<(ReaderRequest, bool)> {
-        let Self { incoming, fair_queue, last_dequeue: taken, backup_for } =
+        let Self { incoming, fair_queue, last_dequeue, backup_for } =
             &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
         fair_queue.charge(lane, elapsed);
         incoming.try_iter().for_each(|request| fair_queue.push(request.lane(), request));
@@ -269,7 +161,7 @@ impl RequestQueue {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Ok(request) => {
-                    *taken = Instant::now();
+                    *last_dequeue = Instant::now();
                     let has_peers = request.has_peers(fair_queue);
                     return Some((request, has_peers));
                 }
@@ -451,6 +343,7 @@ fn reject(request: ReaderRequest, reason: &str) {
     }
 }
 
+/// State of one local or remote reader thread.
 struct ReaderThread {
     path: PathBuf,
     archive: Arc<dyn RowArchive>,

@@ -100,7 +100,7 @@ pub(crate) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
     keep_wal_on_close(&connection, true).map_err(fail("open the file"))?;
     let version = check_format(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("configure the connection"))?;
-    let unsynced = |WalSyncError { wal: log, source }| JournalError::Io { action: "sync the WAL", path: log, source };
+    let unsynced = |WalSyncError { wal, source }| JournalError::Io { action: "sync the WAL", path: wal, source };
     rewrite_wal(&connection, path).map_err(unsynced)?;
     if version < MIN_READABLE_FORMAT {
         upgrade(&connection, path)?;

@@ -10,7 +10,7 @@ use rusqlite::{Connection, params};
 
 use super::holes;
 
-/// How long background work is deferred in favour of publishers. Under longer sustained load the work competes with
+/// Time for which background work is deferred in favour of publishers. Under longer sustained load the work competes with
 /// commits, or it would never run.
 pub const WRITE_BURST_GRACE: Duration = Duration::from_secs(10);
 
@@ -20,7 +20,7 @@ const EQUAL_PAUSE_BACKLOG_BYTES: i64 = 256 << 20;
 /// Longest throttling pause between two transactions.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long the writer sleeps after `elapsed` of work so that sealing can catch up. Proportional to `backlog_bytes`,
+/// Time that the writer sleeps after `elapsed` of work so that sealing can catch up. Proportional to `backlog_bytes`,
 /// the bytes in the journal above the limit.
 pub(crate) fn throttle_pause(elapsed: Duration, backlog_bytes: i64) -> Duration {
     elapsed.mul_f64(backlog_bytes.max(0) as f64 / EQUAL_PAUSE_BACKLOG_BYTES as f64).min(MAX_PAUSE)

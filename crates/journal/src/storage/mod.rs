@@ -1,3 +1,5 @@
+//! The journal's on-disk state: the database schema, the queries on its tables, and the files next to it.
+
 pub(crate) mod checksum;
 pub(crate) mod database;
 pub(crate) mod eviction;

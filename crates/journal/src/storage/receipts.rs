@@ -11,9 +11,6 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, OptionalExtension as _, params};
 use streamcast_proto::AssignedOffset;
 
-use crate::admin::context::WriterContext;
-use crate::error::JournalError;
-
 /// Normal retention of a receipt: seven days, in microseconds.
 pub(crate) const RECEIPT_RETENTION_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
@@ -82,22 +79,6 @@ pub struct IdempotencyReceipt {
     pub count: u32,
     /// Timestamp of the insert or erasure, in microseconds.
     pub ts_us: i64,
-}
-
-impl WriterContext<'_> {
-    /// Looks up the unexpired receipt for an idempotency key, without comparing body hashes.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn receipt(
-        &self,
-        stream: u32,
-        idempotency_key: &IdempotencyKey,
-        now_us: i64,
-    ) -> Result<Option<IdempotencyReceipt>, JournalError> {
-        find(self.connection, stream, idempotency_key.operation, &idempotency_key.key, now_us)
-            .map_err(|source| JournalError::sql("read a receipt", self.path, source))
-    }
 }
 
 /// A receipt that the transaction being planned will write.

@@ -56,8 +56,10 @@ fn with_checked_end(
 ) -> Result<RecordWithTimestamp, JournalError> {
     let (mut record, mut last_ts_us) = recorded;
     let fail = |source| JournalError::sql("read the end of a stream", path, source);
-    let corrupt =
-        |what| JournalError::Corrupt { path: path.to_owned(), detail: format!("stream {:?}: {what}", record.name) };
+    let corrupt = |problem| JournalError::Corrupt {
+        path: path.to_owned(),
+        detail: format!("stream {:?}: {problem}", record.name),
+    };
     let mut end_offset = record.end_offset;
     if let Some(tail) = read_last_batch(connection, record.id).map_err(fail)? {
         let (end, ts_us) = tail.check(record.end_offset).map_err(corrupt)?;
@@ -79,9 +81,9 @@ fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> R
     match highest.filter(|highest| *highest >= record.end_offset) {
         Some(highest) => {
             let (name, end) = (&record.name, record.end_offset);
-            let what =
+            let detail =
                 format!("stream {name:?}: a publisher's mark is at offset {highest}, but the end offset is {end}");
-            Err(JournalError::Corrupt { path: path.to_owned(), detail: what })
+            Err(JournalError::Corrupt { path: path.to_owned(), detail })
         }
         None => Ok(()),
     }
@@ -251,9 +253,9 @@ fn schema_differences(one: &str, other: &str) -> (String, String) {
 /// Rejects a declaration that differs from the record. An empty `sort_by` matches any recorded order, which a migration
 /// may have set since the declaration was written.
 pub(crate) fn check_declaration(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
-    let mismatch = |what, declared: String, recorded: String| JournalError::DeclarationMismatch {
+    let mismatch = |field, declared: String, recorded: String| JournalError::DeclarationMismatch {
         name: spec.name.clone(),
-        field: what,
+        field,
         declared,
         recorded,
     };

@@ -58,7 +58,7 @@ fn backfill_of_small_frames_is_overtaken() {
 }
 
 #[test]
-fn a_backfill_keeps_half_of_each_transaction() {
+fn backfill_keeps_half_of_each_transaction() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = four_at_a_time(dir.path());
     let held = rig.hold();

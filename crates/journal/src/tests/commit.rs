@@ -121,7 +121,7 @@ fn frames_that_queued_together_share_a_transaction_over_all_streams() {
 }
 
 #[test]
-fn a_transaction_takes_one_sync_for_all_its_streams_and_marks() {
+fn transaction_takes_one_sync_for_all_its_streams_and_marks() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     // An open reader prevents a WAL reset, which would add a sync of its own.

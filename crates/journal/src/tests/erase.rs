@@ -9,7 +9,7 @@ use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, Reques
 use super::support::{SinkEvent, TestJournal, run_admin, settings, spec, texts};
 use crate::{
     DeletedStream, ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation, JOURNAL_FILE, JournalRowReader,
-    PurgeCursor, WalResetOutcome, WriterJob, open_journal,
+    PurgeCursor, ReplayPage, WalResetOutcome, WriterJob, open_journal,
 };
 
 fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> ErasureMarker {
@@ -244,7 +244,7 @@ fn purge_preserves_batch_size_and_corruption() {
     purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
     assert_eq!(bytes(), Ok(before));
     assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
-    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::read::pool::ReplayPage::Failed(_)));
+    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), ReplayPage::Failed(_)));
     rig.stop();
 }
 

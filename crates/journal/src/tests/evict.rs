@@ -7,8 +7,9 @@ use std::time::Instant;
 use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
-use crate::read::pool::ReplayPage;
-use crate::{AppendRequest, ArchiveReadError, JournalError, JournalRowReader, RowArchive, WriterJob, open_journal};
+use crate::{
+    AppendRequest, ArchiveReadError, JournalError, JournalRowReader, ReplayPage, RowArchive, WriterJob, open_journal,
+};
 
 /// In-memory archive that maps an offset to its timestamp and row.
 #[derive(Default)]

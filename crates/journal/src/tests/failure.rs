@@ -307,7 +307,7 @@ fn claim_fails_if_the_mark_is_unreadable() {
 }
 
 #[test]
-fn a_journal_that_another_program_locks_fails_frames_and_recovers() {
+fn journal_that_another_program_locks_fails_frames_and_recovers() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let short_timeout = JournalSettings { busy_timeout_ms: 10, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], short_timeout);

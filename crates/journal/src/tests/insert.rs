@@ -176,7 +176,7 @@ fn receipt_count_includes_erasures_and_drops_on_purge() {
 }
 
 #[test]
-fn a_receipt_is_kept_for_seven_days_while_others_are_written() {
+fn receipt_is_kept_for_seven_days_while_others_are_written() {
     const WEEK_US: i64 = 7 * 86_400_000_000;
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);

@@ -12,10 +12,10 @@ use streamcast_sys::BrokerTelemetry;
 use super::support::{
     RecordingSink, SinkEvent, TEST_TIMEOUT, TestJournal, ok, request, settings, spec, texts, wait_for_checkpoint,
 };
-use crate::read::pool::{MAX_QUEUED_READS, ReplayPage, ReplayPageRequest};
+use crate::read::pool::MAX_QUEUED_READS;
 use crate::{
-    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings, WriterJob,
-    open_journal,
+    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
+    ReplayPage, ReplayPageRequest, WriterJob, open_journal,
 };
 
 fn wal_bytes(rig: &TestJournal) -> u64 {
@@ -88,7 +88,7 @@ fn long_reader_grows_the_wal_without_blocking_commits() {
 }
 
 #[test]
-fn a_large_batch_is_spread_over_rows_of_bounded_size() {
+fn large_batch_is_spread_over_rows_of_bounded_size() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let small = JournalSettings { max_batch_bytes: 1000, ..settings() };
     let rig = TestJournal::start_with(dir.path(), &[spec("a")], small);
@@ -108,7 +108,7 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
 }
 
 #[test]
-fn a_step_of_a_deletion_is_bounded_by_bytes() {
+fn step_of_a_deletion_is_bounded_by_bytes() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use streamcast_proto::OffsetHole;
+use streamcast_proto::{ErrorExt as _, OffsetHole};
 
 use super::support::{TestJournal, ok, run_admin, settings, spec, texts};
 use crate::{

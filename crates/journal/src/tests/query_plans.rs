@@ -1,6 +1,8 @@
 //! Checks the query plan of every SQL statement in the crate. A new SQLite version could choose a full scan, which
 //! would stall all publishers.
 
+use std::path::{Path, PathBuf};
+
 use crate::storage::database;
 use crate::{JOURNAL_FILE, JournalSettings};
 
@@ -25,19 +27,25 @@ const MAY_SCAN: &[&str] = &[
 const PLACEHOLDERS: [(&str, &str); 5] =
     [("_{stream}", "_1"), ("_{0}", "_1"), ("_{}", "_1"), ("{COLUMNS}", "*"), ("{}", "*")];
 
+/// Lists the source files below `directory`, except those in `tests` directories.
+fn production_files(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).expect("list directory").map(|entry| entry.expect("read entry").path());
+    let expand = |path: PathBuf| if path.is_dir() { production_files(&path) } else { vec![path] };
+    entries.filter(|path| path.file_stem().is_some_and(|stem| stem != "tests")).flat_map(expand).collect()
+}
+
 #[test]
 fn only_allowlisted_statements_scan_a_table() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let connection = database::open_writer(&dir.path().join(JOURNAL_FILE), &JournalSettings::default()).expect("open");
     connection.execute_batch(&database::create_batches(1)).expect("create");
     connection.execute_batch("CREATE TABLE zeros (id INTEGER PRIMARY KEY, bytes BLOB)").expect("create");
-    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).expect("listed");
     let mut checked = 0;
-    for path in files.map(|file| file.expect("listed").path()).filter(|path| path.is_file()) {
+    for path in production_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")) {
         let source = std::fs::read_to_string(&path).expect("read");
-        let product = source.split_once("mod tests {").map_or(source.as_str(), |(product, _)| product);
+        let production = source.split_once("mod tests {").map_or(source.as_str(), |(production, _)| production);
         let is_statement = |text: &&str| ["SELECT ", "UPDATE ", "DELETE "].iter().any(|verb| text.starts_with(verb));
-        for text in product.split('"').filter(is_statement) {
+        for text in production.split('"').filter(is_statement) {
             let text = PLACEHOLDERS
                 .iter()
                 .fold(text.to_owned(), |text, (placeholder, value)| text.replace(placeholder, value));

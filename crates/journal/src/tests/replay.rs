@@ -7,8 +7,7 @@ use crossbeam_channel::{bounded, unbounded};
 use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, request, settings, spec, texts};
-use crate::read::pool::ReplayPage;
-use crate::{JournalSettings, open_journal};
+use crate::{JournalSettings, ReplayPage, open_journal};
 
 /// Publishes a few hundred rows in frames of varying size, and returns the live frames.
 fn publish(rig: &TestJournal) -> Vec<u8> {
@@ -98,7 +97,7 @@ fn filter_selects_rows_and_empty_pages_make_progress() {
 }
 
 #[test]
-fn an_offset_is_resolved_against_the_log() {
+fn offset_is_resolved_against_the_log() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let resolve =

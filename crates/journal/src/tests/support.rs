@@ -12,10 +12,10 @@ use streamcast_proto::{
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use crate::read::pool::{ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest};
 use crate::{
     AdminCommand, AppendOutcome, AppendRequest, CommitSink, EmptyArchive, GroupCommitResult, JobSender, Journal,
-    JournalSettings, JournalWriter, RowArchive, WriterContext, WriterJob, open_journal,
+    JournalSettings, JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest,
+    RowArchive, WriterContext, WriterJob, open_journal,
 };
 
 /// Generous timeout that only a failing test reaches.

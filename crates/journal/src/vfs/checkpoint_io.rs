@@ -25,8 +25,7 @@ use rusqlite::ffi;
 use streamcast_sys::{IncrementalWriteback, enable_throttle, throttle};
 
 use super::checkpoint_buffer::{CheckpointBuffer, CheckpointTarget};
-use super::shim;
-use super::shim::{BaseFileMethods, FileShim};
+use super::shim::{self, BaseFileMethods, FileShim};
 use super::truncation_guard::exit_immediately;
 
 /// Name under which the checkpoint VFS is registered with SQLite.

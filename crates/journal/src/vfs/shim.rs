@@ -8,7 +8,8 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use super::truncation_guard;
+use super::{truncation_guard, wal_index};
+use crate::wal::file::check_not_missing;
 
 pub(crate) type SqliteFilePtr = *mut ffi::sqlite3_file;
 
@@ -208,8 +209,8 @@ unsafe extern "C" fn open(
 
 /// Opens a database through the VFS `vfs_name`, or the default VFS if `None`, with the WAL index protection enabled.
 pub(crate) fn connect(path: &Path, flags: OpenFlags, vfs_name: Option<&'static CStr>) -> rusqlite::Result<Connection> {
-    crate::wal::file::check_not_missing(path)?;
-    super::wal_index::override_system_calls();
+    check_not_missing(path)?;
+    wal_index::override_system_calls();
     match vfs_name {
         Some(name) => Connection::open_with_flags_and_vfs(path, flags, name),
         None => Connection::open_with_flags(path, flags),

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_larger_than_the_cache_reads_and_overwrites_its_own_pages() {
+    fn transaction_larger_than_the_cache_reads_and_overwrites_its_own_pages() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let connection = writer(&path, 64 << 10);

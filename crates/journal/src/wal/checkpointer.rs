@@ -67,6 +67,7 @@ impl CheckpointProgress {
     }
 }
 
+/// Flags and counters shared by the writer and the checkpoint thread.
 #[derive(Default)]
 struct CheckpointerState {
     running: AtomicBool,
@@ -234,7 +235,11 @@ impl WalCheckpointer {
     }
 
     /// Records the result of an inline checkpoint: pages in the WAL and pages checkpointed.
-    pub(crate) fn inline_count(&mut self, outcome: rusqlite::Result<(u64, u64)>, settings: &JournalSettings) {
+    pub(crate) fn record_inline_checkpoint(
+        &mut self,
+        outcome: rusqlite::Result<(u64, u64)>,
+        settings: &JournalSettings,
+    ) {
         self.inline_count += 1;
         match outcome {
             Ok((_, checkpointed)) => {

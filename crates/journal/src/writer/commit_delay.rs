@@ -41,6 +41,7 @@ pub(crate) struct GroupCommitDelay {
     skipped_waits: u8,
 }
 
+/// A group-commit delay in progress.
 #[derive(Debug)]
 struct ActiveDelay {
     began: Instant,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::job::{AppendRequest, WriterJob};
 use crate::admin::context::AdminCommand;
-use crate::read::fair_queue::RoundRobinQueues;
+use crate::round_robin::RoundRobinQueues;
 use crate::settings::JournalSettings;
 
 /// Maximum frames without group commit per writer iteration. Each takes a sync, which delays other streams.

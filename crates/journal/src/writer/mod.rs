@@ -30,12 +30,12 @@ use crate::wal::checkpointer::{CheckpointAction, CheckpointerHealth, SYNC_FAILED
 use crate::wal::preallocation::WalPreallocator;
 
 mod collect;
-pub(crate) mod commit_delay;
-pub(crate) mod encode;
+mod commit_delay;
+mod encode;
 pub(crate) mod group;
 pub(crate) mod job;
 pub(crate) mod plan;
-pub(crate) mod queue_waiter;
+mod queue_waiter;
 pub(crate) mod sender;
 pub(crate) mod store;
 
@@ -166,6 +166,7 @@ impl JournalWriter {
     }
 }
 
+/// State owned by the writer thread.
 struct WriterThread {
     store: JournalStore,
     checkpointer: WalCheckpointer,
@@ -222,7 +223,7 @@ impl WriterThread {
         if self.checkpointer.is_wal_deleted() {
             self.store.checkpoint_fully();
         } else if !self.checkpointer.has_sync_failed() {
-            self.checkpointer.inline_count(self.store.checkpoint(), &self.store.settings);
+            self.checkpointer.record_inline_checkpoint(self.store.checkpoint(), &self.store.settings);
         }
         if self.checkpointer.has_sync_failed() {
             self.store.keep_wal();
@@ -534,8 +535,8 @@ impl WriterThread {
                 if step.has_more {
                     self.evictions.request(stream, below);
                 }
-                if let (Some(cut), Some(counters)) = (step.evicted_below, &self.streams[index].counters) {
-                    counters.lake.set_evicted_end(cut);
+                if let (Some(evicted_below), Some(counters)) = (step.evicted_below, &self.streams[index].counters) {
+                    counters.lake.set_evicted_end(evicted_below);
                 }
                 if step.batches > 0 {
                     self.maybe_checkpoint();
@@ -559,7 +560,7 @@ impl WriterThread {
         let (pages, page_bytes) = self.store.wal_pages();
         let action = self.checkpointer.after_commit(pages, page_bytes, &self.store.settings);
         if action == CheckpointAction::FinishInline {
-            self.checkpointer.inline_count(self.store.checkpoint(), &self.store.settings);
+            self.checkpointer.record_inline_checkpoint(self.store.checkpoint(), &self.store.settings);
         }
         let counters = &self.telemetry.writer;
         counters.wal_bytes.store(pages * page_bytes, Relaxed);

@@ -27,7 +27,7 @@ const SLOW_YIELD_DECAY: Duration = Duration::from_millis(50);
 /// More undecayed slow yields than this indicate a competing process.
 const MAX_SLOW_YIELDS: u32 = 5;
 
-/// How long the writer stops yielding after detecting contention. Detecting it again takes 0.2 s.
+/// Time without yields after contention is detected. Detecting it again takes 0.2 s.
 const YIELD_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Waits on the writer's queue, yielding before it sleeps unless another process competes for the core.

@@ -21,7 +21,7 @@ use crate::error::JournalError;
 use crate::settings::JournalSettings;
 use crate::storage::eviction::{EvictionProgress, StreamEnd};
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
-use crate::storage::{database, eviction, receipts, timestamps};
+use crate::storage::{checksum, database, eviction, receipts, timestamps};
 use crate::wal::checkpointer;
 use crate::wal::file::keep_wal_on_close;
 
@@ -276,11 +276,8 @@ impl JournalStore {
         for chunk in BatchChunks::new(batch, self.settings.max_batch_bytes) {
             let stamps = (chunk.runs.len() > 1).then(|| timestamps::format(&chunk.runs));
             let last_ts_us = chunk.runs.last().map_or(0, |run| run.ts_us);
-            let sum = crate::storage::checksum::compute(
-                [chunk.first_offset, chunk.rows as i64, last_ts_us],
-                stamps.as_deref(),
-                chunk.body,
-            );
+            let sum =
+                checksum::compute([chunk.first_offset, chunk.rows as i64, last_ts_us], stamps.as_deref(), chunk.body);
             statement.execute(params![
                 chunk.first_offset,
                 chunk.rows,

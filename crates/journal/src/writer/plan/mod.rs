@@ -16,6 +16,7 @@ use streamcast_proto::{
 use streamcast_sys::StreamCounters;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
+use crate::storage::checksum;
 use crate::storage::high_watermark::StreamTag;
 use crate::storage::holes::TrailingHoleCache;
 use crate::storage::receipts::PendingReceipts;
@@ -82,7 +83,7 @@ impl WriterStreamState {
             insert_sql: format!(
                 "INSERT INTO batches_{} ({}) VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
                 record.id,
-                crate::storage::checksum::COLUMNS
+                checksum::COLUMNS
             ),
             validator_version: 0,
             is_closed: false,
@@ -174,7 +175,7 @@ pub(crate) enum InsertOffset {
     Committed(i64),
 }
 
-/// How a planned transaction ended.
+/// Result of executing a planned transaction.
 enum TransactionResult<'a> {
     Committed(&'a CommitProof),
     /// The plan had nothing to write.

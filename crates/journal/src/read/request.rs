@@ -1,0 +1,115 @@
+//! Requests for replay pages, their filters and limits, and the pages returned.
+
+use std::sync::{Arc, Weak};
+
+use streamcast_proto::{CompiledFilter, ConflationKey};
+
+/// Shared filter that selects the rows of a replay.
+pub type ReplayFilter = Arc<dyn RowMatcher>;
+
+/// Row selection for a replay, implemented by a compiled [`CompiledFilter`] or any closure over the row's bytes.
+pub trait RowMatcher: Send + Sync {
+    /// Whether the canonically encoded `row` passes the filter.
+    fn accepts(&self, row: &[u8]) -> bool;
+
+    /// The compiled predicate, if there is one. Only replays with a predicate can share cached pages.
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        None
+    }
+
+    /// Key columns for conflation. If present, a page may omit rows that a later row with the same key supersedes.
+    fn latest_by(&self) -> Option<&ConflationKey> {
+        None
+    }
+}
+
+impl<F: Fn(&[u8]) -> bool + Send + Sync> RowMatcher for F {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self(row)
+    }
+}
+
+impl RowMatcher for CompiledFilter {
+    fn accepts(&self, row: &[u8]) -> bool {
+        self.matches(row)
+    }
+
+    fn predicate(&self) -> Option<&CompiledFilter> {
+        Some(self)
+    }
+}
+
+/// Remaining row and byte budget of a response that is assembled from several pages.
+///
+/// Applying the limit while reading matters: truncating a page afterwards would leave the Parquet reader past the
+/// resume offset, and the next request would have to fetch and decode the file again.
+#[derive(Debug, Clone, Copy)]
+pub struct ResponseBudget {
+    /// Maximum number of rows.
+    pub rows: usize,
+    /// Maximum number of bytes, including the per-row overhead.
+    pub bytes: usize,
+    /// Bytes charged per row in addition to its frame.
+    pub row_overhead_bytes: usize,
+    /// Whether the first row is returned even if it exceeds `bytes`.
+    pub always_allow_first: bool,
+}
+
+impl ResponseBudget {
+    /// Whether `rows` rows whose frames total `frame_bytes` fit in the budget.
+    #[must_use]
+    pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
+        rows <= self.rows
+            && (frame_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
+    }
+}
+
+/// Request for one page of a replay.
+pub struct ReplayPageRequest {
+    /// Journal id of the stream.
+    pub stream: u32,
+    /// First offset to read.
+    pub from: i64,
+    /// Exclusive end offset of the replay.
+    pub until: i64,
+    /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
+    pub max_bytes: usize,
+    /// Additional limit, which can result in an empty page that makes no progress.
+    pub budget: Option<ResponseBudget>,
+    /// Filter for the rows; `None` returns all rows.
+    pub filter: Option<ReplayFilter>,
+    /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
+    /// are read.
+    pub requester: Option<Weak<()>>,
+    /// Receives the page. Called exactly once, normally on a reader thread.
+    pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
+}
+
+impl std::fmt::Debug for ReplayPageRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { stream, from, until, .. } = self;
+        f.debug_struct("ReplayPageRequest")
+            .field("stream", stream)
+            .field("from", from)
+            .field("until", until)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Result of a [`ReplayPageRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplayPage {
+    /// A page of rows, which is empty if the filter matched none of the scanned rows.
+    Rows {
+        /// Concatenated WebSocket frames, byte-identical to the live frames.
+        frames: Vec<u8>,
+        /// Number of frames.
+        rows: u32,
+        /// Offset at which the next page starts.
+        next: i64,
+        /// Whether the replay has reached `until`.
+        done: bool,
+    },
+    /// The rows could not be read, with a message for the operator.
+    Failed(String),
+}
