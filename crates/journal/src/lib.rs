@@ -5,7 +5,7 @@
 //!
 //! # Main types
 //!
-//! - [`open_journal`] locks the data root, runs crash recovery and returns a [`Journal`], on which streams are declared.
+//! - [`open_journal`] locks the data root, runs crash recovery and returns a [`Journal`] for declaring streams.
 //! - [`Journal::start`] spawns the writer thread and returns a [`JournalWriter`]. Other threads submit [`WriterJob`]s
 //!   through a [`JobSender`], and the writer reports the results to a [`CommitSink`].
 //! - An [`AdminCommand`] runs on the writer between two transactions, for example to attach a stream or erase rows.

@@ -312,7 +312,8 @@ mod tests {
                 let requested = query(requested);
                 if let Some(shared @ ReplayPage::Rows { next, done, .. }) = cache.page(&connection, &requested).expect("query") {
                     prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
-                    let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
+                    let fresh = read(&connection, &PageQuery { until: next, ..requested });
+                    let ReplayPage::Rows { frames, rows, .. } = fresh else { panic!() };
                     prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                 }
                 cache.insert(&requested, &read(&connection, &requested));
@@ -342,7 +343,8 @@ mod tests {
                 match cache.filtered_page(&connection, &requested, shared_read).expect("query") {
                     Some(shared @ ReplayPage::Rows { next, done, .. }) => {
                         prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
-                        let ReplayPage::Rows { frames, rows, .. } = read(&connection, &PageQuery { until: next, ..requested }) else { panic!() };
+                        let fresh = read(&connection, &PageQuery { until: next, ..requested });
+                        let ReplayPage::Rows { frames, rows, .. } = fresh else { panic!() };
                         prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                     }
                     _ => prop_assert!(!(has_peers && has_no_holes && requested.from < requested.until)),

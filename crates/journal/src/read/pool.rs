@@ -77,12 +77,20 @@ enum ReaderRequest {
 
 impl ReaderRequest {
     fn is_abandoned(&self) -> bool {
-        matches!(self, Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) if requester.strong_count() == 0)
+        match self {
+            Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) => {
+                requester.strong_count() == 0
+            }
+            Self::Page(_) | Self::Stop => false,
+        }
     }
 
     fn has_peers(&self, fair_queue: &FairQueue<Self>) -> bool {
         let Self::Page(ReplayPageRequest { from, filter: Some(_), budget: None, .. }) = self else { return false };
-        let is_near = |other: &&Self| matches!(other, Self::Page(other) if other.budget.is_none() && other.from.abs_diff(*from) <= SHARED_READ_MAX_DISTANCE);
+        let is_near = |other: &&Self| match other {
+            Self::Page(other) => other.budget.is_none() && other.from.abs_diff(*from) <= SHARED_READ_MAX_DISTANCE,
+            _ => false,
+        };
         fair_queue
             .waiting_in(self.lane())
             .take(SHARED_READ_LOOKAHEAD)

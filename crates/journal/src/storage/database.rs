@@ -256,7 +256,12 @@ fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
     if (1..MIGRATIONS.len() as i32).contains(&version) {
         let (from, to) = (version, MIGRATIONS.len());
-        tracing::warn!(journal = %path.display(), from, to, "migrating the journal format; earlier versions will not be able to open it");
+        tracing::warn!(
+            journal = %path.display(),
+            from,
+            to,
+            "migrating the journal format; earlier versions will not be able to open it"
+        );
     }
     for (step, tables) in MIGRATIONS.iter().enumerate().skip(version.max(0) as usize) {
         let next = step + 1;

@@ -10,8 +10,8 @@ use rusqlite::{Connection, params};
 
 use super::holes;
 
-/// Time for which background work is deferred in favour of publishers. Under longer sustained load the work competes with
-/// commits, or it would never run.
+/// Time for which background work is deferred in favour of publishers. Under longer sustained load the work competes
+/// with commits, or it would never run.
 pub const WRITE_BURST_GRACE: Duration = Duration::from_secs(10);
 
 /// Seal backlog at which the writer sleeps as long as it works.

@@ -102,7 +102,11 @@ pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
 fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Result<()>) {
     let position = u64::from(stream) * SLOT_BYTES as u64;
     if let Err(error) = open(&root.join(HIGH_WATERMARK_FILE)).and_then(|file| write(&file, position)) {
-        tracing::debug!(%error, stream, "cannot update the high-watermark file; the next start may repeat the stale-copy check");
+        tracing::debug!(
+            %error,
+            stream,
+            "cannot update the high-watermark file; the next start may repeat the stale-copy check"
+        );
     }
 }
 
@@ -190,7 +194,11 @@ impl HighWatermarkFile {
                 Ok(map) => (self.map, self.failed_at) = (Some(map), None),
                 Err(error) => {
                     if self.failed_at.is_none() {
-                        tracing::warn!(%error, path = %self.path.display(), "cannot extend the high-watermark file; a lost WAL may go undetected");
+                        tracing::warn!(
+                            %error,
+                            path = %self.path.display(),
+                            "cannot extend the high-watermark file; a lost WAL may go undetected"
+                        );
                     }
                     self.failed_at = Some(Instant::now());
                 }

@@ -40,7 +40,7 @@ fn request(
     }
 }
 
-/// Returns the first offset, row count and duplicate flag of an `CommittedBatch` outcome.
+/// Returns the first offset, row count and duplicate flag of an `Inserted` outcome.
 fn inserted(outcome: &AppendOutcome) -> (i64, u32, bool) {
     match outcome {
         AppendOutcome::Inserted { first, count, duplicate, .. } => (*first, *count, *duplicate),

@@ -73,7 +73,10 @@ impl WalPreallocator {
         let zeros = vec![0; missing.min(STEP_BYTES) as usize];
         let has_more = match require_free_space(&self.wal, missing).and_then(|()| file.write_all(&zeros)) {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                tracing::warn!(%error, "not enough disk space to preallocate the WAL; commits will fail if it cannot grow");
+                tracing::warn!(
+                    %error,
+                    "not enough disk space to preallocate the WAL; commits will fail if it cannot grow"
+                );
                 self.is_disk_full = true;
                 false
             }

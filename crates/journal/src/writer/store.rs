@@ -172,7 +172,10 @@ impl JournalStore {
             Ok(Some(proof)) => Ok(proof),
             Ok(None) => Err(error.to_string()),
             Err(void_error) => {
-                tracing::error!(error = %void_error, "cannot void the failed commit; commits are blocked until a retry succeeds");
+                tracing::error!(
+                    error = %void_error,
+                    "cannot void the failed commit; commits are blocked until a retry succeeds"
+                );
                 Err(error.to_string())
             }
         }
