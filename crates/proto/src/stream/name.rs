@@ -137,10 +137,7 @@ mod tests {
         for (bad, character) in
             [("a/b", '/'), ("a%b", '%'), ("a\"b", '"'), ("a\0b", '\0'), ("a\nb", '\n'), ("a\u{85}", '\u{85}')]
         {
-            assert_eq!(
-                check_durable_name(bad),
-                Err(StreamNameError::Character { name: bad.to_owned(), character })
-            );
+            assert_eq!(check_durable_name(bad), Err(StreamNameError::Character { name: bad.to_owned(), character }));
         }
     }
 }

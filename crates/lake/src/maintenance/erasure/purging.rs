@@ -312,10 +312,7 @@ async fn write_survivors(
     }
     let found = survivors.omitted + survivors.file.as_ref().map_or(0, |survivors| survivors.file().rows);
     if found != file.rows {
-        return Err(MaintenanceError::Aborted(format!(
-            "{} has {found} rows and was written with {}",
-            file.uri, file.rows
-        )));
+        return Err(MaintenanceError::Aborted(format!("{} has {found} rows, expected {}", file.uri, file.rows)));
     }
     failpoint("purge: file written");
     let Some(staged) = survivors.file else { return Ok(None) };

@@ -215,7 +215,7 @@ fn file_with_missing_rows_fails_replay_and_purge() {
     for error in
         [replayed.expect_err("a gap").to_string(), env.lake.purge("t").expect_err("rows are missing").to_string()]
     {
-        assert!(error.contains("has 60 rows and was written with 90"), "{error}");
+        assert!(error.contains("has 60 rows, expected 90"), "{error}");
     }
     assert_eq!(env.table_rows(), 90);
 }
