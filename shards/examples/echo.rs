@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicIsize;
 use std::time::Duration;
 
-use streamcast_proto::{opcode, push_frame};
+use streamcast_proto::{OPCODE_BINARY, OPCODE_TEXT, push_frame};
 use streamcast_shards::{
     AcceptNotifier, App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSetup, UpgradeRequest,
     WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
@@ -28,7 +28,7 @@ impl App for EchoApp {
 
     fn message(&mut self, engine: &mut ShardEngine<()>, id: ConnId, payload: &mut [u8], text: bool) {
         let mut bytes = Vec::with_capacity(payload.len() + 10);
-        push_frame(&mut bytes, if text { opcode::OPCODE_TEXT } else { opcode::OPCODE_BINARY }, payload);
+        push_frame(&mut bytes, if text { OPCODE_TEXT } else { OPCODE_BINARY }, payload);
         engine.queue(id, bytes);
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::opcode;
+use streamcast_proto::OPCODE_PONG;
 use streamcast_sys::SharedCoreSignals;
 
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
@@ -348,7 +348,7 @@ impl<A: App> ShardDriver<A> {
         match message {
             WebSocketMessage::Text(payload) => self.on_data(id, payload, true),
             WebSocketMessage::Binary(payload) => self.on_data(id, payload, false),
-            WebSocketMessage::Ping(payload) => self.engine.push_control(id, opcode::OPCODE_PONG, payload),
+            WebSocketMessage::Ping(payload) => self.engine.push_control(id, OPCODE_PONG, payload),
             WebSocketMessage::Pong(payload) => self.engine.on_pong(id, payload),
             WebSocketMessage::Close(_) => {}
         }

@@ -25,12 +25,12 @@
 //! Broadcast a text frame to a feed, and drop the subscribers that are too far behind:
 //!
 //! ```
-//! use streamcast_proto::{opcode, push_frame};
+//! use streamcast_proto::{OPCODE_TEXT, push_frame};
 //! use streamcast_shards::{FeedId, ShardEngine};
 //!
 //! fn broadcast(engine: &mut ShardEngine<()>, feed: FeedId, text: &str) {
 //!     let mut frame = Vec::new();
-//!     push_frame(&mut frame, opcode::OPCODE_TEXT, text.as_bytes());
+//!     push_frame(&mut frame, OPCODE_TEXT, text.as_bytes());
 //!     for subscriber in engine.append(feed, &frame, &[frame.len() as u32]) {
 //!         engine.drop_lagging(subscriber, 4429, "too slow");
 //!     }

@@ -82,8 +82,8 @@ pub use stream::replay::{
 };
 pub use websocket::block::FrameBlock;
 pub use websocket::frame::{
-    frame_header_bytes, frame_payload, iter_frames, opcode, push_close_frame, push_frame, push_frame_header,
-    split_first_frame,
+    OPCODE_BINARY, OPCODE_CLOSE, OPCODE_PING, OPCODE_PONG, OPCODE_TEXT, frame_header_bytes, frame_payload, iter_frames,
+    push_close_frame, push_frame, push_frame_header, split_first_frame,
 };
 pub use wire::batch::RowBatch;
 pub use wire::close::decode::{CloseKind, NotReplayableReason, ReceivedClose};

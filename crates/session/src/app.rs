@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use streamcast_auth::Authenticator;
 use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{
-    CloseReason, InvalidTarget, MAX_CLOSE_REASON_BYTES, PublishFrameParser, PublisherRun, RUN_HEADER, RequestTarget,
-    RowIndex, is_managed_name, opcode, parse_target, push_frame, target_access,
+    CloseReason, InvalidTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherRun, RUN_HEADER,
+    RequestTarget, RowIndex, is_managed_name, parse_target, push_frame, target_access,
 };
 use streamcast_shards::{
     App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
@@ -574,6 +574,6 @@ impl App for SessionApp {
 /// Encodes `payload` as a WebSocket text frame.
 pub(super) fn text_frame(payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(payload.len() + 10);
-    push_frame(&mut bytes, opcode::OPCODE_TEXT, payload);
+    push_frame(&mut bytes, OPCODE_TEXT, payload);
     bytes
 }

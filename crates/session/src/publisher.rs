@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
 use streamcast_proto::{
-    CloseReason, GreetingRef, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef, PublisherRun,
-    build_block, opcode, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply,
-    push_rejected_reply,
+    CloseReason, GreetingRef, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef,
+    PublisherRun, build_block, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply,
+    push_ok_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
@@ -108,7 +108,7 @@ impl PublisherSession {
     /// Adds a reply that does not depend on the writer, after all outstanding replies.
     fn reply(&mut self, payload: &[u8]) {
         if self.pending_replies.is_empty() {
-            push_frame(&mut self.replies, opcode::OPCODE_TEXT, payload);
+            push_frame(&mut self.replies, OPCODE_TEXT, payload);
         } else {
             self.pending_replies.push_back(PendingReply::Ready(text_frame(payload)));
         }
@@ -121,7 +121,7 @@ impl PublisherSession {
             scratch.clear();
             reply(scratch, rows);
             if !scratch.is_empty() {
-                push_frame(&mut self.replies, opcode::OPCODE_TEXT, scratch);
+                push_frame(&mut self.replies, OPCODE_TEXT, scratch);
             }
             if !merged_with_next {
                 break;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::{frame_header_bytes, opcode, push_frame_header};
+use streamcast_proto::{OPCODE_TEXT, frame_header_bytes, push_frame_header};
 
 use crate::fanout::ring::SegmentRange;
 
@@ -49,7 +49,7 @@ impl OutputChunk {
         let (length, is_short) =
             (before.len() + shared_text.len() + after.len(), shared_text.len() < MAX_COALESCED_BYTES);
         let mut frame = Vec::with_capacity(frame_header_bytes(length) + if is_short { length } else { before.len() });
-        push_frame_header(&mut frame, opcode::OPCODE_TEXT, length);
+        push_frame_header(&mut frame, OPCODE_TEXT, length);
         frame.extend_from_slice(before);
         if !is_short {
             return OutputChunk::Spliced(Box::new(SplicedFrame {

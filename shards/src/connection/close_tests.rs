@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 
-use streamcast_proto::{opcode, push_close_frame};
+use streamcast_proto::{OPCODE_PONG, push_close_frame};
 
 use super::state::{ConnId, ConnectionPhase};
 use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
@@ -151,7 +151,7 @@ fn partial_frame_is_completed_before_close() {
         match by {
             "peer" => {
                 // Queueing a pong moves the rest of the partial frame to the private output queue.
-                engine.push_control(id, opcode::OPCODE_PONG, b"");
+                engine.push_control(id, OPCODE_PONG, b"");
                 engine.conn_mut(id).unwrap().peer_close = Some(1000);
                 engine.echo_close(id);
             }
@@ -183,11 +183,11 @@ fn dropped_subscriber_gets_pongs_only_before_close() {
     flush(&mut engine);
     let begun = (engine.counters.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
     engine.close_after_feed(id, 4429, "slow");
-    engine.push_control(id, opcode::OPCODE_PONG, b"");
+    engine.push_control(id, OPCODE_PONG, b"");
     let rows = |frames: usize| vec![b'x'; frames * FRAME_BYTES];
     let expected = [rows(begun), vec![0x8a, 0], rows(2_000 - begun), close(4429, "slow")].concat();
     assert!(read_all(&mut engine, id, &mut socket) == expected);
-    engine.push_control(id, opcode::OPCODE_PONG, b"");
+    engine.push_control(id, OPCODE_PONG, b"");
     assert!(read_all(&mut engine, id, &mut socket).is_empty());
 }
 
@@ -198,7 +198,7 @@ fn stalled_dropped_subscriber_times_out_despite_pings() {
     engine.close_after_feed(id, 4429, "slow");
     flush(&mut engine);
     for second in 1..=70 {
-        engine.push_control(id, opcode::OPCODE_PONG, b"");
+        engine.push_control(id, OPCODE_PONG, b"");
         engine.tick(second);
     }
     assert!(engine.conn(id).is_none());

@@ -443,7 +443,7 @@ pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::{opcode, push_frame};
+    use streamcast_proto::{OPCODE_TEXT, push_frame};
 
     use super::*;
 
@@ -518,7 +518,7 @@ mod tests {
     fn spliced_frame_is_sent_whole_and_charged_for_private_bytes() {
         let common: std::sync::Arc<str> = "s".repeat(MAX_COALESCED_BYTES).into();
         let mut whole = Vec::new();
-        push_frame(&mut whole, opcode::OPCODE_TEXT, format!("<<{common}>").as_bytes());
+        push_frame(&mut whole, OPCODE_TEXT, format!("<<{common}>").as_bytes());
         for (sent, keep_private) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
             let mut conn = conn();
             conn.push(OutputChunk::text(b"<<", &common, b">"));

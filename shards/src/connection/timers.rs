@@ -1,6 +1,6 @@
 //! Connection timeouts with one-second resolution: request heads, keepalive pings and close handshakes.
 
-use streamcast_proto::opcode;
+use streamcast_proto::OPCODE_PING;
 
 use super::state::{ConnId, Connection, ConnectionPhase, DisconnectCause};
 use crate::engine::{ShardEngine, ShardSettings};
@@ -96,7 +96,7 @@ impl<S> ShardEngine<S> {
                 conn.deadline_s = now_s + timeout_s;
                 // The next ping may be due before this pong timeout expires.
                 self.wheel.set(id, now_s + timeout_s.min(ping_s));
-                self.push_control(id, opcode::OPCODE_PING, PING_PAYLOAD);
+                self.push_control(id, OPCODE_PING, PING_PAYLOAD);
             }
         }
     }

@@ -178,7 +178,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
-    use streamcast_proto::opcode;
+    use streamcast_proto::OPCODE_PONG;
     use streamcast_sys::SharedCoreSignals;
 
     use crate::connection::state::{ConnId, ConnectionPhase};
@@ -234,7 +234,7 @@ mod tests {
         let peer = TestSubscriber::subscribed(&mut engine, feed);
         append(&mut engine, feed, 10, 100);
         assert!(engine.has_sendable_over(feed, 500));
-        engine.push_control(peer.id, opcode::OPCODE_PONG, b"again");
+        engine.push_control(peer.id, OPCODE_PONG, b"again");
         assert!(!engine.has_sendable_over(feed, 500));
     }
 

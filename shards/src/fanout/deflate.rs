@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use flate2::{Compress, Compression, FlushCompress};
-use streamcast_proto::{frame_payload, iter_frames, opcode, push_frame_header, split_first_frame};
+use streamcast_proto::{OPCODE_TEXT, frame_payload, iter_frames, push_frame_header, split_first_frame};
 use streamcast_sys::throttle;
 
 use super::pace::BroadcastFeed;
@@ -125,7 +125,7 @@ impl FrameCompressor {
         let done = self.compress.compress_vec(payload, &mut self.packed, FlushCompress::Sync);
         match self.packed.strip_suffix(&SYNC_FLUSH_TRAILER) {
             Some(packed) if done.is_ok() && self.packed.len() < self.packed.capacity() => {
-                push_frame_header(out, RSV1_COMPRESSED | opcode::OPCODE_TEXT, packed.len());
+                push_frame_header(out, RSV1_COMPRESSED | OPCODE_TEXT, packed.len());
                 out.extend_from_slice(packed);
             }
             // The peer never sees this compressed data, so later frames must not refer to it.

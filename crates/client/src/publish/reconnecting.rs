@@ -34,9 +34,10 @@ pub struct PublishOptions {
     pub continued: bool,
     /// Maximum number of unacknowledged frames.
     pub window_frames: usize,
-    /// How long to retry the first connection; zero makes a single attempt.
+    /// Time limit for retrying the first connection; zero makes a single attempt.
     pub connect_retry_timeout: Duration,
-    /// How long to retry after a lost connection or failed commit; `None` retries forever, and zero never retries.
+    /// Time limit for retrying after a lost connection or failed commit; `None` retries forever, and zero
+    /// never retries.
     pub reconnect_timeout: Option<Duration>,
     /// Timeouts and TLS settings for each connection.
     pub connection: ConnectionOptions,

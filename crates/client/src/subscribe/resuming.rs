@@ -22,9 +22,9 @@ pub struct SubscribeOptions {
     pub filter: Option<String>,
     /// UUID of the stream that `offset` belongs to, if known. A stream with another id is refused.
     pub stream_id: Option<String>,
-    /// How long to retry the first connection; zero makes a single attempt.
+    /// Time limit for retrying the first connection; zero makes a single attempt.
     pub connect_retry_timeout: Duration,
-    /// How long to retry after a lost connection; `None` retries forever, and zero never retries.
+    /// Time limit for retrying after a lost connection; `None` retries forever, and zero never retries.
     pub reconnect_timeout: Option<Duration>,
     /// Timeouts and TLS settings for each connection.
     pub connection: ConnectionOptions,

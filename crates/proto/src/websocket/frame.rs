@@ -2,19 +2,16 @@
 //!
 //! The broker neither masks nor fragments frames, so a header is 2, 4 or 10 bytes long.
 
-/// WebSocket frame opcodes (RFC 6455 section 5.2).
-pub mod opcode {
-    /// WebSocket opcode of a UTF-8 text frame.
-    pub const OPCODE_TEXT: u8 = 1;
-    /// WebSocket opcode of a binary frame.
-    pub const OPCODE_BINARY: u8 = 2;
-    /// WebSocket opcode of a close frame.
-    pub const OPCODE_CLOSE: u8 = 8;
-    /// WebSocket opcode of a ping frame.
-    pub const OPCODE_PING: u8 = 9;
-    /// WebSocket opcode of a pong frame.
-    pub const OPCODE_PONG: u8 = 10;
-}
+/// WebSocket opcode of a UTF-8 text frame.
+pub const OPCODE_TEXT: u8 = 1;
+/// WebSocket opcode of a binary frame.
+pub const OPCODE_BINARY: u8 = 2;
+/// WebSocket opcode of a close frame.
+pub const OPCODE_CLOSE: u8 = 8;
+/// WebSocket opcode of a ping frame.
+pub const OPCODE_PING: u8 = 9;
+/// WebSocket opcode of a pong frame.
+pub const OPCODE_PONG: u8 = 10;
 
 /// Appends the header of an unfragmented, unmasked WebSocket frame with a payload of `length_bytes`.
 #[inline]
@@ -44,15 +41,15 @@ pub const fn frame_header_bytes(length_bytes: usize) -> usize {
 
 /// Appends an unfragmented, unmasked WebSocket frame: header and payload.
 #[inline]
-pub fn push_frame(out: &mut Vec<u8>, opcode: u8, frame_payload: &[u8]) {
-    push_frame_header(out, opcode, frame_payload.len());
-    out.extend_from_slice(frame_payload);
+pub fn push_frame(out: &mut Vec<u8>, opcode: u8, payload: &[u8]) {
+    push_frame_header(out, opcode, payload.len());
+    out.extend_from_slice(payload);
 }
 
 /// Appends a WebSocket close frame. `reason` must not exceed 123 bytes (RFC 6455 section 5.5).
 pub fn push_close_frame(out: &mut Vec<u8>, code: u16, reason: &str) {
     debug_assert!(reason.len() <= 123, "a close reason is at most 123 bytes");
-    push_frame_header(out, opcode::OPCODE_CLOSE, 2 + reason.len());
+    push_frame_header(out, OPCODE_CLOSE, 2 + reason.len());
     out.extend_from_slice(&code.to_be_bytes());
     out.extend_from_slice(reason.as_bytes());
 }
@@ -100,7 +97,7 @@ mod tests {
     fn concatenated_frames_are_split() {
         let lengths = [0, 1, 125, 126, 65_535, 65_536];
         let mut frames = Vec::new();
-        lengths.iter().for_each(|length| push_frame(&mut frames, opcode::OPCODE_TEXT, &vec![b'x'; *length]));
+        lengths.iter().for_each(|length| push_frame(&mut frames, OPCODE_TEXT, &vec![b'x'; *length]));
         let mut rest = frames.as_slice();
         for length in lengths {
             let (first, remainder) = split_first_frame(rest).unwrap();

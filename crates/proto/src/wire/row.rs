@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use super::error::FrameDecodeError;
 use crate::FrameBlock;
 use crate::websocket::frame;
-use crate::websocket::frame::opcode;
+use crate::websocket::frame::OPCODE_TEXT;
 
 /// Upper bound on a row frame's overhead: a 10-byte header, two 20-character integers, brackets and commas.
 const OVERHEAD_BYTES: usize = 56;
@@ -41,7 +41,7 @@ impl RowFramer {
             Some(offset @ 0..) => offset.checked_add(1).map(|next| (Some(next), ts_us)),
             Some(_) => None,
         };
-        frame::push_frame_header(out, opcode::OPCODE_TEXT, self.prefix.len() + row.len() + 1);
+        frame::push_frame_header(out, OPCODE_TEXT, self.prefix.len() + row.len() + 1);
         out.extend_from_slice(&self.prefix);
         out.extend_from_slice(row);
         out.push(b']');
@@ -227,7 +227,7 @@ mod tests {
                 for offset in (0..rows).map(|number| first.map(|first| first.wrapping_add(number))) {
                     framer.push(&mut got, offset, ts_us, row.as_bytes());
                     let text = format!("[{},{ts_us},{row}]", serde_json::json!(offset));
-                    frame::push_frame(&mut expected, opcode::OPCODE_TEXT, text.as_bytes());
+                    frame::push_frame(&mut expected, OPCODE_TEXT, text.as_bytes());
                 }
             }
             prop_assert_eq!(got, expected);

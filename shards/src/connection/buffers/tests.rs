@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixStream;
 
-use streamcast_proto::opcode;
+use streamcast_proto::OPCODE_PONG;
 
 use super::*;
 use crate::connection::chunk::OutputChunk;
@@ -171,7 +171,7 @@ fn replay_pages_shrink_under_memory_pressure() {
     drop(being_read);
     assert_eq!(size(&mut engine, second), Some(REPLAY_PAGE_BYTES));
     engine.queue(second, vec![0; 100]);
-    engine.push_control(second, opcode::OPCODE_PONG, b"");
+    engine.push_control(second, OPCODE_PONG, b"");
     engine.abort(first);
     assert_eq!(engine.outgoing_bytes(), 102);
     engine.conn_mut(second).unwrap().advance_out(102);

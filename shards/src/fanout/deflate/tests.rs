@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 
 use flate2::{Decompress, FlushDecompress};
-use streamcast_proto::{frame_payload, opcode, push_frame, split_first_frame};
+use streamcast_proto::{OPCODE_TEXT, frame_payload, push_frame, split_first_frame};
 
 use super::*;
 use crate::connection::state::ConnectionPhase;
@@ -93,7 +93,7 @@ fn rows(numbers: std::ops::Range<usize>) -> Vec<String> {
 fn frames(rows: &[String]) -> (Vec<u8>, Vec<u32>) {
     let (mut bytes, mut ends) = (Vec::new(), Vec::new());
     for row in rows {
-        push_frame(&mut bytes, opcode::OPCODE_TEXT, row.as_bytes());
+        push_frame(&mut bytes, OPCODE_TEXT, row.as_bytes());
         ends.push(bytes.len() as u32);
     }
     (bytes, ends)
