@@ -178,12 +178,12 @@ fn reload_during_verification_uses_the_new_policy() {
     let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
     let released = fixture.block_workers();
     let outcome = fixture.runtime.block_on(async {
-        let mut asked = std::pin::pin!(fixture.authenticator.authenticate(&head));
-        let waits = std::future::poll_fn(|cx| std::task::Poll::Ready(asked.as_mut().poll(cx).is_pending()));
+        let mut pending = std::pin::pin!(fixture.authenticator.authenticate(&head));
+        let waits = std::future::poll_fn(|cx| std::task::Poll::Ready(pending.as_mut().poll(cx).is_pending()));
         assert!(waits.await);
         fixture.reload_with(&policy("").replace("\"ann\"", "\"bob\""));
         drop(released);
-        asked.await
+        pending.await
     });
     assert_eq!(outcome, BAD_CREDENTIALS);
 }
@@ -457,22 +457,22 @@ fn correct_guess_cannot_join_another_clients_verification() {
 #[test]
 fn pending_attempts_do_not_block_and_verified_requests_do_not_requeue() {
     let fixture = fixture("");
-    let glance = |password: &str, has_waited| {
+    let attempt = |password: &str, is_reattempt| {
         let header = basic("ann", password);
         let fields = [("authorization", header.as_bytes())];
         let head = AuthRequestHead::new("GET", b"/r", fields.into_iter(), "10.0.0.9".parse().ok());
-        fixture.authenticator.try_authenticate(&AuthRequestHead { is_reattempt: has_waited, ..head })
+        fixture.authenticator.try_authenticate(&AuthRequestHead { is_reattempt, ..head })
     };
     assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.9")), "ann");
     let _busy = fixture.block_workers();
     for number in 0..600 {
-        let FastAuthResult::NeedsVerification(check) = glance(&number.to_string(), false) else {
+        let FastAuthResult::NeedsVerification(check) = attempt(&number.to_string(), false) else {
             panic!("blocked before any verification")
         };
         let _ = fixture.authenticator.verify(check, || ());
     }
     assert!(matches!(
-        (glance("pw", false), glance("pw", true)),
+        (attempt("pw", false), attempt("pw", true)),
         (FastAuthResult::NeedsVerification(_), FastAuthResult::Authenticated(_))
     ));
 }

@@ -278,10 +278,10 @@ impl FilterTerm {
             return Err("structs, lists and maps cannot be compared");
         }
         let mut texts = BTreeSet::new();
-        let mut null = false;
+        let mut matches_null = false;
         for value in members(value) {
             match (kind, value) {
-                (_, JsonValue::Null) => null = true,
+                (_, JsonValue::Null) => matches_null = true,
                 (Some(ColumnKind::Binary { encoding, .. }), JsonValue::String(text)) => {
                     let mut bytes = Vec::new();
                     encoding.decode(text, &mut bytes).ok_or("invalid encoding for a binary column")?;
@@ -293,7 +293,7 @@ impl FilterTerm {
                 (_, value) => texts.extend(number_texts(value)),
             }
         }
-        Ok(FilterTerm { name: quoted(column), position, texts: texts.into_iter().collect(), matches_null: null })
+        Ok(FilterTerm { name: quoted(column), position, texts: texts.into_iter().collect(), matches_null })
     }
 
     #[inline]

@@ -158,15 +158,15 @@ mod tests {
     fn shared_term_does_not_make_every_filter_a_candidate() {
         let schema = schema();
         for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
-            let (mut dispatch, mut index) = (FilterIndex::new(), RowIndex::new());
+            let (mut filter_index, mut index) = (FilterIndex::new(), RowIndex::new());
             for filter_id in 2..1_000 {
                 let filter = RowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
-                dispatch.insert(filter_id, &CompiledFilter::compile(&filter, Some(&schema)).expect("it compiles"));
+                filter_index.insert(filter_id, &CompiledFilter::compile(&filter, Some(&schema)).expect("it compiles"));
             }
             for row in [&br#"{"a":7,"b":"eu","c":true}"#[..], br#"{"a":null,"b":"7","c":true}"#] {
                 index.scan(Some(&schema), row);
                 let mut candidates = 0;
-                dispatch.candidates(row, &index, |_| candidates += 1);
+                filter_index.candidates(row, &index, |_| candidates += 1);
                 assert!(candidates <= 3, "{candidates} of {form}");
             }
         }
@@ -179,11 +179,11 @@ mod tests {
         };
         let (short, long) =
             (compile(json!({"a": -1}).to_string()), compile(json!({"a": Vec::from_iter(0..10_000)}).to_string()));
-        let mut dispatch = FilterIndex::new();
-        dispatch.insert(0, &short);
-        dispatch.insert(1, &long);
-        dispatch.remove(1, &long);
-        assert!(dispatch.columns[0].by_text.capacity() < 100);
+        let mut filter_index = FilterIndex::new();
+        filter_index.insert(0, &short);
+        filter_index.insert(1, &long);
+        filter_index.remove(1, &long);
+        assert!(filter_index.columns[0].by_text.capacity() < 100);
     }
 
     proptest! {
@@ -205,15 +205,15 @@ mod tests {
         ) {
             let schema = schema();
             let schema = declared.then_some(&schema);
-            let mut dispatch = FilterIndex::new();
+            let mut filter_index = FilterIndex::new();
             let mut predicates = Vec::new();
             for (filter_id, text) in filters.iter().enumerate() {
                 let predicate = CompiledFilter::compile(&RowFilter::parse(text).expect("a filter"), schema).expect("it compiles");
-                dispatch.insert(filter_id as u32, &predicate);
+                filter_index.insert(filter_id as u32, &predicate);
                 predicates.push((filter_id as u32, predicate));
             }
             for (filter_id, predicate) in predicates.extract_if(.., |(filter_id, _)| removed.contains(filter_id)) {
-                dispatch.remove(filter_id, &predicate);
+                filter_index.remove(filter_id, &predicate);
             }
             let mut index = RowIndex::new();
             for (a, b, c) in rows {
@@ -221,7 +221,7 @@ mod tests {
                 let row = format!(r#"{{"a":{a},"b":"{b}","c":{c}}}"#);
                 index.scan(schema, row.as_bytes());
                 let mut found = Vec::new();
-                dispatch.candidates(row.as_bytes(), &index, |filter_id| found.push(filter_id));
+                filter_index.candidates(row.as_bytes(), &index, |filter_id| found.push(filter_id));
                 let candidates = found.len();
                 found.sort_unstable();
                 found.dedup();
@@ -235,10 +235,10 @@ mod tests {
                 prop_assert!(!removed.iter().any(|filter_id| found.contains(filter_id)));
             }
             for (filter_id, predicate) in &predicates {
-                dispatch.remove(*filter_id, predicate);
+                filter_index.remove(*filter_id, predicate);
             }
-            prop_assert!(dispatch.columns.is_empty() && dispatch.column_positions.is_empty());
-            prop_assert!(dispatch.unconditional.is_empty() && dispatch.indexed_terms.is_empty());
+            prop_assert!(filter_index.columns.is_empty() && filter_index.column_positions.is_empty());
+            prop_assert!(filter_index.unconditional.is_empty() && filter_index.indexed_terms.is_empty());
         }
     }
 }

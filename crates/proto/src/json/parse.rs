@@ -37,12 +37,12 @@ pub fn parse_unique(text: &[u8]) -> Result<JsonValue, JsonError> {
     read(text, true)
 }
 
-fn read(text: &[u8], unique: bool) -> Result<JsonValue, JsonError> {
+fn read(text: &[u8], unique_keys: bool) -> Result<JsonValue, JsonError> {
     let text = match std::str::from_utf8(text) {
         Ok(text) => text,
         Err(error) => return Err(JsonError { position: error.valid_up_to(), reason: "invalid UTF-8" }),
     };
-    let mut parser = JsonParser { text, position: 0, depth: 0, unique_keys: unique };
+    let mut parser = JsonParser { text, position: 0, depth: 0, unique_keys };
     let value = parser.value()?;
     parser.skip_whitespace();
     match parser.peek() {

@@ -90,11 +90,11 @@ fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
 fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
     let (mut reader, mut out) = (CanonicalScanner::new(text), Vec::new());
     reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
-    let shown = String::from_utf8_lossy(text);
-    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{shown} is not a row") };
-    assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{shown}");
+    let lossy = String::from_utf8_lossy(text);
+    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{lossy} is not a row") };
+    assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{lossy}");
     let out = String::from_utf8(out).unwrap();
-    assert_eq!(out, reference_text(&schema.columns, &row), "{shown}");
+    assert_eq!(out, reference_text(&schema.columns, &row), "{lossy}");
     Some(out)
 }
 

@@ -122,8 +122,8 @@ impl ColumnSet {
             HashMap::new()
         };
         let slot_bits = list.iter().map(|column| column.kind.slot_bits()).sum();
-        let required = list.iter().filter(|column| !column.nullable).count();
-        ColumnSet { list, by_name, slot_bits, required_count: required }
+        let required_count = list.iter().filter(|column| !column.nullable).count();
+        ColumnSet { list, by_name, slot_bits, required_count }
     }
 
     /// Returns the columns in declaration order.

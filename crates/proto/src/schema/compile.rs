@@ -389,8 +389,8 @@ fn push_object(out: &mut Vec<u8>, columns: &ColumnSet, type_text: &str) {
     out.extend_from_slice(b"{\"type\":");
     out.extend_from_slice(type_text.as_bytes());
     out.extend_from_slice(b",\"properties\":");
-    for Column { kind, nullable, key_prefix: lead, .. } in columns.as_slice() {
-        out.extend_from_slice(lead);
+    for Column { kind, nullable, key_prefix, .. } in columns.as_slice() {
+        out.extend_from_slice(key_prefix);
         push_element(out, kind, *nullable);
     }
     out.extend_from_slice(b"},\"required\":[");

@@ -60,7 +60,7 @@ async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
         }
     });
     let (wait, options) = (Duration::ZERO, ConnectionOptions::default());
-    let follow = SubscribeOptions {
+    let subscribe_options = SubscribeOptions {
         address,
         offset: Some(1),
         filter: None,
@@ -69,7 +69,7 @@ async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
         reconnect_timeout: None,
         connection: options,
     };
-    ResumingSubscriber::new(follow).next().await.expect_err("a permanent error")
+    ResumingSubscriber::new(subscribe_options).next().await.expect_err("a permanent error")
 }
 
 #[tokio::test]

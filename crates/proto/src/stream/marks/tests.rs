@@ -130,11 +130,11 @@ fn accept(prior: &[Option<i64>]) -> DedupDecision {
 
 #[test]
 fn protocol_test_vectors() {
-    let mut rig = WriterHarness::new(10);
+    let mut writer = WriterHarness::new(10);
     let p: Arc<str> = "en r/1".into();
     let mut check = |first_seq, rows, expected| {
-        assert_eq!(rig.frame(&p, first_seq, rows), expected);
-        rig.commit();
+        assert_eq!(writer.frame(&p, first_seq, rows), expected);
+        writer.commit();
     };
     check(1, 1, accept(&[]));
     check(2, 2, accept(&[]));
@@ -144,10 +144,10 @@ fn protocol_test_vectors() {
     check(4, 1, accept(&[Some(4)]));
     check(5, 1, accept(&[]));
     check(1, 5, accept(&[Some(1), Some(2), Some(3), Some(4), Some(5)]));
-    rig.restart();
+    writer.restart();
     let mut check = |first_seq, rows, expected| {
-        assert_eq!(rig.frame(&p, first_seq, rows), expected);
-        rig.commit();
+        assert_eq!(writer.frame(&p, first_seq, rows), expected);
+        writer.commit();
     };
     check(3, 1, accept(&[None]));
     check(5, 1, accept(&[Some(5)]));
@@ -156,29 +156,29 @@ fn protocol_test_vectors() {
 
 #[test]
 fn frames_see_uncommitted_marks_and_roll_back_together() {
-    let mut rig = WriterHarness::new(10);
+    let mut writer = WriterHarness::new(10);
     let p: Arc<str> = "p".into();
-    assert_eq!(rig.frame(&p, 1, 2), accept(&[]));
-    assert_eq!(rig.frame(&p, 1, 3), accept(&[Some(1), Some(2)]));
-    assert_eq!(rig.frame(&p, 5, 1), DedupDecision::Gap { expected: 4 });
-    rig.fail();
-    assert_eq!(rig.frame(&p, 4, 1), DedupDecision::Gap { expected: 1 });
-    assert_eq!(rig.frame(&p, 1, 1), accept(&[]));
-    rig.commit();
-    assert_eq!(rig.frame(&p, 1, 2), accept(&[Some(1)]));
+    assert_eq!(writer.frame(&p, 1, 2), accept(&[]));
+    assert_eq!(writer.frame(&p, 1, 3), accept(&[Some(1), Some(2)]));
+    assert_eq!(writer.frame(&p, 5, 1), DedupDecision::Gap { expected: 4 });
+    writer.fail();
+    assert_eq!(writer.frame(&p, 4, 1), DedupDecision::Gap { expected: 1 });
+    assert_eq!(writer.frame(&p, 1, 1), accept(&[]));
+    writer.commit();
+    assert_eq!(writer.frame(&p, 1, 2), accept(&[Some(1)]));
 }
 
 #[test]
 fn only_the_last_64_ranges_are_cached() {
-    let mut rig = WriterHarness::new(10);
+    let mut writer = WriterHarness::new(10);
     let p: Arc<str> = "p".into();
     for seq in 1..=65 {
-        rig.frame(&p, seq, 1);
-        rig.commit();
+        writer.frame(&p, seq, 1);
+        writer.commit();
     }
-    assert_eq!(rig.frame(&p, 1, 2), accept(&[None, Some(2)]));
-    rig.frame(&p, 66, 1);
-    assert_eq!(rig.frame(&p, 2, 2), accept(&[None, Some(3)]), "a range of the open transaction counts as well");
+    assert_eq!(writer.frame(&p, 1, 2), accept(&[None, Some(2)]));
+    writer.frame(&p, 66, 1);
+    assert_eq!(writer.frame(&p, 2, 2), accept(&[None, Some(3)]), "a range of the open transaction counts as well");
 }
 
 #[test]
@@ -194,33 +194,33 @@ fn a_number_beyond_sixty_four_bits_is_a_gap() {
 
 #[test]
 fn eviction_is_lru_and_skips_dirty_publishers() {
-    let mut rig = WriterHarness::new(2);
+    let mut writer = WriterHarness::new(2);
     let names: Vec<Arc<str>> = ["a", "b", "c", "d"].map(Arc::from).into();
-    rig.frame(&names[0], 1, 1);
-    rig.frame(&names[1], 1, 1);
-    rig.frame(&names[2], 1, 1);
-    assert_eq!(rig.marks.entries.len(), 3, "all entries are dirty");
-    rig.commit();
-    assert!(rig.marks.committed("a").is_none());
-    rig.frame(&names[1], 1, 1);
-    rig.frame(&names[3], 1, 1);
-    rig.commit();
-    assert!(rig.marks.committed("c").is_none() && rig.marks.committed("b").is_some());
+    writer.frame(&names[0], 1, 1);
+    writer.frame(&names[1], 1, 1);
+    writer.frame(&names[2], 1, 1);
+    assert_eq!(writer.marks.entries.len(), 3, "all entries are dirty");
+    writer.commit();
+    assert!(writer.marks.committed("a").is_none());
+    writer.frame(&names[1], 1, 1);
+    writer.frame(&names[3], 1, 1);
+    writer.commit();
+    assert!(writer.marks.committed("c").is_none() && writer.marks.committed("b").is_some());
 }
 
 #[test]
 fn eviction_is_deferred_to_the_end_of_the_transaction() {
-    let mut rig = WriterHarness::new(2);
+    let mut writer = WriterHarness::new(2);
     let names: Vec<Arc<str>> = ["a", "b", "c", "d", "e"].map(Arc::from).into();
     for batch in [&names[..2], &names[2..]] {
-        rig.commit();
+        writer.commit();
         for name in batch {
-            rig.frame(name, 1, 1);
+            writer.frame(name, 1, 1);
         }
     }
-    assert_eq!(rig.marks.entries.len(), 4, "only the first insert evicts");
-    rig.commit();
-    assert_eq!(rig.marks.entries.len(), 2);
+    assert_eq!(writer.marks.entries.len(), 4, "only the first insert evicts");
+    writer.commit();
+    assert_eq!(writer.marks.entries.len(), 2);
 }
 
 #[derive(Debug, Clone)]
@@ -252,18 +252,18 @@ proptest! {
         capacity in 1..8_usize,
         steps in prop::collection::vec(step(), 1..400),
     ) {
-        let mut rig = WriterHarness::new(capacity);
+        let mut writer = WriterHarness::new(capacity);
         let names: Vec<Arc<str>> = (0..5).map(|index| format!("p{index}").into()).collect();
         for step in steps {
             match step {
                 ModelStep::Frame { publisher, distance, rows } => {
                     let name = &names[publisher];
-                    let next = rig.model.get(name).map_or(1, |model| model.mark().last_seq + 1);
-                    rig.frame(name, next.saturating_add_signed(distance).max(1), rows);
+                    let next = writer.model.get(name).map_or(1, |model| model.mark().last_seq + 1);
+                    writer.frame(name, next.saturating_add_signed(distance).max(1), rows);
                 }
-                ModelStep::Commit => rig.commit(),
-                ModelStep::Fail => rig.fail(),
-                ModelStep::Restart => rig.restart(),
+                ModelStep::Commit => writer.commit(),
+                ModelStep::Fail => writer.fail(),
+                ModelStep::Restart => writer.restart(),
             }
         }
     }
