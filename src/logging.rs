@@ -162,13 +162,15 @@ pub enum LogFormat {
 }
 
 /// An error from initialising logging.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum LoggingError {
     /// The log filter contains an invalid directive.
-    #[error("{LOG_FILTER_ENV} is not a list of log directives: {0}; write for example info or streamcast_uring=debug")]
+    #[error("invalid log filter in {LOG_FILTER_ENV}: {0}")]
+    #[diagnostic(code(invalid_log_filter), help("use directives such as `info` or `streamcast_lake=debug`"))]
     Filter(#[from] tracing_subscriber::filter::ParseError),
     /// A global `tracing` subscriber is already installed.
-    #[error("logging is set up already")]
+    #[error("logging is already initialised")]
+    #[diagnostic(code(logging_already_initialized))]
     AlreadyInitialized,
 }
 

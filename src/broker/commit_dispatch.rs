@@ -115,7 +115,7 @@ impl CommitSink for CommitDispatcher {
         // acknowledged.
         let mut event = self.waiters.extract(&mut commit);
         // The new end offsets are already stored. With this fence, a long-polling reader either sees them or is counted
-        // in `sleepers` below.
+        // in `long_polls` below.
         fence(SeqCst);
         for (journal_id, block, _, _) in commit.blocks {
             let Some(served) = self.table.find_by_journal_id(journal_id) else { continue };

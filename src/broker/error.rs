@@ -1,4 +1,8 @@
-//! The broker's error type.
+//! The broker's error types.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use streamcast_api::{HttpServerError, RegistryError};
 use streamcast_auth::AuthError;
@@ -9,83 +13,102 @@ use streamcast_shards::{IoUringProbeError, ListenError};
 use streamcast_sys::{CorePlanError, TlsConfigError};
 use streamcast_table::ParquetCodecError;
 
-use crate::config::SettingError;
+use crate::config::{ConfigKey, SettingError};
 
 /// An error while starting, running or stopping a broker.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum BrokerError {
     /// io_uring is unavailable or lacks a required feature.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Probe(#[from] IoUringProbeError),
     /// The system clock is outside the range of HTTP dates.
-    #[error(
-        "the system clock is before 1970 or after 9999, and no answer over HTTP could have a date; set it, then start again"
-    )]
+    #[error("system clock is before 1970 or after 9999")]
+    #[diagnostic(code(invalid_system_clock), help("set the system time, then start again"))]
     Clock,
     /// A configuration value cannot be applied on this host.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Setting(#[from] SettingError),
     /// The requested CPU cores are invalid or unavailable.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Cores(#[from] CorePlanError),
     /// The listen address cannot be bound.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Listen(#[from] ListenError),
     /// A listen address is not loopback, and neither a policy nor `--insecure` is given.
-    #[error(
-        "the inherited socket listens on {address}, which is not loopback, and nobody is asked for a password; \
-             give a --policy, bind it to 127.0.0.1 or [::1], or say --insecure"
+    #[error("listen address {address} is not loopback and no policy is configured")]
+    #[diagnostic(
+        code(unauthenticated_listener),
+        help("give a --policy, bind the socket to 127.0.0.1 or [::1], or pass --insecure")
     )]
     NotLoopback {
         /// The offending address.
-        address: std::net::SocketAddr,
+        address: SocketAddr,
     },
     /// The policy or key file cannot be loaded.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Auth(#[from] AuthError),
     /// The TLS certificate or key cannot be loaded.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Tls(#[from] TlsConfigError),
     /// The data root or the journal cannot be opened or written.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Journal(#[from] JournalError),
     /// Stream metadata cannot be read or written, or conflicts with the configuration.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Lake(#[from] MetadataError),
     /// The control API's stream registry failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Registry(#[from] RegistryError),
     /// A lifecycle operation, such as a migration or its recovery, failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Lifecycle(#[from] LifecycleError),
     /// Maintenance of Parquet files or Iceberg tables failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Maintenance(#[from] MaintenanceError),
     /// A deleted stream of the same name still has tables at the new stream's location.
-    #[error(
-        "the tables of the stream {name:?} that was deleted are still where this one's are to be; try again when they \
-         are gone. A broker deletes them while it runs and their disk is there: if its configuration has the name, start it once without"
+    #[error("a deleted stream named {name:?} still has tables at the same location")]
+    #[diagnostic(
+        code(deletion_pending),
+        help(
+            "a running broker removes them once their storage is reachable; if the configuration declares the \
+              stream, start once without it"
+        )
     )]
     DeletionPending {
         /// Name of the stream.
         name: String,
     },
     /// The control API's address cannot be bound.
-    #[error("the control API: {0}")]
+    #[error("control API: {0}")]
+    #[diagnostic(forward(0))]
     ControlAddress(ListenError),
     /// `control_listen` overlaps `listen`.
-    #[error("`control_listen` is {address}, which {listen} (`listen`) has already; give it another port")]
+    #[error("`control_listen` {address} overlaps `listen` {listen}")]
+    #[diagnostic(code(listen_address_conflict), help("give `control_listen` another port"))]
     AddressConflict {
         /// Value of `control_listen`.
-        address: std::net::SocketAddr,
+        address: SocketAddr,
         /// The conflicting main listen address.
-        listen: std::net::SocketAddr,
+        listen: SocketAddr,
     },
     /// The HTTP server failed to start or stop.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Http(#[from] HttpServerError),
     /// A stream's schema is invalid.
     #[error("stream {name:?}: {source}")]
+    #[diagnostic(forward(source))]
     Schema {
         /// Name of the stream.
         name: String,
@@ -94,6 +117,7 @@ pub enum BrokerError {
     },
     /// A durable stream's schema or sort order cannot be mapped to a Parquet table.
     #[error("stream {name:?}: {source}")]
+    #[diagnostic(forward(source))]
     Table {
         /// Name of the stream.
         name: String,
@@ -101,16 +125,15 @@ pub enum BrokerError {
         source: ParquetCodecError,
     },
     /// A stream that has a log is configured as live-only.
-    #[error(
-        "stream {name:?} has a log in the data root, and `durable = false` would serve it without: drop that key, or give the \
-         other stream another name"
-    )]
+    #[error("stream {name:?} has a log in the data root but is configured with `durable = false`")]
+    #[diagnostic(code(stream_has_log), help("remove `durable = false`, or give the live-only stream another name"))]
     HasLog {
         /// Name of the stream.
         name: String,
     },
     /// The schema stored in the journal is not valid JSON.
-    #[error("stream {name:?}: the journal's record of its schema cannot be read: {detail}")]
+    #[error("stream {name:?}: the schema stored in the journal is invalid: {detail}")]
+    #[diagnostic(code(journal_schema_corrupt), help("restore the data root from a backup"))]
     InvalidStoredSchema {
         /// Name of the stream.
         name: String,
@@ -118,43 +141,51 @@ pub enum BrokerError {
         detail: String,
     },
     /// Two configured streams have the same name.
-    #[error("stream {name:?} is declared twice; rename one of them")]
+    #[error("stream {name:?} is declared twice")]
+    #[diagnostic(code(stream_declared_twice))]
     DuplicateStream {
         /// The duplicated name.
         name: String,
     },
     /// A stream uses a name that is reserved for the broker.
-    #[error("stream {name:?}: the name is the broker's own; choose another")]
+    #[error("stream name {name:?} is reserved for the broker")]
+    #[diagnostic(code(stream_name_reserved))]
     ReservedName {
         /// The reserved name.
         name: String,
     },
     /// A stream of that name is already being served.
-    #[error("stream {name:?} is served already; stop it first")]
+    #[error("stream {name:?} is already being served")]
+    #[diagnostic(code(stream_already_served))]
     AlreadyServed {
         /// Name of the stream.
         name: String,
     },
     /// No stream of that name is being served.
-    #[error("stream {name:?} is not served; start it first")]
+    #[error("stream {name:?} is not being served")]
+    #[diagnostic(code(stream_not_in_service))]
     NotServed {
         /// Name of the stream.
         name: String,
     },
     /// The journal writer has stopped or did not respond in time.
-    #[error("the writer does not answer; see the log for why, and start the broker again")]
+    #[error("the journal writer does not respond")]
+    #[diagnostic(code(writer_unresponsive), help("find the cause in the log, then restart the broker"))]
     WriterStopped,
     /// The replay reader threads did not respond in time.
-    #[error("the threads that read the log do not answer; see the log for why, and start the broker again")]
+    #[error("the reader threads do not respond")]
+    #[diagnostic(code(readers_unresponsive), help("find the cause in the log, then restart the broker"))]
     ReadersUnresponsive,
     /// A row could not be read from the log.
-    #[error("the log cannot be read: {detail}")]
+    #[error("cannot read the log: {detail}")]
+    #[diagnostic(code(log_read_failed))]
     LogUnreadable {
         /// The reader's error message.
         detail: String,
     },
     /// More shards were requested than a connection token can address.
-    #[error("{shards} shards are more than the {max} that one process can run; name fewer cores")]
+    #[error("{shards} shards exceed the maximum of {max}")]
+    #[diagnostic(code(too_many_shards), help("list fewer cores in --cores"))]
     TooManyShards {
         /// Number of shards requested.
         shards: usize,
@@ -162,10 +193,8 @@ pub enum BrokerError {
         max: usize,
     },
     /// `RLIMIT_MEMLOCK` is too low for the shards' io_uring instances.
-    #[error(
-        "this process may lock {limit_bytes} bytes of memory and needs {needed_bytes}; raise the limit \
-         (`LimitMEMLOCK=64M` in the systemd unit, or `ulimit -l 65536`)"
-    )]
+    #[error("locked memory is limited to {limit_bytes} bytes, but {needed_bytes} are needed")]
+    #[diagnostic(code(memlock_limit), help("set `LimitMEMLOCK=64M` in the systemd unit, or run `ulimit -l 65536`"))]
     LockedMemory {
         /// The current limit, in bytes.
         limit_bytes: u64,
@@ -173,51 +202,58 @@ pub enum BrokerError {
         needed_bytes: u64,
     },
     /// The data root was deleted, moved or replaced while the broker ran.
-    #[error(
-        "{} is gone or not the one that was opened: the data root was deleted, moved or replaced under the broker, which \
-         writes nothing more; start it again on the one that is to be served", journal.display()
+    #[error("{} was deleted, moved or replaced while the broker was running", journal.display())]
+    #[diagnostic(
+        code(data_root_gone),
+        help("the broker stopped without writing anything more; restart it on the intended data root")
     )]
     DataRootGone {
         /// Path of the journal.
-        journal: std::path::PathBuf,
+        journal: PathBuf,
     },
     /// The catalog, the registry or a WAL file was deleted, truncated or replaced while the broker ran.
-    #[error(
-        "{} was deleted, emptied or replaced while it was in use, so the broker has stopped; if the next start is refused, \
-         that tells the way out. Delete no file of a data root: a -wal file holds the newest part of its database", file.display()
+    #[error("{} was deleted, truncated or replaced while in use", file.display())]
+    #[diagnostic(
+        code(database_file_gone),
+        help("restart the broker, which reports any loss; never delete files in a data root, including -wal files")
     )]
     FileGone {
         /// Path of the affected file.
-        file: std::path::PathBuf,
+        file: PathBuf,
     },
     /// An `fsync` of the journal's database file failed.
-    #[error(
-        "the journal could not be synced, so what was read of it may be old; nothing acknowledged is lost: start the broker \
-         again, which moves the write-ahead log once more, and look at the disk"
+    #[error("fsync of the journal failed")]
+    #[diagnostic(
+        code(journal_fsync_failed),
+        help("no acknowledged row is lost: check the disk, then restart the broker to repeat the WAL checkpoint")
     )]
     SyncFailed,
     /// A thread could not be spawned.
-    #[error("a thread cannot start: {0}; raise the limit on processes (`ulimit -u`, TasksMax=, docker --pids-limit)")]
-    ThreadSpawn(std::io::Error),
+    #[error("cannot spawn a thread: {0}")]
+    #[diagnostic(code(thread_limit), help("raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)"))]
+    ThreadSpawn(io::Error),
     /// The process limit is too low for all of the broker's threads.
-    #[error(
-        "the broker needs room for {needed} more threads, and cannot start as many: {source}; raise the limit on processes (`ulimit -u`, \
-         TasksMax=, docker --pids-limit)"
-    )]
+    #[error("cannot spawn the {needed} threads that the broker needs: {source}")]
+    #[diagnostic(code(thread_limit), help("raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)"))]
     ThreadLimit {
         /// Number of threads needed in addition to those already running.
         needed: usize,
         /// The error from spawning a thread.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// An essential thread or task panicked.
-    #[error("{component} has ended by a defect; see standard error for where, and start the broker again")]
+    #[error("{component} panicked")]
+    #[diagnostic(
+        code(component_panicked),
+        help("this is a bug; report the panic message from standard error, and restart the broker")
+    )]
     ComponentPanicked {
         /// Name of the thread or task.
         component: &'static str,
     },
     /// A shard thread exited unexpectedly.
-    #[error("shard {shard} ended: {detail}")]
+    #[error("shard {shard} failed: {detail}")]
+    #[diagnostic(code(shard_failed))]
     ShardFailed {
         /// Index of the shard.
         shard: usize,
@@ -231,5 +267,47 @@ impl BrokerError {
     pub(super) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Lake(error) if error.is_disk_full())
             || matches!(self, Self::Maintenance(error) if error.is_disk_full())
+    }
+}
+
+/// A configured value that conflicts with the host or the data root. Reported as a [`SettingError`] for its key.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub(super) enum UnusableSettingError {
+    #[error("{}: {role} is not a directory", path.display())]
+    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    NotADirectory { path: PathBuf, role: &'static str },
+    #[error("{}: a parent of {role} is not a directory", path.display())]
+    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    ParentNotADirectory { path: PathBuf, role: &'static str },
+    #[error("{}: {role} is on procfs or sysfs", path.display())]
+    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    PseudoFileSystem { path: PathBuf, role: &'static str },
+    #[error("{}: this user cannot write to {role}: {source}", path.display())]
+    #[diagnostic(code(directory_not_writable), help("the user that runs the broker needs write access"))]
+    NotWritable { path: PathBuf, role: &'static str, source: io::Error },
+    #[error("cannot listen on {ip}: {source}")]
+    #[diagnostic(code(address_not_local), help("use an address of this host"))]
+    AddressNotLocal { ip: IpAddr, source: io::Error },
+    #[error("{0}, unless a service manager passes the sockets")]
+    #[diagnostic(forward(0))]
+    UnlessSocketActivated(BrokerError),
+    #[error("startup will fail unless the journal already has this stream: {0}")]
+    #[diagnostic(forward(0))]
+    UnlessStreamExists(MetadataError),
+    #[error("cannot migrate stream {name:?}: it has a history guard")]
+    #[diagnostic(code(migration_guarded), help("keep the current schema and sort order, or remove the guard"))]
+    MigrationGuarded { name: String },
+    #[error("cannot migrate stream {name:?} at startup: it is declared through the control API")]
+    #[diagnostic(
+        code(migration_needs_registry),
+        help("start with [registry] and use `streamcast-uring remote migrate`")
+    )]
+    MigrationNeedsRegistry { name: String },
+}
+
+impl UnusableSettingError {
+    /// Attributes this error to a configuration key.
+    pub(super) fn for_key(self, key: ConfigKey) -> SettingError {
+        SettingError::new(key, &self)
     }
 }

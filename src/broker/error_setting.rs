@@ -16,9 +16,9 @@ impl BrokerError {
     /// key is responsible.
     #[must_use]
     pub fn setting_error(&self, config: &BrokerConfig) -> Option<SettingError> {
-        let setting = match self {
-            Self::Setting(refusal) => refusal.key.clone(),
-            Self::Cores(CorePlanError::NoneAvailable { role: wanted_for, .. }) => match wanted_for {
+        let key = match self {
+            Self::Setting(error) => error.key.clone(),
+            Self::Cores(CorePlanError::NoneAvailable { role, .. }) => match role {
                 CoreRole::Shards => ConfigKey::Cores,
                 CoreRole::Writer => ConfigKey::WriterCore,
                 CoreRole::Background => ConfigKey::BackgroundCores,
@@ -44,20 +44,20 @@ impl BrokerError {
                 | MetadataError::DirectoryClaimed { stream, .. },
             ) => ConfigKey::stream(stream, "published"),
             Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
-            Self::Journal(JournalError::DeclarationMismatch { name, field: what, .. }) => ConfigKey::stream(name, what),
+            Self::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
             Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),
             Self::HasLog { name } => ConfigKey::stream(name, "durable"),
             Self::ReservedName { name } => ConfigKey::stream(name, "name"),
             _ => return None,
         };
-        Some(SettingError { key: setting, message: self.to_string() })
+        Some(SettingError::new(key, self))
     }
 }
 
 /// Finds the configuration key whose value is `path`.
 fn key_with_path(path: &Path, config: &BrokerConfig) -> Option<ConfigKey> {
     let is_path = |other: &Path| other == path;
-    let file = || config.files().find(|(_, file)| is_path(file)).map(|(setting, _)| setting);
+    let file = || config.files().find(|(_, file)| is_path(file)).map(|(key, _)| key);
     let tables = || {
         let publishes = |published: Option<&str>| published.and_then(file_uri_to_path).is_some_and(|it| is_path(&it));
         let stream = config.streams.iter().find(|stream| publishes(stream.published.as_deref()))?;

@@ -1,14 +1,14 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
-pub(crate) mod commit_dispatch;
-pub(crate) mod error;
-pub(crate) mod error_setting;
-pub(crate) mod host;
-pub(crate) mod preflight;
-pub(crate) mod root_watchdog;
-pub(crate) mod security;
-pub(crate) mod server;
-pub(crate) mod stream;
+mod commit_dispatch;
+mod error;
+mod error_setting;
+mod host;
+mod preflight;
+mod root_watchdog;
+mod security;
+mod server;
+mod stream;
 
 pub use error::BrokerError;
 pub use host::directories::nearest_directory;

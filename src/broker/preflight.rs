@@ -8,7 +8,7 @@ use streamcast_proto::{Schema, is_s3_uri};
 use streamcast_shards::{ListenError, bind_listeners};
 use streamcast_sys::PanicMonitor;
 
-use super::error::BrokerError;
+use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::security;
 use super::stream::{build, lake_setup};
@@ -23,7 +23,7 @@ pub fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     directories::check_directories(config)?;
     warn_of_ignored_keywords(config);
     security::open_authenticator(config, || (), &PanicMonitor::default())?;
-    security::certificates(config, false)?;
+    security::load_certificates(config, false)?;
     let root = resolve_root(&config.root);
     // Stream metadata stores the data root as a URI, so its path must be valid even without streams.
     default_table_prefix(&root, "stream", "stream")?;
@@ -54,7 +54,7 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
             tracing::warn!(
                 stream = declared.name,
                 %error,
-                "a part of a schema is passed over; keys of the stream or the broker have to stand above the schema's tables"
+            "ignoring a schema keyword; in TOML, stream and broker keys must come before the schema's tables"
             );
         }
     }
@@ -63,15 +63,11 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
 /// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
 /// manager may pass sockets and run the broker later, as another user or with other variables.
 pub fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
-    let one_address =
-        config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
-            let error = BrokerError::AddressConflict { address, listen: config.listen };
-            SettingError {
-                key: ConfigKey::ControlListen,
-                message: format!("{error}, unless a service manager passes the sockets"),
-            }
-        });
-    let addresses = one_address.into_iter().chain(unavailable_addresses(config));
+    let conflict = config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
+        let error = BrokerError::AddressConflict { address, listen: config.listen };
+        UnusableSettingError::UnlessSocketActivated(error).for_key(ConfigKey::ControlListen)
+    });
+    let addresses = conflict.into_iter().chain(unavailable_addresses(config));
     addresses
         .chain(directories::unwritable_directories(config))
         .chain(unusable_table_locations(config))
@@ -82,30 +78,29 @@ pub fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingErr
 /// hold them.
 fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     let addresses = [(ConfigKey::Listen, Some(config.listen)), (ConfigKey::ControlListen, config.control_listen)];
-    addresses.into_iter().filter_map(|(setting, address)| {
+    addresses.into_iter().filter_map(|(key, address)| {
         let mut address = address?;
         address.set_port(0);
         let Err(ListenError::Io { source, .. }) = bind_listeners(address, 1) else { return None };
-        let message = format!("cannot listen on {} here and now: {source}; name an address of this host", address.ip());
-        Some(SettingError { key: setting, message })
+        Some(UnusableSettingError::AddressNotLocal { ip: address.ip(), source }.for_key(key))
     })
 }
 
 /// `published` locations that are unusable: an object store with an invalid configuration, or a directory already in
-/// use. Only the journal knows whether the same stream is the user.
+/// use. Whether the same stream is using that directory can be decided only with the journal.
 fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     let root = resolve_root(&config.root);
     config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
         let published = published.as_deref()?;
-        let message = if is_s3_uri(published) {
-            lake_setup::s3_config(config).check().err()?.to_string()
+        let key = ConfigKey::stream(name, "published");
+        if is_s3_uri(published) {
+            Some(SettingError::new(key, &lake_setup::s3_config(config).check().err()?))
         } else if root.join(name).exists() {
-            return None;
+            None
         } else {
             let error = check_directory_unused(&root, name, published).err()?;
-            format!("unless the journal has this stream already, a start is refused: {error}")
-        };
-        Some(SettingError { key: ConfigKey::stream(name, "published"), message })
+            Some(UnusableSettingError::UnlessStreamExists(error).for_key(key))
+        }
     })
 }
 
@@ -113,15 +108,14 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Setti
 /// use other profiles.
 fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
-        let message = match file_uri_to_path(profile.published.as_deref()?) {
-            Some(path) => format!(
-                "{}: this user cannot keep tables there: {}",
-                path.display(),
-                directories::check_writable(&path).err()?
-            ),
-            None => lake_setup::s3_config(config).check().err()?.to_string(),
-        };
-        Some(SettingError { key: ConfigKey::Profile(profile.name.clone()), message })
+        let key = ConfigKey::Profile(profile.name.clone());
+        Some(match file_uri_to_path(profile.published.as_deref()?) {
+            Some(path) => {
+                let source = directories::check_writable(&path).err()?;
+                UnusableSettingError::NotWritable { path, role: "the table directory", source }.for_key(key)
+            }
+            None => SettingError::new(key, &lake_setup::s3_config(config).check().err()?),
+        })
     })
 }
 
@@ -145,7 +139,7 @@ mod tests {
 
     #[test]
     fn overlapping_addresses_conflict() {
-        for (one, other, excluded) in [
+        for (one, other, conflict) in [
             ("127.0.0.1:80", "127.0.0.1:80", true),
             ("127.0.0.1:80", "127.0.0.1:81", false),
             ("127.0.0.1:80", "127.0.0.2:80", false),
@@ -159,7 +153,7 @@ mod tests {
             let (one, other) = (one.parse().unwrap(), other.parse().unwrap());
             assert_eq!(
                 (addresses_conflict(one, other), addresses_conflict(other, one)),
-                (excluded, excluded),
+                (conflict, conflict),
                 "{one} {other}"
             );
         }

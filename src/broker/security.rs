@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
 use streamcast_auth::{Authenticator, PolicySources};
+use streamcast_proto::ErrorExt as _;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
 use streamcast_sys::{BrokerTelemetry, PanicMonitor};
@@ -18,13 +19,13 @@ use crate::config::{BrokerConfig, ConfigFile, KernelTlsMode};
 pub(crate) fn open_authenticator(
     config: &BrokerConfig,
     init_thread: impl Fn() + Send + Clone + 'static,
-    vitals: &PanicMonitor,
+    panic_monitor: &PanicMonitor,
 ) -> Result<Authenticator, BrokerError> {
     let sources = PolicySources { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
     if config.registry.is_some() && !sources.is_configured() {
         return Ok(Authenticator::public_with_local_control());
     }
-    Ok(Authenticator::open(&sources, init_thread, vitals)?)
+    Ok(Authenticator::open(&sources, init_thread, panic_monitor)?)
 }
 
 /// Rejects non-loopback listen addresses unless a policy is configured or `--insecure` is set.
@@ -39,30 +40,33 @@ pub(crate) fn check_addresses(
         return Err(BrokerError::NotLoopback { address });
     }
     if config.auth.is_enabled() && config.tls.cert.is_none() {
-        tracing::warn!(%address, "passwords and keys cross the network in clear: give --tls-cert, or put a TLS proxy in front");
+        tracing::warn!(%address, "credentials are sent in plaintext; set --tls-cert or use a TLS proxy");
     }
     Ok(())
 }
 
 /// Probes for kernel TLS (kTLS). Returns `None` if TLS or kTLS is disabled, or if the kernel lacks support.
-pub(crate) fn kernel(config: &BrokerConfig) -> Option<KernelTls> {
+pub(crate) fn probe_kernel_tls(config: &BrokerConfig) -> Option<KernelTls> {
     if config.tls.cert.is_none() || config.tls.kernel == KernelTlsMode::Off {
         return None;
     }
     match KernelTls::probe() {
         Ok(ktls) => {
-            tracing::info!(known = %ktls, "the kernel makes the records of readers");
+            tracing::info!(ciphers = %ktls, "using kernel TLS for subscribers");
             Some(ktls)
         }
         Err(error) => {
-            tracing::info!(%error, "shards make the records of TLS");
+            tracing::info!(%error, "kernel TLS is unavailable; using user-space TLS");
             None
         }
     }
 }
 
 /// Loads the TLS certificates, or returns `None` if TLS is disabled. `for_ktls` enables key export to kernel TLS.
-pub(crate) fn certificates(config: &BrokerConfig, for_ktls: bool) -> Result<Option<ReloadableTlsConfig>, BrokerError> {
+pub(crate) fn load_certificates(
+    config: &BrokerConfig,
+    for_ktls: bool,
+) -> Result<Option<ReloadableTlsConfig>, BrokerError> {
     let (Some(cert), Some(key)) = (&config.tls.cert, &config.tls.key) else { return Ok(None) };
     let files = TlsFiles { cert: cert.clone(), key: key.clone(), client_ca: config.tls.client_ca.clone() };
     Ok(Some(ReloadableTlsConfig::load(&files, for_ktls)?))
@@ -75,7 +79,7 @@ pub(crate) fn certificates(config: &BrokerConfig, for_ktls: bool) -> Result<Opti
 ///
 /// # Errors
 /// Fails if the kernel accepted the keys of only one direction, which leaves the socket unusable.
-pub(crate) fn encryption(
+pub(crate) fn tls_mode(
     kernel: Option<&KernelTls>,
     socket: &TcpStream,
     tls_session: Option<EstablishedTlsSession>,
@@ -89,20 +93,20 @@ pub(crate) fn encryption(
 }
 
 /// Whether SIGHUP has a policy or certificates to reload.
-pub(crate) fn can_reload(open_authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
-    open_authenticator.has_policy() || certificates.is_some()
+pub(crate) fn can_reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
+    authenticator.has_policy() || certificates.is_some()
 }
 
 /// Reloads on a new thread, so that a hung file system cannot block the caller. Reloads inline if no thread can be
 /// spawned.
 pub(crate) fn spawn_reload(
-    open_authenticator: &Authenticator,
+    authenticator: &Authenticator,
     certificates: &Option<ReloadableTlsConfig>,
     telemetry: &Arc<BrokerTelemetry>,
     file: Option<ConfigFile>,
     init_thread: impl FnOnce() + Send + 'static,
 ) -> Option<JoinHandle<()>> {
-    let handles = (open_authenticator.clone(), certificates.clone(), Arc::clone(telemetry));
+    let handles = (authenticator.clone(), certificates.clone(), Arc::clone(telemetry));
     let spawned = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
         init_thread();
         reload(&handles.0, &handles.1, &handles.2);
@@ -111,7 +115,7 @@ pub(crate) fn spawn_reload(
             warn_if_config_changed(file);
         }
     });
-    spawned.inspect_err(|_| reload(open_authenticator, certificates, telemetry)).ok()
+    spawned.inspect_err(|_| reload(authenticator, certificates, telemetry)).ok()
 }
 
 /// Warns if the configuration file was edited: SIGHUP does not apply it, which an operator might assume.
@@ -119,30 +123,30 @@ fn warn_if_config_changed(file: &ConfigFile) {
     if file.has_changed() {
         tracing::warn!(
             file = %file.path().display(),
-            "the configuration file has changed since the start; SIGHUP does not put that in force, a restart does"
+            "the configuration file has changed; SIGHUP does not apply it, a restart does"
         );
     }
 }
 
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
-fn reload(open_authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
+fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
     // Set the flag first, so that a reload that hangs is visible too.
     telemetry.is_reload_unfinished.store(true, Relaxed);
-    let policy = open_authenticator.reload();
+    let policy = authenticator.reload();
     match &policy {
-        Ok(()) if open_authenticator.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
+        Ok(()) if authenticator.has_policy() => tracing::info!(target: "audit", "policy reloaded"),
         Ok(()) => {}
         Err(error) => {
-            tracing::error!(target: "audit", %error, "a file of the policy cannot be read; the one from before stays, and the other counts as it is now")
+            tracing::error!(target: "audit", error = %error.coded(), help = error.help_text(), "cannot reload a policy or key file; its previous version stays in effect")
         }
     }
     let certificates = certificates.as_ref().map(ReloadableTlsConfig::reload);
     telemetry.is_reload_unfinished.store(policy.is_err() || matches!(certificates, Some(Err(_))), Relaxed);
     match certificates {
         None => {}
-        Some(Ok(())) => tracing::info!(target: "audit", "the certificates were read again"),
+        Some(Ok(())) => tracing::info!(target: "audit", "certificates reloaded"),
         Some(Err(error)) => {
-            tracing::error!(target: "audit", %error, "the certificates cannot be read; those from before stay");
+            tracing::error!(target: "audit", error = %error.coded(), help = error.help_text(), "cannot reload the certificates; the previous ones stay in effect");
         }
     }
 }

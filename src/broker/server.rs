@@ -15,21 +15,22 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
+use sd_notify::NotifyState;
 use streamcast_api::{
     BatchService, CommitWaiters, HTTP_SHARD_ID, HttpServerHandle, HttpSettings, HttpUpgradeRequest, REGISTRY_FILE,
     StreamDirectory, StreamRegistry, is_internal_stream, start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
-use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, RecordedStreamState};
+use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, RecordedStreamState, open_journal};
 use streamcast_lake::{CATALOG_FILE, LakeService, reconcile_journal_for_serving, reconcile_with_catalog};
-use streamcast_proto::RowBatch;
+use streamcast_proto::{ErrorExt as _, RowBatch};
 use streamcast_session::{
     EstablishedTlsSession, KernelTls, LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext,
-    SessionMessage, SharedStreamTable,
+    SessionMessage, SharedStreamTable, attach_grant,
 };
 use streamcast_shards::{
     AcceptNotifier, HttpHandoff, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup,
-    UpgradeRequest, probe_io_uring, shard_inbox, spawn_shard,
+    UpgradeRequest, choose_shard, probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::{
     BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
@@ -59,7 +60,7 @@ type ShardThread = JoinHandle<std::io::Result<()>>;
 struct ShardListeners {
     listeners: Vec<TcpListener>,
     are_inherited: bool,
-    doorbell: AcceptNotifier,
+    accept_notifier: AcceptNotifier,
     started: mpsc::Sender<()>,
 }
 
@@ -103,13 +104,13 @@ impl Broker {
         let shards = plan.shards.len();
         let telemetry = Arc::new(BrokerTelemetry::new(shards));
         let auth_plan = plan.clone();
-        let gate = security::open_authenticator(
+        let authenticator = security::open_authenticator(
             config,
             move || enter_background(&auth_plan, BackgroundClass::Maintenance),
             &telemetry.panic_monitor,
         )?;
-        let kernel = security::kernel(config);
-        let certificates = security::certificates(config, kernel.is_some())?;
+        let ktls = security::probe_kernel_tls(config);
+        let certificates = security::load_certificates(config, ktls.is_some())?;
         let config = &BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
         memory::log_limits(&config.memory);
         limits::raise_rlimits(shards)?;
@@ -117,10 +118,7 @@ impl Broker {
         limits::check_thread_limit(config, &plan)?;
         let max_connections = limits::max_connections(config, shards);
         if max_connections < config.max_connections as usize {
-            tracing::info!(
-                max_connections,
-                "the limit of open files leaves room for fewer connections than max_connections"
-            );
+            tracing::info!(max_connections, "max_connections was lowered to fit the open file limit");
         }
         probe_io_uring()?;
         let sockets = BoundSockets::open(config, shards)?;
@@ -136,7 +134,7 @@ impl Broker {
             ..JournalSettings::default()
         };
         lake_setup::migrate_declared(config)?;
-        let mut journal = streamcast_journal::open_journal(&config.root, settings)?;
+        let mut journal = open_journal(&config.root, settings)?;
         let root = journal.root().to_owned();
         let behind = reconcile_journal_for_serving(&root, &mut journal)?;
         let registry = registry_runtime::open_registry(config, &root)?;
@@ -160,25 +158,25 @@ impl Broker {
             },
             Arc::clone(&telemetry),
         )?;
-        let (peers, inboxes) = channels(shards).map_err(BrokerError::ThreadSpawn)?;
+        let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let InitialStreams { table: catalog, console_index: console, unserved } = built;
-        let catalog = Arc::new(SharedStreamTable::new(catalog));
+        let InitialStreams { table, console_index: console, unserved } = built;
+        let table = Arc::new(SharedStreamTable::new(table));
         let waiters = CommitWaiters::default();
         let dispatcher = CommitDispatcher::new(
-            Arc::clone(&catalog),
+            Arc::clone(&table),
             senders.clone(),
             config.memory.max_inbox_bytes(),
             waiters.clone(),
         );
         let writer = journal.start(Box::new(dispatcher), Arc::clone(&telemetry), Some(plan.writer))?;
         lake.start(writer.sender(), Arc::clone(&telemetry));
-        let (jobs, all) = (writer.sender(), senders.clone());
+
         let streams = Arc::new(StreamManager::new(
             config.clone(),
-            Arc::clone(&catalog),
-            jobs,
-            all,
+            Arc::clone(&table),
+            writer.sender(),
+            senders.clone(),
             Arc::clone(&telemetry),
             readers.handle(),
             Arc::clone(&lake),
@@ -193,7 +191,8 @@ impl Broker {
             RecordedStreamState { unserved, ..recorded },
             config.memory.max_http_bytes() as usize,
         ));
-        let http = start_http(config, &registry, &telemetry, &plan, &peers, (&gate, &certificates, kernel), batches)?;
+        let http =
+            start_http(config, &registry, &telemetry, &plan, &peers, (&authenticator, &certificates, ktls), batches)?;
         let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
@@ -207,13 +206,13 @@ impl Broker {
             streams,
             registry,
             control_address: sockets.control_address(),
-            authenticator: gate,
+            authenticator,
             lake,
             certificates,
             stop_timeout: config.stop_timeout,
             watchdog: DataRootWatchdog::new(&path, databases),
         };
-        if let Err(error) = broker.start_accepting(config, sockets, inboxes, &catalog) {
+        if let Err(error) = broker.start_accepting(config, sockets, inboxes, &table) {
             return Err(broker.abort_start(error));
         }
         let console_inbox = senders[0].clone();
@@ -226,9 +225,7 @@ impl Broker {
         let address = broker.address();
         let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
         if streams == 0 {
-            tracing::warn!(
-                "there is no stream yet: declare some in the configuration file (--print-config shows how) or over HTTP"
-            );
+            tracing::warn!("no streams yet; declare them in the configuration file (see --print-config) or over HTTP");
         }
         tracing::info!(%address, streams, root = %config.root.display(), "serving");
         Ok(broker)
@@ -240,7 +237,7 @@ impl Broker {
         config: &BrokerConfig,
         sockets: BoundSockets,
         inboxes: ShardInboxes,
-        catalog: &Arc<SharedStreamTable>,
+        table: &Arc<SharedStreamTable>,
     ) -> Result<(), BrokerError> {
         // Recover before accepting connections: clients treat "unknown stream" as permanent and would not reconnect.
         let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
@@ -250,26 +247,30 @@ impl Broker {
         })?;
         let listening = sockets.listen(self.plan.shards.len())?;
         if let Some((listener, address)) = listening.control.zip(self.control_address) {
-            let refused = |source| BrokerError::ControlAddress(ListenError::Io { address, source });
-            self.http.listen_for_control(listener).map_err(refused)?;
+            let listen_error = |source| BrokerError::ControlAddress(ListenError::Io { address, source });
+            self.http.listen_for_control(listener).map_err(listen_error)?;
         }
         let senders = self.peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let panic_guard = self.telemetry.panic_monitor.guard("the doorbell");
-        let doorbell = AcceptNotifier::start(senders, self.plan.background.clone(), panic_guard)
+        let panic_guard = self.telemetry.panic_monitor.guard("the accept notifier");
+        let accept_notifier = AcceptNotifier::start(senders, self.plan.background.clone(), panic_guard)
             .map_err(BrokerError::ThreadSpawn)?;
         let (started, all_started) = mpsc::channel();
         let are_inherited = listening.are_inherited;
         for (index, (listeners, receiver)) in listening.shards.into_iter().zip(inboxes).enumerate() {
-            let accept =
-                ShardListeners { listeners, are_inherited, doorbell: doorbell.clone(), started: started.clone() };
-            self.start_shard(config, index, accept, receiver, catalog)?;
+            let accept = ShardListeners {
+                listeners,
+                are_inherited,
+                accept_notifier: accept_notifier.clone(),
+                started: started.clone(),
+            };
+            self.start_shard(config, index, accept, receiver, table)?;
         }
         drop(started);
         // Each shard either reports that it has started or drops its sender.
         let running = all_started.iter().count();
         if running < self.threads.len() {
             // A placeholder: joining the shard's thread yields the real error.
-            return Err(BrokerError::ShardFailed { shard: running, detail: "it did not begin".to_owned() });
+            return Err(BrokerError::ShardFailed { shard: running, detail: "did not start".to_owned() });
         }
         Ok(())
     }
@@ -288,12 +289,12 @@ impl Broker {
         index: usize,
         accept: ShardListeners,
         receiver: ShardInbox<ShardCommand<SessionMessage>>,
-        catalog: &Arc<SharedStreamTable>,
+        table: &Arc<SharedStreamTable>,
     ) -> Result<(), BrokerError> {
         let shares_core = self.plan.shards[index] == self.plan.writer;
-        let links = SessionContext {
+        let context = SessionContext {
             shard: index,
-            streams: Arc::clone(catalog),
+            streams: Arc::clone(table),
             jobs: self.writer.sender(),
             shares_core,
             readers: self.readers.handle(),
@@ -311,7 +312,7 @@ impl Broker {
             index,
             core: self.plan.shards[index],
             listeners: accept.listeners,
-            accept_notifier: accept.doorbell,
+            accept_notifier: accept.accept_notifier,
             ready: accept.started,
             settings: ShardSettings {
                 ping_s: seconds(config.keepalive.ping),
@@ -330,7 +331,7 @@ impl Broker {
             http_connections: Box::new(move || http.connections()),
             shared: shares_core.then(|| self.writer.core()),
         };
-        let thread = spawn_shard(setup, move |_| SessionApp::new(links)).map_err(BrokerError::ThreadSpawn)?;
+        let thread = spawn_shard(setup, move |_| SessionApp::new(context)).map_err(BrokerError::ThreadSpawn)?;
         self.threads.push(thread);
         Ok(())
     }
@@ -364,7 +365,7 @@ impl Broker {
         match () {
             () if self.has_dead_shard() => Some("a shard"),
             () if !self.writer.is_running() => Some("the writer"),
-            () if self.http.has_ended() => Some("http"),
+            () if self.http.has_ended() => Some("the HTTP server"),
             () => self.telemetry.panic_monitor.panicked_component(),
         }
     }
@@ -375,11 +376,11 @@ impl Broker {
     /// If the data root is gone or an `fsync` failed, the broker's threads are leaked and the process must exit at
     /// once. If only a WAL, the catalog or the registry is gone, the broker has been stopped gracefully.
     pub fn check_data_root(self) -> Result<Self, BrokerError> {
-        let unsynced = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
+        let sync_failed = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
         // Check the other files first, so that a data root removed between the two checks is not mistaken for a single
         // missing file.
         let others = self.watchdog.check_other_files();
-        if let Some(error) = self.watchdog.check_journal().err().or_else(unsynced) {
+        if let Some(error) = self.watchdog.check_journal().err().or_else(sync_failed) {
             // A graceful stop, or dropping the threads' state, would write into whatever is now at the data root's
             // path.
             std::mem::forget(self);
@@ -387,7 +388,7 @@ impl Broker {
         }
         let Err(error) = others else { return Ok(self) };
         // A graceful stop checkpoints every WAL, even an unlinked one, and publishes all rows.
-        tracing::error!(%error, "stopping");
+        tracing::error!(error = %error.coded(), "stopping");
         self.stop().and(Err(error))
     }
 
@@ -419,15 +420,15 @@ pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), Bro
     let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
     announce(&lines.chain(control).collect::<String>());
-    notify::notify("READY=1");
+    notify::notify(NotifyState::Ready);
     let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
     while broker.failed_component().is_none() {
-        broker = broker.check_data_root().inspect_err(|_| notify::notify("STOPPING=1"))?;
+        broker = broker.check_data_root().inspect_err(|_| notify::notify(NotifyState::Stopping))?;
         // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
         // for none.
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
             let plan = broker.plan.clone();
-            let enter_background = move || enter_background(&plan, BackgroundClass::Maintenance);
+            let init_thread = move || enter_background(&plan, BackgroundClass::Maintenance);
             let file = file.cloned();
             (is_reload_due, reloading) = (
                 false,
@@ -436,7 +437,7 @@ pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), Bro
                     &broker.certificates,
                     &broker.telemetry,
                     file,
-                    enter_background,
+                    init_thread,
                 ),
             );
         }
@@ -454,9 +455,9 @@ pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), Bro
         }
     }
     if let Some(component) = broker.failed_component() {
-        tracing::error!(component, "a thread that the broker cannot do without has ended; stopping");
+        tracing::error!(component, "an essential thread has exited; stopping");
     }
-    notify::notify("STOPPING=1");
+    notify::notify(NotifyState::Stopping);
     broker.stop()
 }
 
@@ -465,7 +466,7 @@ fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
         tracing::warn!(
             unavailable = format_core_list(&plan.unavailable),
             allowed = format_core_list(allowed),
-            "some cores are not in this process's cpuset and are left out"
+            "ignoring cores outside this process's cpuset"
         );
     }
     tracing::info!(
@@ -478,7 +479,7 @@ fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
 
 type ShardInboxes = Vec<ShardInbox<ShardCommand<SessionMessage>>>;
 
-fn channels(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMessage>>, ShardInboxes)> {
+fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMessage>>, ShardInboxes)> {
     (0..shards)
         .map(|_| {
             let (sender, receiver) = shard_inbox()?;
@@ -497,7 +498,7 @@ fn start_http(
     telemetry: &Arc<BrokerTelemetry>,
     plan: &CorePlan,
     peers: &[ShardHandle<SessionMessage>],
-    (gate, certificates, kernel): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
+    (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
     batches: Arc<BatchService>,
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
@@ -505,35 +506,35 @@ fn start_http(
     let has_capacity = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < max_connections as isize;
     let shards = peers.to_vec();
     let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
-    let (peers, tracks_grants) = (peers.to_vec(), gate.has_policy());
+    let (peers, tracks_grants) = (peers.to_vec(), authenticator.has_policy());
     let on_upgrade = move |stream: TcpStream,
                            head: HttpUpgradeRequest,
                            rest: Vec<u8>,
                            tls_session: Option<EstablishedTlsSession>| {
         let is_subscriber = head.grant.action == AuthAction::DataRead;
-        let encryption = match security::encryption(kernel.as_ref(), &stream, tls_session, is_subscriber) {
-            Ok(encryption) => encryption,
+        let tls_mode = match security::tls_mode(ktls.as_ref(), &stream, tls_session, is_subscriber) {
+            Ok(tls_mode) => tls_mode,
             Err(error) => {
-                tracing::error!(%error, "the kernel did not take the keys of a connection, which is lost; it gets no more");
+                tracing::error!(%error, "kernel TLS setup failed; dropping the connection and using user-space TLS from now on");
                 return;
             }
         };
-        let peer = &peers[streamcast_shards::choose_shard(&peers, fastrand::usize(..peers.len()))];
+        let peer = &peers[choose_shard(&peers, fastrand::usize(..peers.len()))];
         peer.connections.fetch_add(1, Relaxed);
         let head = UpgradeRequest {
             target: head.target.into_bytes(),
             headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
-            auth: tracks_grants.then(|| streamcast_session::attach_grant(head.grant)),
+            auth: tracks_grants.then(|| attach_grant(head.grant)),
             extension: head.extension,
         };
-        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, encryption));
+        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode));
     };
     let settings = HttpSettings {
         stats_path: config.stats.path().map(str::to_owned),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
         batches: Some(batches),
-        authenticator: gate.clone(),
+        authenticator: authenticator.clone(),
         certificates: certificates.clone(),
         compression: config.compression,
         has_capacity: Box::new(has_capacity),
@@ -565,7 +566,7 @@ fn join_shards(peers: &[ShardHandle<SessionMessage>], threads: Vec<ShardThread>)
         let detail = match thread.join() {
             Ok(Ok(())) => continue,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it panicked".to_owned(),
+            Err(_) => "panicked".to_owned(),
         };
         failed = failed.or(Some(BrokerError::ShardFailed { shard, detail }));
     }
@@ -575,8 +576,8 @@ fn join_shards(peers: &[ShardHandle<SessionMessage>], threads: Vec<ShardThread>)
 fn handoff(http: &HttpServerHandle) -> HttpHandoff {
     let http = http.clone();
     Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
-        if let Err(refused) = http.adopt(stream, bytes) {
-            tracing::debug!(%refused, "an http connection is refused");
+        if let Err(error) = http.adopt(stream, bytes) {
+            tracing::debug!(%error, "HTTP connection rejected");
         }
     })
 }

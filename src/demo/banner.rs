@@ -11,7 +11,7 @@ use super::streams::{HOST, TRADES, table as table_of};
 pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
-    let kept = if root.is_temporary() { "removed at the end" } else { "kept" };
+    let kept = if root.is_temporary() { "removed on exit" } else { "kept" };
     let filter = r#"{"symbol":["BTC-USD","ETH-USD"]}"#;
     let python = format!(
         "import asyncio, streamcast\nasync def main():\n    async with streamcast.connect(\"ws://{at}/{TRADES}\", offset=0) as rows:\n        \
@@ -29,16 +29,16 @@ pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot
         text,
         "\n  streamcast-uring demo\n\n  \
          Console   http://{at}/\n  \
-         Streams   {TRADES}: a made-up market, about {rate} rows/s\n            \
+         Streams   {TRADES}: a simulated market, about {rate} rows/s\n            \
          {HOST}: this machine, 4 rows/s\n  \
          Data      {} ({kept})\n\n  \
-         Follow the trades, from the first one on:\n\n\
+         Subscribe to the trades from the beginning:\n\n\
          wscat -c 'ws://{at}/{TRADES}?offset=0'\n\n\
          {program} subscribe 'ws://{at}/{TRADES}' --offset earliest --where '{filter}'\n\n\
          python3 - <<'END'    # pip install streamcast==0.26.0\n{python}\nEND\n\n  \
-         Count them in their Iceberg table, which is there after some ten seconds and trails by as much:\n\n\
+         Query their Iceberg table, which is updated about every ten seconds:\n\n\
          {duckdb}\n\n  \
-         Ctrl-C ends it.\n\n",
+         Press Ctrl-C to stop.\n\n",
         root.path().display(),
     );
     text
@@ -49,7 +49,7 @@ fn program() -> String {
     let name = env!("CARGO_PKG_NAME");
     let Ok(here) = std::env::current_exe() else { return name.to_owned() };
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let first = std::env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file());
+    let first = std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file());
     if first.and_then(|file| file.canonicalize().ok()) == here.canonicalize().ok() {
         return name.to_owned();
     }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn banner_shows_reachable_addresses() {
-        let root = DemoRoot::new(None).expect("a folder");
+        let root = DemoRoot::new(None).expect("a directory");
         let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), &root);
         assert!(!text.contains("0.0.0.0"));
         for line in [

@@ -30,10 +30,10 @@ impl RowSource for HostSource {
     }
 
     fn write_row(&mut self, out: &mut String) {
-        let (at, reading) = (Instant::now(), HostSample::take());
+        let (at, sample) = (Instant::now(), HostSample::take());
         let elapsed_s = at.saturating_duration_since(self.before.0).as_secs_f64();
-        out.push_str(&row::row(self.due_us, elapsed_s, &self.before.1, &reading).to_string());
-        self.before = (at, reading);
+        out.push_str(&row::row(self.due_us, elapsed_s, &self.before.1, &sample).to_string());
+        self.before = (at, sample);
         self.due_us = self.due_us.saturating_add(PERIOD_US);
     }
 

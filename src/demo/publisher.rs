@@ -53,9 +53,9 @@ pub(crate) async fn publish(address: StreamAddress, mut source: impl RowSource, 
             Ok(publisher) => {
                 backoff = MIN_BACKOFF;
                 let error = publish_until_closed(publisher, &mut source, clock).await;
-                tracing::debug!(%error, stream = address.stream(), "the demo's feed was cut off");
+                tracing::debug!(%error, stream = address.stream(), "demo publisher disconnected");
             }
-            Err(error) => tracing::debug!(%error, stream = address.stream(), "the demo's feed is not let in"),
+            Err(error) => tracing::debug!(%error, stream = address.stream(), "demo publisher cannot connect"),
         }
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -86,7 +86,7 @@ async fn publish_until_closed(
                 Ok(reply) => {
                     in_flight = in_flight.saturating_sub(1);
                     if !matches!(reply, PublishReply::Ok { .. }) {
-                        tracing::warn!(?reply, "the broker did not take rows of the demo");
+                        tracing::warn!(?reply, "the broker rejected demo rows");
                     }
                 }
                 Err(error) => return error,

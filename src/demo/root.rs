@@ -61,7 +61,7 @@ impl DemoRoot {
     /// Writes the marker file, so that a later demo may reuse the directory.
     pub(super) fn mark(&self) {
         if let Err(error) = File::create(self.path.join(MARKER_FILE)) {
-            tracing::warn!(%error, root = %self.path.display(), "the next demo will not take this folder");
+            tracing::warn!(%error, root = %self.path.display(), "cannot write the marker file; a later demo will reject this directory");
         }
     }
 
@@ -75,7 +75,7 @@ impl DemoRoot {
             // Retry once: a broker that is being killed may still be creating a file.
             && let Err(error) = std::fs::remove_dir_all(&self.path).or_else(|_| std::fs::remove_dir_all(&self.path))
         {
-            tracing::warn!(%error, root = %self.path.display(), "the demo's folder stays behind");
+            tracing::warn!(%error, root = %self.path.display(), "cannot remove the demo's temporary directory");
         }
     }
 }
@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn only_a_temporary_directory_is_removed() {
-        let own = DemoRoot::new(None).expect("a folder");
-        let (path, other) = (own.path().to_owned(), DemoRoot::new(None).expect("another folder"));
+        let own = DemoRoot::new(None).expect("a directory");
+        let (path, other) = (own.path().to_owned(), DemoRoot::new(None).expect("another directory"));
         assert!(own.is_temporary() && path.is_dir() && other.path() != path);
         std::fs::write(path.join("journal"), "rows").expect("written");
         drop(own);
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn replaced_directory_is_not_removed() {
-        let own = DemoRoot::new(None).expect("a folder");
+        let own = DemoRoot::new(None).expect("a directory");
         let path = own.path().to_owned();
         std::fs::remove_dir(&path).expect("removed");
         std::fs::create_dir(&path).expect("another");

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use streamcast_client::{ClientError, StreamAddress};
+use streamcast_proto::ErrorExt as _;
 use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
@@ -26,22 +26,26 @@ pub struct RunningBrokerInfo {
 }
 
 /// An error from running the demo; `E` is the broker's error type.
-#[derive(Debug, thiserror::Error)]
-pub enum DemoError<E: std::error::Error + 'static> {
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum DemoError<E: miette::Diagnostic + 'static> {
     /// The trade rate is outside the allowed range.
-    #[error("the rate {0} is not between {MIN_RATE_ROWS_PER_S} and {MAX_RATE_ROWS_PER_S} rows a second")]
+    #[error("rate {0} is not between {MIN_RATE_ROWS_PER_S} and {MAX_RATE_ROWS_PER_S} rows per second")]
+    #[diagnostic(code(demo_invalid_rate))]
     InvalidRate(f64),
     /// The temporary directory could not be created.
-    #[error("no temporary folder: {0}; name one with --root")]
+    #[error("cannot create a temporary directory: {0}")]
+    #[diagnostic(code(demo_temp_dir), help("name a directory with --root"))]
     TempDir(#[source] std::io::Error),
     /// The given directory is not empty and was not created by a demo.
-    #[error(
-        "{} is not empty and no demo has made it; name a new folder with --root, so that no real stream gets made-up rows",
-        .0.display()
+    #[error("{} is not empty and was not created by a demo", .0.display())]
+    #[diagnostic(
+        code(demo_root_in_use),
+        help("name a new directory with --root, so that no real stream gets demo rows")
     )]
     RootInUse(PathBuf),
     /// The broker failed.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Broker(E),
 }
 
@@ -54,7 +58,7 @@ pub enum DemoError<E: std::error::Error + 'static> {
 /// Fails if the options are invalid or `serve` fails.
 pub fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
-    E: std::error::Error + 'static,
+    E: miette::Diagnostic + 'static,
     S: FnOnce(BrokerConfig, Arc<DemoRoot>, Box<dyn FnOnce(RunningBrokerInfo) + Send>) -> Result<(), E>,
 {
     if !(MIN_RATE_ROWS_PER_S..=MAX_RATE_ROWS_PER_S).contains(&options.rate_rows_per_s) {
@@ -71,7 +75,7 @@ where
         used.mark();
         crate::broker::announce(&render_banner(serving.address));
         if let Err(error) = start_publishers(&demo_options, &serving) {
-            tracing::error!(%error, "the demo's feeds did not start");
+            tracing::error!(error = %error.coded(), "cannot start the demo's publishers");
         }
     };
     let served = serve(config, Arc::clone(&root), Box::new(ready));
@@ -89,9 +93,7 @@ fn banner_for(options: &DemoOptions, root: &DemoRoot) -> impl FnOnce(SocketAddr)
 fn start_publishers(options: &DemoOptions, serving: &RunningBrokerInfo) -> Result<(), ClientError> {
     let address = |stream: &str| StreamAddress::parse(&format!("ws://{}/{stream}", reachable(serving.address)));
     let clock = DemoClock::start();
-    let seed = options
-        .seed
-        .unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64));
+    let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
     let market = MarketSimulator::new(seed, clock.now_us(), options.rate_rows_per_s);
     serving.runtime.spawn(publish(address(TRADES)?, market, clock));
     serving.runtime.spawn(publish(address(HOST)?, HostSource::new(clock.now_us()), clock));
@@ -102,8 +104,8 @@ fn start_publishers(options: &DemoOptions, serving: &RunningBrokerInfo) -> Resul
 mod tests {
     use super::*;
 
-    #[derive(Debug, thiserror::Error)]
-    #[error("no broker today")]
+    #[derive(Debug, thiserror::Error, miette::Diagnostic)]
+    #[error("injected broker failure")]
     struct NoBroker;
 
     #[test]
@@ -117,11 +119,11 @@ mod tests {
 
     #[test]
     fn non_demo_data_root_is_rejected() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let options = DemoOptions { root: Some(folder.path().to_owned()), ..DemoOptions::default() };
+        let directory = tempfile::tempdir().expect("a directory");
+        let options = DemoOptions { root: Some(directory.path().to_owned()), ..DemoOptions::default() };
         let outcome = || run(&options, |_, _, _| Err(NoBroker));
         assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));
-        std::fs::write(folder.path().join("journal.db"), "rows").expect("written");
+        std::fs::write(directory.path().join("journal.db"), "rows").expect("written");
         assert!(matches!(outcome(), Err(DemoError::RootInUse(_))));
         DemoRoot::new(options.root.clone()).expect("given").mark();
         assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));

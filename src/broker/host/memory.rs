@@ -49,14 +49,14 @@ pub(crate) fn log_limits(memory: &MemoryConfig) {
         max_shard_buffer_bytes = memory.max_shard_buffer_bytes(),
         max_shard_filter_bytes = memory.max_shard_filter_bytes(),
         max_inbound_bytes = memory.max_inbound_bytes(),
-        "memory has a limit: bounds that are not set are fitted into it"
+        "memory is limited; unset buffer limits were scaled to fit"
     );
     let needed_bytes = memory.needed_bytes();
     if max_memory_bytes < needed_bytes {
         tracing::warn!(
             max_memory_bytes,
             needed_bytes,
-            "the broker may run out of memory before its bounds are reached: give it more, fewer shards, or lower bounds"
+            "the buffer limits exceed the memory limit; add memory, use fewer shards or lower the limits"
         );
     }
 }

@@ -1,7 +1,9 @@
-pub(crate) mod clock;
-pub(crate) mod directories;
-pub(crate) mod limits;
-pub(crate) mod memory;
-pub(crate) mod notify;
-pub(crate) mod signals;
-pub(crate) mod sockets;
+//! The broker's use of the operating system: resource limits, sockets, signals, directories and the service manager.
+
+pub(super) mod clock;
+pub(super) mod directories;
+pub(super) mod limits;
+pub(super) mod memory;
+pub(super) mod notify;
+pub(super) mod signals;
+pub(super) mod sockets;

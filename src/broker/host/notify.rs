@@ -1,16 +1,25 @@
 //! Service manager notifications (sd_notify(3)).
 
-use std::os::linux::net::SocketAddrExt;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `state`, such as `READY=1`, to `$NOTIFY_SOCKET` if that is set. Errors are ignored.
-pub(crate) fn notify(state: &str) {
-    let Ok(name) = std::env::var("NOTIFY_SOCKET") else { return };
-    let address = match name.strip_prefix('@') {
-        Some(abstract_name) => SocketAddr::from_abstract_name(abstract_name),
-        None => SocketAddr::from_pathname(&name),
+use sd_notify::NotifyState;
+
+/// Sends `state` to `$NOTIFY_SOCKET` if that is set. A failure does not affect the broker.
+pub(crate) fn notify(state: NotifyState<'_>) {
+    let socket = std::env::var("NOTIFY_SOCKET").unwrap_or_default();
+    let sent = match socket.strip_prefix('@') {
+        Some(name) => notify_abstract(name, &state),
+        None => sd_notify::notify(&[state]),
     };
-    if let (Ok(address), Ok(socket)) = (address, UnixDatagram::unbound()) {
-        let _ = socket.send_to_addr(state.as_bytes(), &address);
+    if let Err(error) = sent {
+        tracing::debug!(%error, "cannot notify the service manager");
     }
+}
+
+/// Sends `state` to a socket in the abstract namespace, which the `sd-notify` crate does not support.
+fn notify_abstract(name: &str, state: &NotifyState<'_>) -> io::Result<()> {
+    let address = SocketAddr::from_abstract_name(name)?;
+    UnixDatagram::unbound()?.send_to_addr(state.to_string().as_bytes(), &address).map(drop)
 }

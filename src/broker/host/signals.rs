@@ -43,7 +43,7 @@ pub(crate) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Rece
                 if at.elapsed() < DEBOUNCE {
                     continue;
                 }
-                tracing::warn!(signal = name, "asked twice: ending at once");
+                tracing::warn!(signal = name, "received a second stop signal; exiting immediately");
                 std::process::exit(SIGNAL_EXIT_BASE + number);
             }
             first_signal_at = Some(Instant::now());
@@ -52,7 +52,7 @@ pub(crate) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Rece
                 let is_serving = Arc::clone(&is_serving);
                 // If the spawn fails, a second signal still ends the process.
                 let _ = std::thread::Builder::new()
-                    .name("impatient".to_owned())
+                    .name("startup-abort".to_owned())
                     .spawn(move || exit_if_still_starting(&is_serving, name));
             }
         }
@@ -109,7 +109,7 @@ pub fn is_sighup_ignored() -> bool {
 fn exit_if_still_starting(is_serving: &AtomicBool, signal: &str) {
     std::thread::sleep(STARTUP_GRACE);
     if !is_serving.load(SeqCst) {
-        tracing::warn!(signal, "asked to stop before the start was through: ending without it");
+        tracing::warn!(signal, "received a stop signal during startup; exiting");
         std::process::exit(0);
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_api::{REGISTRY_FILE, StreamRegistry};
 use streamcast_lake::{CATALOG_FILE, LakeService, UnflushedStream};
+use streamcast_proto::ErrorExt as _;
 use streamcast_session::SessionMessage;
 use streamcast_shards::{ShardCommand, ShardHandle};
 
@@ -29,7 +30,7 @@ impl Broker {
     /// Fails if the writer could not commit everything in time, or if an essential thread had already failed.
     pub fn stop(self) -> Result<(), BrokerError> {
         let deadline = Instant::now() + self.stop_timeout;
-        let dead = self.telemetry.panic_monitor.panicked_component();
+        let panicked = self.telemetry.panic_monitor.panicked_component();
         self.http.set_draining();
         self.registry.begin_close();
         let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
@@ -39,7 +40,7 @@ impl Broker {
         }
         tracing::info!("no longer accepting; closing connections");
         if !self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4) {
-            tracing::warn!("the last rows are late, and subscribers are closed without them; see stop_timeout_s");
+            tracing::warn!("timed out delivering the last rows; closing subscribers without them (see stop_timeout_s)");
         }
         for peer in &self.peers {
             peer.inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), 0);
@@ -53,11 +54,11 @@ impl Broker {
         self.wait_while(limit, || self.connections() > 0);
         let left = self.connections();
         if left > 0 {
-            tracing::warn!(connections = left, "some peers did not close in time and are cut off");
+            tracing::warn!(connections = left, "dropping connections that did not close in time");
         }
         // Finish the registry's current operation if time allows; otherwise it resumes at the next start.
         if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
-            tracing::warn!("an operation of the registry is still under way; it is taken up at the next start");
+            tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
         self.flush_tables(deadline);
         // An open read connection would block the final WAL checkpoint.
@@ -74,11 +75,11 @@ impl Broker {
         };
         self.streams.fail_pending_requests();
         let failed = join_shards(&self.peers, self.threads);
-        let answered = self.http.stop(HTTP_DRAIN_TIMEOUT);
+        let http_stopped = self.http.stop(HTTP_DRAIN_TIMEOUT);
         committed?;
         failed.map_or(Ok(()), Err)?;
-        answered?;
-        dead.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
+        http_stopped?;
+        panicked.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
     }
 
     fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
@@ -93,7 +94,7 @@ impl Broker {
         // served and could insert more.
         let timeout = deadline.saturating_duration_since(Instant::now());
         if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
-            tracing::warn!(%error, "the last rows may stay in the journal");
+            tracing::warn!(error = %error.coded(), "the last rows may not be published before the next start");
         }
         for left in self.lake.stop(deadline) {
             let UnflushedStream { stream, unsealed_rows, unpublished_rows, error } = left;
@@ -101,7 +102,7 @@ impl Broker {
                 tracing::warn!(
                     stream,
                     error,
-                    "the table has all rows; what is left to write beside it waits for the next start"
+                    "all rows are published; the remaining maintenance resumes at the next start"
                 );
                 continue;
             }
@@ -110,7 +111,7 @@ impl Broker {
                 unsealed_rows,
                 unpublished_rows,
                 error,
-                "rows are not in the table yet; they are left in the data root for the next start"
+                "unpublished rows stay in the data root until the next start"
             );
         }
     }
@@ -123,30 +124,29 @@ impl Broker {
 /// Checkpoints the WALs of the catalog and the registry, as far as time and other readers allow. SQLite would replay a
 /// leftover WAL into any database restored to the same path.
 fn checkpoint_databases(lake: Arc<LakeService>, registry: StreamRegistry, timeout: Duration) {
-    let (done, emptied) = mpsc::channel();
+    let (done, finished) = mpsc::channel();
     // Use a separate thread, so that a hung disk cannot block shutdown.
     let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
         let (catalog, declared) = (lake.catalog().truncate_wal(), registry.truncate_wal());
         drop((lake, registry));
         done.send(matches!((catalog, declared), (Ok(true), Ok(true))))
     });
-    if emptied.recv_timeout(timeout) != Ok(true) {
-        tracing::info!("{CATALOG_FILE} or {REGISTRY_FILE} still needs its write-ahead log");
+    if finished.recv_timeout(timeout) != Ok(true) {
+        tracing::info!("the WAL of {CATALOG_FILE} or {REGISTRY_FILE} was not fully checkpointed");
     }
 }
 
 /// Checkpoints a database's WAL, retrying while another process is reading it.
-fn checkpoint_until_done<E: std::fmt::Display>(database: &str, checkpoint: impl Fn() -> Result<bool, E>) {
+fn checkpoint_until_done<E: miette::Diagnostic>(database: &str, checkpoint: impl Fn() -> Result<bool, E>) {
     loop {
         match checkpoint() {
             Ok(true) => return,
             Ok(false) => {
-                tracing::warn!(
-                    database,
-                    "another process reads it; its write-ahead log cannot be saved until that is through"
-                );
+                tracing::warn!(database, "waiting to checkpoint the WAL: another process is reading the database");
             }
-            Err(error) => return tracing::error!(database, %error, "its newest part is not saved"),
+            Err(error) => {
+                return tracing::error!(database, error = %error.coded(), "cannot checkpoint the WAL; its changes are not saved");
+            }
         }
         std::thread::sleep(Duration::from_secs(1));
     }

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
+use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
     BatchApiError, InitialValidator, RegistryRecord, RetentionStatus, StreamCreation, StreamDirectory,
 };
 use streamcast_journal::{DeletedStream, JournalError};
 use streamcast_lake::{
-    DeletionTarget, LifecycleError, MetadataError, check_stream_deletable, delete_published_data, set_retention,
+    DeletionTarget, LifecycleError, MaintenanceError, MetadataError, check_stream_deletable, delete_published_data,
+    set_retention,
 };
-use streamcast_proto::{CompiledFilter, StreamRecord};
+use streamcast_proto::{CompiledFilter, ErrorExt as _, StreamRecord};
 use streamcast_session::{ServedStream, StreamTable};
 use streamcast_sys::now_us;
 use streamcast_table::TableError;
@@ -45,7 +47,7 @@ impl StreamDirectory for StreamManager {
     }
 
     fn catalog(&self) -> Arc<StreamTable> {
-        StreamManager::catalog(self)
+        self.table()
     }
 
     fn create(
@@ -54,15 +56,15 @@ impl StreamDirectory for StreamManager {
         schema: Option<&Value>,
         validator: Option<InitialValidator>,
     ) -> Result<StreamCreation, BatchApiError> {
-        let taken = || BatchApiError::new(409, "stream_exists", format!("there is a stream {name:?} already"));
+        let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
         // Wait for a concurrent deletion of a stream with this name to finish.
         let _name_lock = self.lock_name_for_request(name)?;
         // A name declared in the registry is taken even while its stream is not served. An unreadable registry blocks
         // only irreversible operations, so errors are ignored here.
         let is_declared =
             self.is_managed(name) || matches!(lake_setup::ignored_declaration(self.config(), name), Ok(Some(_)));
-        let is_held = StreamManager::catalog(self).is_reserved(name) && !self.unfinished().contains_key(name);
-        if is_declared || StreamManager::catalog(self).find(name).is_some() || is_held {
+        let is_held = self.table().is_reserved(name) && !self.unfinished().contains_key(name);
+        if is_declared || self.table().find(name).is_some() || is_held {
             return Err(taken());
         }
         let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
@@ -79,14 +81,14 @@ impl StreamDirectory for StreamManager {
         let started = self.start_locked(&request.declared, validator).map_err(|error| match error {
             BrokerError::AlreadyServed { .. } => taken(),
             BrokerError::Lake(MetadataError::PathOccupied { .. }) => {
-                tracing::warn!(%error, "a stream is not made");
+                tracing::warn!(error = %error.coded(), help = error.help_text(), "cannot create a stream");
                 BatchApiError::new(
                     409,
                     "stream_exists",
                     format!("the name {name:?} is taken by files on the broker's disk"),
                 )
             }
-            BrokerError::DeletionPending { .. } => BatchApiError::unavailable(error.to_string()),
+            BrokerError::DeletionPending { .. } => unavailable(&error),
             BrokerError::ReservedName { .. } | BrokerError::Journal(JournalError::InvalidName(_)) => {
                 BatchApiError::new(400, "invalid_name", error.to_string())
             }
@@ -119,8 +121,7 @@ impl StreamDirectory for StreamManager {
                 409,
                 "stream_is_configured",
                 format!(
-                    "the stream {name:?} is declared in the broker's configuration, which decides about it; take it out \
-                     of there and start the broker again, then it can be deleted"
+                    "stream {name:?} is declared in the configuration; remove it there and restart the broker first"
                 ),
             ));
         }
@@ -128,7 +129,7 @@ impl StreamDirectory for StreamManager {
             return Err(BatchApiError::new(
                 409,
                 "stream_is_configured",
-                format!("the broker's configuration guards the history of the stream {name:?}"),
+                format!("stream {name:?} has a history guard in the configuration"),
             ));
         }
         let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
@@ -144,19 +145,21 @@ impl StreamDirectory for StreamManager {
                 409,
                 "stream_is_declared",
                 format!(
-                    "the stream {name:?} is declared through the control API; retire it there, or erase its entries. To \
-                     delete it, stop the broker and `undeclare` it first"
+                    "stream {name:?} is declared through the control API; to delete it, stop the broker and \
+                     `undeclare` it first"
                 ),
             ));
         }
         self.lake().block_on(check_stream_deletable(self.lake().store(), self.root(), name)).map_err(|error| {
             if !matches!(error, LifecycleError::Table(TableError::OwnerMismatch { .. })) {
                 return BatchApiError::unavailable(format!(
-                    "cannot tell whose tables the directory of {name:?} has: {error}"
+                    "cannot determine the owner of the tables of {name:?}: {}",
+                    error.coded()
                 ));
             }
             let message = format!(
-                "the directory of {name:?} has a table of another data root; delete the stream there first: {error}"
+                "the directory of {name:?} holds a table of another data root; delete the stream there first: {}",
+                error.coded()
             );
             BatchApiError::new(409, "stream_is_taken_over", message)
         })?;
@@ -168,13 +171,13 @@ impl StreamDirectory for StreamManager {
         wait_for_disconnect(stream, DELETE_DRAIN_TIMEOUT);
         let deleted =
             DeletedStream { stream_id, stream: journal_id, name: name.clone(), deleted_us: now_us(), purged_us: None };
-        let change = self.admin_permit();
+        let permit = self.admin_permit();
         let entry = deleted.clone();
         let outcome = self.on_writer(move |writer| {
             writer.detach(entry.stream);
             writer.delete(&entry)
         });
-        drop(change);
+        drop(permit);
         let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
         if outcome.is_ok() {
             // Update statistics and release the name first: stopping file maintenance below may take seconds.
@@ -184,11 +187,11 @@ impl StreamDirectory for StreamManager {
         }
         self.release_resources(stream);
         outcome.map_err(|error| change_failed(&error))?;
-        tracing::info!(stream = name, "a stream was deleted");
+        tracing::info!(stream = name, "stream deleted");
         // The deletion is committed, so a cleanup failure is only logged. Creating a stream of the same name retries
         // the cleanup.
         if let Err(error) = self.vacate_name(name) {
-            tracing::warn!(%error, stream = name, "what is left of a deleted stream is still in its place");
+            tracing::warn!(error = %error.coded(), stream = name, "cannot move the files of a deleted stream to the trash");
         }
         Ok(deleted)
     }
@@ -206,7 +209,7 @@ impl StreamDirectory for StreamManager {
         };
         // A rejected deletion leaves the stream in service. The caller logs a failure to start it.
         if self.find(name).is_none() {
-            self.start_recorded(record).map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+            self.start_recorded(record).map_err(|error| unavailable(&error))?;
         }
         self.unfinished().remove(name);
         Ok(())
@@ -219,7 +222,7 @@ impl StreamDirectory for StreamManager {
         limit: usize,
     ) -> Result<Vec<i64>, BatchApiError> {
         self.lake().find_unreplayable(stream, filter, limit).map_err(|error| match error {
-            streamcast_lake::MaintenanceError::StreamNotRegistered(_) => BatchApiError::not_served(),
+            MaintenanceError::StreamNotRegistered(_) => BatchApiError::not_served(),
             error => storage_failed(&error),
         })
     }
@@ -231,13 +234,13 @@ impl StreamDirectory for StreamManager {
         until: Instant,
     ) -> Option<BoxFuture<'static, Result<(), BatchApiError>>> {
         let published = self.lake().wait_until_published(stream, end, until)?;
-        let mapped = published.map_err(|error| {
+        let published = published.map_err(|error| {
             BatchApiError::unavailable(format!(
-                "the entries are stored on this machine and not in the published table yet; insert them again with the same \
-                 idempotency key to learn when they are: {error}"
+                "the entries are committed but not yet published to the table; retry with the same idempotency key: {}",
+                error.coded()
             ))
         });
-        Some(mapped.boxed())
+        Some(published.boxed())
     }
 
     fn request_purge(&self, stream: u32) {
@@ -251,8 +254,7 @@ impl StreamDirectory for StreamManager {
     fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError> {
         let metadata_store = self.lake().storage().metadata_store(&stream.name);
         let current = self.lake().block_on(metadata_store.current()).map_err(|error| storage_failed(&error))?;
-        let missing =
-            || BatchApiError::unavailable(format!("the documents of the stream {:?} are missing", stream.name));
+        let missing = || BatchApiError::unavailable(format!("the metadata of stream {:?} is missing", stream.name));
         let metadata = current.ok_or_else(missing)?.metadata;
         let first = metadata.sealed_logs.first().map_or(metadata.live_log.start_offset, |log| log.start_offset);
         Ok(RetentionStatus {
@@ -264,7 +266,7 @@ impl StreamDirectory for StreamManager {
 
     fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError> {
         if self.config().has_history_guard(name) {
-            let message = format!("the whole history of {name:?} is guarded by the broker's configuration");
+            let message = format!("stream {name:?} has a history guard in the configuration");
             return Err(BatchApiError::new(409, "history_is_guarded", message));
         }
         Ok(())
@@ -275,9 +277,7 @@ impl StreamDirectory for StreamManager {
             self.check_unguarded(&stream.name)?;
         }
         let _name_lock = self.lock_served_stream(stream)?;
-        self.lake()
-            .check_before_metadata_write(&stream.name)
-            .map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        self.lake().check_before_metadata_write(&stream.name).map_err(|error| unavailable(&error))?;
         let metadata_store = self.lake().storage().metadata_store(&stream.name);
         let outcome = self.lake().block_on(set_retention(&metadata_store, &stream.name, max_age_us));
         match stream.journal_id {
@@ -286,9 +286,10 @@ impl StreamDirectory for StreamManager {
             None => {}
         }
         outcome.map_err(|error| {
-            tracing::error!(%error, "a retention cannot be set");
+            tracing::error!(error = %error.coded(), help = error.help_text(), "cannot set the retention");
             BatchApiError::unavailable(format!(
-                "{error}; the retention may be in effect all the same: ask for it, or set it again"
+                "{}; the retention may have been applied anyway, so read it back or set it again",
+                error.coded()
             ))
         })
     }
@@ -299,17 +300,17 @@ impl StreamDirectory for StreamManager {
         cleanup::move_to_trash(self.root(), &deletions, is_recorded).map_err(|error| change_failed(&error))?;
         drop(name_lock);
         let trash = cleanup::trash(self.root(), deleted);
-        let gone = DeletionTarget {
+        let target = DeletionTarget {
             stream: &deleted.name,
             stream_id: &deleted.stream_id,
             trash_dir: &trash,
             root: self.root(),
         };
-        let published = self.lake().block_on(delete_published_data(self.lake().store(), &gone));
-        published.map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+        let published = self.lake().block_on(delete_published_data(self.lake().store(), &target));
+        published.map_err(|error| unavailable(&error))?;
         cleanup::remove_trash(&trash, &deleted.name)
             .map_err(|source| MetadataError::Io { action: "delete", path: trash.clone(), source })
-            .map_err(|error| BatchApiError::unavailable(error.to_string()))?;
+            .map_err(|error| unavailable(&error))?;
         // The catalog holds each file's minimum and maximum values, so it must be purged too. That comes last, because
         // on a full disk it needs the space freed by deleting the files.
         let name_lock = self.lock_name_for_request(&deleted.name)?;
@@ -317,9 +318,8 @@ impl StreamDirectory for StreamManager {
             cleanup::remove_from_catalog(self.lake().catalog(), deleted).map_err(|error| change_failed(&error))?;
         }
         drop(name_lock);
-        let is_wiped =
-            self.lake().catalog().truncate_wal().map_err(|error| BatchApiError::unavailable(error.to_string()))?;
-        if is_wiped { Ok(()) } else { Err(BatchApiError::unavailable("another process reads lake.db")) }
+        let is_wiped = self.lake().catalog().truncate_wal().map_err(|error| unavailable(&error))?;
+        if is_wiped { Ok(()) } else { Err(BatchApiError::unavailable("another process is reading lake.db")) }
     }
 }
 
@@ -338,7 +338,7 @@ impl StreamManager {
 
     fn lock_name_for_request(&self, name: &str) -> Result<StreamNameGuard<'_>, BatchApiError> {
         let busy =
-            || BatchApiError::unavailable(format!("another change of the stream {name:?} is under way; try again"));
+            || BatchApiError::unavailable(format!("another operation on stream {name:?} is in progress; retry later"));
         self.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or_else(busy)
     }
 
@@ -360,13 +360,17 @@ fn change_failed(error: &BrokerError) -> BatchApiError {
     // The HTTP server outlives the writer during every shutdown, so this is not logged. A writer crash is reported
     // elsewhere.
     if matches!(error, BrokerError::WriterStopped) {
-        return BatchApiError::unavailable("the broker stops");
+        return BatchApiError::unavailable("the broker is shutting down");
     }
-    tracing::error!(%error, "a stream cannot be created or deleted");
-    BatchApiError::unavailable(error.to_string())
+    tracing::error!(error = %error.coded(), help = error.help_text(), "cannot create or delete a stream");
+    unavailable(error)
 }
 
-fn storage_failed(error: &dyn std::error::Error) -> BatchApiError {
-    tracing::error!(%error, "what is kept of a stream cannot be read or written");
-    BatchApiError::unavailable(error.to_string())
+fn storage_failed(error: &dyn Diagnostic) -> BatchApiError {
+    tracing::error!(error = %error.coded(), help = error.help_text(), "cannot access a stream's metadata or files");
+    unavailable(error)
+}
+
+fn unavailable(error: &dyn Diagnostic) -> BatchApiError {
+    BatchApiError::unavailable(error.coded().to_string())
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::Journal;
 use streamcast_lake::LakeService;
-use streamcast_proto::{FIRST_OFFSET, Schema, StreamRecord, StreamSpec, check_durable_name, json};
+use streamcast_proto::{ErrorExt as _, FIRST_OFFSET, Schema, StreamRecord, StreamSpec, check_durable_name, json};
 use streamcast_session::{ServedStream, StreamSettings, StreamTable, StreamTableLimits};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::TableLayout;
@@ -46,36 +46,36 @@ pub(crate) fn build_initial_streams(
 ) -> Result<InitialStreams, BrokerError> {
     let counters = Arc::clone(telemetry);
     let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
-    let mut bounds = StreamTableLimits::new(
+    let mut limits = StreamTableLimits::new(
         config.transport_max_bytes,
         config.memory.max_inbound_bytes(),
         Box::new(queued_bytes),
         is_internal_stream,
     );
-    bounds.lists_names = managed.is_none();
+    limits.lists_names = managed.is_none();
     let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
     let mut unserved: Vec<String> = behind.iter().filter(|name| !managed.contains(name)).cloned().collect();
-    let mut admitted = validate_streams(config, behind, journal, lake.store(), MigrationPhase::Done)?;
+    let mut validated = validate_streams(config, behind, journal, lake.store(), MigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
         if !behind.contains(&recorded.name) {
-            admitted.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
+            validated.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
         }
     }
     // Open existing streams first. Opening one may reveal that the data root is a stale copy, and a rejected start must
     // not have claimed a table location for a new stream.
-    let mut ordered: Vec<_> = admitted.into_iter().enumerate().collect();
-    ordered.sort_by_cached_key(|(_, admitted)| has_no_table_location(journal, &admitted.declared.name));
+    let mut ordered: Vec<_> = validated.into_iter().enumerate().collect();
+    ordered.sort_by_cached_key(|(_, validated)| has_no_table_location(journal, &validated.declared.name));
     let mut ready = Vec::new();
     for (position, ValidatedStream { declared: config_entry, schema }) in ordered {
         let declared = &*config_entry;
         let record = match spec(declared, schema.as_ref()) {
-            Some(spec) => Some(recorded(journal, spec)?),
+            Some(spec) => Some(declare_in_journal(journal, spec)?),
             None => None,
         };
         if declared.durable_unspecified && record.is_none() {
             tracing::info!(
                 stream = declared.name,
-                "live only: its rows are not stored; give it a schema or `durable = true` to keep them"
+                "stream is live-only, so its rows are not stored; give it a schema or `durable = true` to keep them"
             );
         }
         let counters = new_counters(declared, record.as_ref());
@@ -84,11 +84,11 @@ pub(crate) fn build_initial_streams(
                 let setup = StreamLakeSetup { config, declared, root: journal.root() };
                 match setup.attach(lake, record, schema, &counters) {
                     Err(error) if error.is_disk_full() && may_be_incomplete(config, record) => {
-                        tracing::warn!(%error, stream = declared.name, "a stream whose log has no rows is served when there is room");
+                        tracing::warn!(error = %error.coded(), stream = declared.name, "disk full; this stream will be served once space is available");
                         unserved.push(declared.name.clone());
                         continue;
                     }
-                    settled => Some(settled?),
+                    attached => Some(attached?),
                 }
             }
             _ => None,
@@ -107,7 +107,7 @@ pub(crate) fn build_initial_streams(
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
     Ok(InitialStreams {
-        table: StreamTable::new(bounds).with(streams).with_reserved(&unserved),
+        table: StreamTable::new(limits).with(streams).with_reserved(&unserved),
         console_index: console,
         unserved,
     })
@@ -153,7 +153,7 @@ fn may_be_incomplete(config: &BrokerConfig, record: &StreamRecord) -> bool {
 
 /// Creates or opens a stream in the journal. `exactly_once` may change at every start, so it is updated instead of
 /// compared.
-fn recorded(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord, BrokerError> {
+fn declare_in_journal(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord, BrokerError> {
     let exactly_once = spec.exactly_once;
     if let Some(existing) = journal.record(&spec.name) {
         spec.exactly_once = existing.exactly_once;
@@ -162,7 +162,7 @@ fn recorded(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord,
     if record.exactly_once != exactly_once {
         journal.set_exactly_once(record.id, exactly_once)?;
     }
-    Ok(StreamRecord { exactly_once: exactly_once, ..record })
+    Ok(StreamRecord { exactly_once, ..record })
 }
 
 /// Streams that exist in the journal but in neither the configuration nor the registry, such as those from the `create`
@@ -174,7 +174,7 @@ fn undeclared(config: &BrokerConfig, managed: &[String], journal: &Journal) -> R
     let is_valid = |record: &StreamRecord| {
         let is_valid = check_durable_name(&record.name).is_ok();
         if !is_valid {
-            tracing::warn!(stream = record.name, "a stream is not served: its name is the broker's own");
+            tracing::warn!(stream = record.name, "not serving a stream whose name is reserved");
         }
         is_valid
     };
@@ -204,9 +204,9 @@ pub(crate) fn check_name(declared: &StreamConfig) -> Result<(), BrokerError> {
 /// without a schema.
 pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Option<Schema>, BrokerError> {
     let fail = |source| BrokerError::Schema { name: declared.name.clone(), source };
-    let compile_schema = |document| Schema::compile(document, declared.durable).map_err(fail);
+    let compile = |document| Schema::compile(document, declared.durable).map_err(fail);
     let schema = match &declared.schema {
-        Some(document) => Some(compile_schema(document)?),
+        Some(document) => Some(compile(document)?),
         // A durable stream without a schema accepts any JSON object.
         None => declared.durable.then(Schema::any_object),
     };
@@ -256,7 +256,7 @@ pub(crate) fn served(
     let record = parts.record.as_ref();
     parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
     ServedStream {
-        index: index,
+        index,
         name: declared.name.clone(),
         schema: parts.schema.filter(|schema| !schema.is_any_object()),
         journal_id: record.map(|record| record.id),
@@ -264,8 +264,8 @@ pub(crate) fn served(
         first_offset: record.map_or(FIRST_OFFSET, |record| record.first_offset),
         created_us: record.map_or(0, |record| record.created_us),
         floor: record.and_then(|record| record.floor),
-        retired: parts.metadata.as_ref().and_then(|documents| documents.retired),
-        metadata: parts.metadata.map(|documents| documents.uris),
+        retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
+        metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,
         home_shard: index as usize % shards,
         counters: parts.counters,

@@ -11,7 +11,7 @@ use streamcast_lake::{
     FileCatalog, LakeService, MaintenanceError, MetadataError, MetadataStore, StreamMetadata, TABLE_SUBDIRS,
     check_stream_directory_owner, file_uri_to_path, join_uri, vacate_stream_directory,
 };
-use streamcast_proto::TRASH_DIRECTORY;
+use streamcast_proto::{ErrorExt as _, TRASH_DIRECTORY};
 use streamcast_sys::{block_on, ignore_not_found, may_exist, remove_durable, sync_directory};
 use streamcast_table::{ObjectStoreClient, StoreConfig};
 
@@ -80,8 +80,8 @@ pub(crate) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<DeletedStr
     Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
 }
 
-/// Whether a trashed stream may still have tables under `published`. Its metadata is deleted after its tables, so it is
-/// a reliable witness.
+/// Whether a trashed stream may still have tables under `published`. Tables are deleted first and the
+/// metadata last, so the metadata lists every table that may remain.
 fn may_have_tables_at(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
     let (trash, location) = (trash(root, deleted), join_uri(published, &deleted.name));
     deleted.purged_us.is_none()
@@ -132,7 +132,7 @@ pub(crate) fn vacate_all_names(
         if config.streams.iter().any(|declared| declared.name == name) {
             cleared?;
         } else if let Err(error) = cleared {
-            tracing::warn!(%error, stream = name, "what is left of a deleted stream is still in its place");
+            tracing::warn!(error = %error.coded(), stream = name, "cannot move the files of a deleted stream to the trash");
         }
     }
     Ok(())
@@ -149,7 +149,7 @@ pub(crate) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedSt
             && !deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id)
         {
             let error = MetadataError::NotInJournal { stream, path: found.source.into() };
-            tracing::warn!(%error, "a stream is not served; if journal.db-wal was lost, so are its rows that were in no file");
+            tracing::warn!(error = %error.coded(), help = error.help_text(), "not serving a stream that the journal does not know; if journal.db-wal was lost, so were its unsealed rows");
         }
     }
 }
@@ -175,7 +175,7 @@ pub(crate) fn move_to_trash<'a>(
     let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
         return Ok(());
     };
-    let failed = |source| MetadataError::Io { action: "move away", path: root.join(name), source };
+    let failed = |source| MetadataError::Io { action: "move", path: root.join(name), source };
     if may_exist(&root.join(name)) && !root.join(name).is_file() {
         // Another data root may have restored the stream since the deletion began. The check reads only local files, so
         // a default store suffices.

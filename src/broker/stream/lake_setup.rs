@@ -10,14 +10,14 @@ use streamcast_lake::{
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration,
     StreamRegistration, ensure_metadata, metadata_uris,
 };
-use streamcast_proto::{Schema, StreamRecord};
+use streamcast_proto::{ErrorExt as _, Schema, StreamRecord};
 use streamcast_sys::{CorePlan, StreamCounters};
 use streamcast_table::{S3Config, StoreConfig};
 
 use super::validate::{MigrationPhase, validate_streams};
 use super::{build, cleanup, registry_runtime};
-use crate::broker::error::BrokerError;
-use crate::config::{self, BrokerConfig, ConfigKey, SettingError, StreamConfig};
+use crate::broker::error::{BrokerError, UnusableSettingError};
+use crate::config::{self, BrokerConfig, ConfigKey, StreamConfig};
 
 /// The parts of a stream's metadata that client sessions need.
 pub(crate) struct StreamMetadataSummary {
@@ -45,14 +45,14 @@ impl StreamLakeSetup<'_> {
     ) -> Result<StreamMetadataSummary, BrokerError> {
         let published = self.declared.published.as_deref();
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
-        let declared = MetadataInitOptions {
+        let options = MetadataInitOptions {
             published,
             table: lake.table_location(record),
             first_ts_us: lake.first_ts_us(record),
             has_missing_files: lake.has_missing_files(record),
             bucket,
         };
-        let metadata = ensure_metadata(self.root, record, &declared)?;
+        let metadata = ensure_metadata(self.root, record, &options)?;
         let live = &metadata.live_log;
         let retired = metadata.retirement.is_some();
         let settings = maintenance_settings(self.declared.lake.as_ref().unwrap_or(&self.config.lake));
@@ -85,44 +85,37 @@ pub(crate) fn has_metadata(root: &Path, record: &StreamRecord) -> bool {
 
 /// Migrates the streams configured with `migrate = true` to their configured schema and sort order.
 pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError> {
-    let wanted: Vec<_> = config.streams.iter().filter(|declared| declared.may_migrate()).collect();
-    if wanted.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
+    let migrating: Vec<_> = config.streams.iter().filter(|declared| declared.may_migrate()).collect();
+    if migrating.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
     let mut root = match open_data_root(&config.root, config) {
         // On a full disk, streams that already match can be served. A mismatch then fails the start, as without
         // `migrate`.
         Err(LifecycleError::Journal(error)) if error.is_disk_full() => {
-            tracing::warn!(%error, "this start migrates no stream");
+            tracing::warn!(error = %error.coded(), "disk full; skipping migrations at this start");
             return Ok(());
         }
         opened => opened?,
     };
     let (known, mut due, mut begins_log) = (root.stream_names(), Vec::new(), false);
-    for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
+    for declared in migrating.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile_schema(declared, false)? else { continue };
-        let outstanding = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
-        match outstanding {
+        let pending = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
+        match pending {
             PendingMigration::UpToDate => continue,
             PendingMigration::MaybeInterrupted => {}
             PendingMigration::NewLog if config.has_history_guard(&declared.name) => {
-                let message = format!(
-                    "the whole history of {:?} is guarded, so it is not migrated; declare it as it is, or take its guard out",
-                    declared.name
-                );
-                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
+                let error = UnusableSettingError::MigrationGuarded { name: declared.name.clone() };
+                return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
             PendingMigration::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
-                let message = format!(
-                    "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
-                     and use `streamcast-uring remote migrate`",
-                    declared.name
-                );
-                return Err(SettingError { key: ConfigKey::stream(&declared.name, "migrate"), message }.into());
+                let error = UnusableSettingError::MigrationNeedsRegistry { name: declared.name.clone() };
+                return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
             PendingMigration::NewLog => begins_log = true,
         }
-        due.push((declared, schema, outstanding));
+        due.push((declared, schema, pending));
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
@@ -136,16 +129,16 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         // the newer copy has.
         build::check_existing_streams(config, &names, journal, lake)?;
     }
-    for (declared, schema, outstanding) in due {
+    for (declared, schema, pending) in due {
         match root.migrate(&declared.name, &schema, declared.sort_order()) {
             Ok(MigrationOutcome { changed: true, log, start_offset: offset }) => {
-                tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");
+                tracing::info!(stream = declared.name, log, offset, "migrated to the configured schema");
             }
             Ok(_) => {}
             // The schema is already migrated, so a failed cleanup, such as on tables now owned by another data root,
             // does not fail the start.
-            Err(error) if outstanding == PendingMigration::MaybeInterrupted => {
-                tracing::warn!(stream = declared.name, %error, "what its last migration may have left is not done");
+            Err(error) if pending == PendingMigration::MaybeInterrupted => {
+                tracing::warn!(stream = declared.name, error = %error.coded(), help = error.help_text(), "cannot complete the cleanup of the last migration");
             }
             Err(error) => return Err(error.into()),
         }
@@ -166,7 +159,7 @@ pub(crate) fn ignored_declaration(
 /// # Errors
 /// Fails if the data root is locked by another process, missing or corrupt.
 pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
-    Ok(configured(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
+    Ok(with_stream_settings(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
 }
 
 /// Accepts the loss of rows in the data root of `config`, so that a broker can start again. Calls `report` for each
@@ -175,7 +168,8 @@ pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataR
 /// # Errors
 /// Fails if the data root cannot be opened or repaired.
 pub fn accept_loss(config: &BrokerConfig, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
-    let root = configured(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
+    let root =
+        with_stream_settings(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
     // Streams unknown to the journal cannot be repaired here, but the operator must learn of them.
     if let Ok(recorded) = root.journal().recorded() {
         cleanup::warn_of_orphaned_streams(root.journal(), &recorded.deleted);
@@ -183,23 +177,23 @@ pub fn accept_loss(config: &BrokerConfig, report: &mut dyn FnMut(&DataLossReport
     root.accept_loss(report)
 }
 
-fn configured(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
-    let chosen = config.streams.iter().map(|stream| {
+fn with_stream_settings(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
+    let configured = config.streams.iter().map(|stream| {
         let maintenance = maintenance_settings(stream.lake.as_ref().unwrap_or(&config.lake));
         (stream.name.clone(), OfflineStreamSettings { published: stream.published.clone(), maintenance })
     });
     let managed = profile_settings(root.journal().root(), config);
-    root.with_settings(managed.into_iter().chain(chosen).collect(), maintenance_settings(&config.lake))
+    root.with_settings(managed.into_iter().chain(configured).collect(), maintenance_settings(&config.lake))
 }
 
 /// Table locations of the streams declared through the control API, taken from their storage profiles.
 fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
     let Some(registry) = &config.registry else { return Vec::new() };
     let records = read_declarations(root).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the profiles of declared streams are not known: one without a document yet gets its table in the data root");
+        tracing::warn!(error = %error.coded(), "cannot read the registry; a declared stream without metadata gets its table in the data root");
         Vec::new()
     });
-    let chosen = |record: RegistryRecord| {
+    let configured = |record: RegistryRecord| {
         let profile = registry.profile(&record.definition.storage_profile)?;
         Some((
             record.name,
@@ -209,7 +203,7 @@ fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineS
             },
         ))
     };
-    records.into_iter().filter_map(chosen).collect()
+    records.into_iter().filter_map(configured).collect()
 }
 
 /// Converts the `[lake]` configuration to maintenance settings.

@@ -8,7 +8,7 @@ use streamcast_lake::{
     JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError, LiveLog, MetadataStore, MetadataVersion,
     evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream, register_unserved_stream, retire_stream,
 };
-use streamcast_proto::{Schema, StreamRecord};
+use streamcast_proto::{ErrorExt as _, Schema, StreamRecord};
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
@@ -23,7 +23,7 @@ impl OnlineJournalAdmin<'_> {
         &self,
         work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, JournalError> {
-        self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.to_string() })?
+        self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.coded().to_string() })?
     }
 
     fn name(&self, stream: u32) -> Result<String, JournalError> {
@@ -68,7 +68,9 @@ impl JournalAdmin for OnlineJournalAdmin<'_> {
     }
 
     fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
-        Err(JournalError::Unavailable { reason: format!("stream {:?} is taken up while no broker runs", adopted.name) })
+        Err(JournalError::Unavailable {
+            reason: format!("stream {:?} can be adopted only while the broker is stopped", adopted.name),
+        })
     }
 }
 

@@ -16,7 +16,7 @@ use streamcast_journal::{
     AdminCommand, DeletedStream, JobSender, ReaderPoolHandle, ReplayPage, ReplayPageRequest, WriterContext, WriterJob,
 };
 use streamcast_lake::{LakeService, check_new_stream_location, may_own_directory_claim};
-use streamcast_proto::{StreamRecord, row_of_frame};
+use streamcast_proto::{ErrorExt as _, StreamRecord, row_of_frame};
 use streamcast_session::{ServedStream, SessionMessage, SharedStreamTable, StreamTable};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{BrokerTelemetry, ErasedResult};
@@ -44,7 +44,7 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 pub struct StreamManager {
     config: BrokerConfig,
     root: PathBuf,
-    catalog: Arc<SharedStreamTable>,
+    table: Arc<SharedStreamTable>,
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
     telemetry: Arc<BrokerTelemetry>,
@@ -64,14 +64,14 @@ pub struct StreamManager {
 
 impl std::fmt::Debug for StreamManager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Streams").field("root", &self.root).finish_non_exhaustive()
+        f.debug_struct("StreamManager").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
 impl StreamManager {
     pub(crate) fn new(
         config: BrokerConfig,
-        catalog: Arc<SharedStreamTable>,
+        table: Arc<SharedStreamTable>,
         jobs: JobSender,
         inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
         telemetry: Arc<BrokerTelemetry>,
@@ -85,7 +85,7 @@ impl StreamManager {
         Self {
             config,
             root,
-            catalog,
+            table,
             jobs,
             inboxes,
             telemetry,
@@ -101,7 +101,7 @@ impl StreamManager {
     }
 
     /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request,
-    /// `serve_again` or the next broker start completes the creation.
+    /// `StreamDirectory::reopen` or the next broker start completes the creation.
     pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -142,12 +142,12 @@ impl StreamManager {
     /// Marks names as temporarily unavailable: until they are served or released, connections are closed with 1001
     /// instead of 4404 (docs/reference/protocol.md#close-codes).
     pub fn hold(&self, names: &[String]) {
-        self.catalog.change(|catalog| catalog.with_reserved(names));
+        self.table.change(|table| table.with_reserved(names));
     }
 
     /// Undoes [`Self::hold`]: unless it is served, the name is reported as unknown again.
     pub fn release(&self, name: &str) {
-        self.catalog.change(|catalog| catalog.without_reserved(name));
+        self.table.change(|table| table.without_reserved(name));
     }
 
     /// Reads a stream's journal record, whether or not the stream is served.
@@ -189,14 +189,14 @@ impl StreamManager {
 
     /// A snapshot of the streams in service.
     #[must_use]
-    pub fn catalog(&self) -> Arc<StreamTable> {
-        self.catalog.current()
+    pub fn table(&self) -> Arc<StreamTable> {
+        self.table.current()
     }
 
     /// Looks up a served stream by name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
-        self.catalog.current().find(name).cloned()
+        self.table.current().find(name).cloned()
     }
 
     /// The lake that maintains the streams' Parquet files and Iceberg tables.
@@ -237,18 +237,20 @@ impl StreamManager {
         self.throttle.begin()
     }
 
-    /// Starts serving a stream, creating its log if it has none.
-    ///
-    /// # Errors
-    /// Fails if the name is already served, if the configuration is invalid or differs from the log, or on an I/O
-    /// error. A new stream is then rolled back unless it has already written metadata or claimed a table location.
+    /// Locks the name, then calls [`Self::start_locked`].
+
+    #[cfg(test)]
     pub fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
         let _name_lock = self.lock_name(&declared.name);
         self.start_locked(declared, None)
     }
 
-    /// Like [`Self::start`], for a caller that holds the name lock. A newly created durable stream gets `validator` in
-    /// the same transaction.
+    /// Starts serving a stream, creating its log if it has none. The caller holds the name lock. A newly created
+    /// durable stream gets `validator` in the same transaction.
+    ///
+    /// # Errors
+    /// Fails if the name is already served, if the configuration is invalid or differs from the log, or on an I/O
+    /// error. A new stream is then rolled back unless it has already written metadata or claimed a table location.
     pub(crate) fn start_locked(
         &self,
         declared: &StreamConfig,
@@ -274,8 +276,8 @@ impl StreamManager {
                 let (record, counters) = self.on_writer(move |writer| {
                     let mut counters = None;
                     let record = writer.attach(&spec, source.as_deref(), |record| {
-                        let made = build::new_counters(&declaration, Some(record));
-                        Arc::clone(counters.insert(made))
+                        let created = build::new_counters(&declaration, Some(record));
+                        Arc::clone(counters.insert(created))
                     });
                     record.map(|record| (record, counters))
                 })??;
@@ -287,8 +289,8 @@ impl StreamManager {
             }
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
-            let location = StreamLakeSetup { config: &self.config, declared, root: &self.root };
-            location.attach(&self.lake, record, schema, &counters)
+            let setup = StreamLakeSetup { config: &self.config, declared, root: &self.root };
+            setup.attach(&self.lake, record, schema, &counters)
         });
         let metadata = match opened.transpose() {
             Ok(metadata) => metadata,
@@ -300,13 +302,13 @@ impl StreamManager {
                         .published
                         .as_deref()
                         .is_some_and(|location| may_own_directory_claim(&record, location));
-                    let forgets = is_new && !has_claim && !lake_setup::has_metadata(&self.root, &record);
-                    let forgotten = self.on_writer(move |writer| {
+                    let rolls_back = is_new && !has_claim && !lake_setup::has_metadata(&self.root, &record);
+                    let rolled_back = self.on_writer(move |writer| {
                         writer.detach(record.id);
-                        if forgets { writer.undo_create(record.id) } else { Ok(()) }
+                        if rolls_back { writer.undo_create(record.id) } else { Ok(()) }
                     })?;
-                    if let Err(error) = forgotten {
-                        tracing::warn!(%error, stream = declared.name, "a stream that cannot be served stays recorded");
+                    if let Err(error) = rolled_back {
+                        tracing::warn!(error = %error.coded(), stream = declared.name, "cannot roll back the creation of a stream");
                     }
                 }
                 return Err(error);
@@ -314,20 +316,20 @@ impl StreamManager {
         };
         let parts = ServedStreamParts { schema, record, metadata, counters: Arc::clone(&counters) };
         let settings = build::settings(&self.config, declared);
-        let catalog = self.catalog.change(|catalog| {
-            let location = catalog.next_index();
-            let mut served = build::served(declared, settings, location, self.inboxes.len(), parts);
-            let before = served.journal_id.and_then(|id| catalog.find_by_journal_id(id));
+        let table = self.table.change(|table| {
+            let index = table.next_index();
+            let mut served = build::served(declared, settings, index, self.inboxes.len(), parts);
+            let before = served.journal_id.and_then(|id| table.find_by_journal_id(id));
             if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
                 // Share the erasure watermark: a slow shard may still hold blocks from before the restart.
                 served.erased = Arc::clone(&before.erased);
             }
-            catalog.with([Arc::new(served)])
+            table.with([Arc::new(served)])
         });
         self.telemetry.add_stream(counters);
         self.started.fetch_add(1, Relaxed);
-        tracing::info!(stream = declared.name, "a stream came into service");
-        catalog.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
+        tracing::info!(stream = declared.name, "stream started");
+        table.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
     }
 
     /// Stores the `exactly_once` setting of a stream that is about to be served.
@@ -371,7 +373,7 @@ impl StreamManager {
             waiters.wake(journal_id);
         }
         if !wait_for_disconnect(&stream, timeout) {
-            tracing::warn!(stream = name, "some peers did not close in time; the stream stops without them");
+            tracing::warn!(stream = name, "stopping the stream although some connections did not close in time");
         }
         let _permit = self.admin_permit();
         if let Some(id) = stream.journal_id {
@@ -385,13 +387,13 @@ impl StreamManager {
         } else {
             self.release_resources(&stream);
         }
-        tracing::info!(stream = name, "a stream went out of service");
+        tracing::info!(stream = name, "stream stopped");
         Ok(())
     }
 
     /// Removes a stream from the stream table and closes its connections.
     pub(crate) fn disconnect_clients(&self, stream: &ServedStream) {
-        self.catalog.change(|catalog| catalog.without(&stream.name));
+        self.table.change(|table| table.without(&stream.name));
         // HTTP inserts may have looked the stream up already and still be reading their bodies.
         stream.counters.is_stopping.store(true, SeqCst);
         if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
@@ -435,7 +437,7 @@ impl StreamManager {
     pub(crate) fn release_resources(&self, stream: &ServedStream) {
         if let Some(id) = stream.journal_id {
             self.lake.unregister(id);
-            self.catalog.change(|catalog| catalog.with_tombstone(stream));
+            self.table.change(|table| table.with_tombstone(stream));
         }
         self.remove_from_telemetry(stream);
     }

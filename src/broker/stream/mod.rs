@@ -1,12 +1,14 @@
-pub(crate) mod batch_api;
-pub(crate) mod build;
-pub(crate) mod cleanup;
-pub(crate) mod lake_setup;
-pub(crate) mod lifecycle;
-pub(crate) mod manager;
-pub(crate) mod name_locks;
-pub(crate) mod registry_runtime;
+//! Stream management: setting up streams at startup, and creating, stopping, migrating and deleting them at run time.
+
+pub(super) mod batch_api;
+pub(super) mod build;
+pub(super) mod cleanup;
+pub(super) mod lake_setup;
+pub(super) mod lifecycle;
+pub(super) mod manager;
+pub(super) mod name_locks;
+pub(super) mod registry_runtime;
 #[cfg(test)]
 mod tests;
-pub(crate) mod throttle;
-pub(crate) mod validate;
+pub(super) mod throttle;
+pub(super) mod validate;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use miette::Diagnostic;
 use streamcast_api::{
     ControlApiError, DeclaredStreamSpec, HistoryGuard, REGISTRY_FILE, RegistrySettings, StartedStream, StorageProfile,
     StreamAdmission, StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
@@ -12,12 +13,13 @@ use streamcast_api::{
 use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
 use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
-use streamcast_proto::{Schema, StreamRecord, is_s3_uri, json};
+use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, is_s3_uri, json};
 use streamcast_sys::StreamCounters;
 use streamcast_table::TableLayout;
 
 use super::batch_api::NAME_LOCK_TIMEOUT;
 use super::lake_setup::StreamLakeSetup;
+use super::lifecycle;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
 use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
@@ -32,7 +34,8 @@ pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<Stream
     let Some(registry_config) = &config.registry else {
         if root.join(REGISTRY_FILE).exists() {
             tracing::warn!(
-                "the configuration has no [registry], so {REGISTRY_FILE} is passed over: streams that it has as stopped take rows, and all have the usual limits"
+                "ignoring {REGISTRY_FILE} because the configuration has no [registry]; its streams, even stopped ones, \
+                 accept rows with default limits"
             );
         }
         return Ok(StreamRegistry::disabled(settings));
@@ -56,7 +59,7 @@ pub(crate) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) 
     for guard in guards.filter(|guard| !declared.contains(&guard.name)) {
         tracing::warn!(
             stream = guard.name,
-            "a history guard names no stream that is declared over the control API; its stream_id and known_row are not checked"
+            "history guard has no effect on stream_id and known_row: the stream is not declared through the control API"
         );
     }
 }
@@ -81,6 +84,41 @@ pub(crate) fn recover_registry<ThreadGuard>(
     Ok(())
 }
 
+/// A reason why a stream declared through the control API cannot be started, retired or migrated.
+#[derive(Debug, thiserror::Error, Diagnostic)]
+enum DeclaredStreamError {
+    #[error("stream {name:?} is bound to {bound}, but the journal has {found}")]
+    #[diagnostic(code(registry_journal_mismatch), help("restore the journal that belongs to this registry"))]
+    WrongStreamId { name: String, bound: String, found: String },
+    #[error("stream {name:?} is bound to {bound}, which the journal does not have")]
+    #[diagnostic(code(registry_journal_mismatch), help("restore the journal that belongs to this registry"))]
+    MissingFromJournal { name: String, bound: String },
+    #[error("stream {name:?} does not exist and is declared without create_if_absent")]
+    #[diagnostic(
+        code(declared_stream_absent),
+        help("stop the broker and `restore` or `create` the stream (without a history guard), or `undeclare` it")
+    )]
+    Absent { name: String },
+    #[error("guarded stream {name:?} {problem}")]
+    #[diagnostic(code(history_guard_violated), help("restore the guarded history, or correct or remove the guard"))]
+    GuardViolated { name: String, problem: &'static str },
+    #[error("guarded stream {name:?} has a retention")]
+    #[diagnostic(code(guarded_stream_has_retention), help("stop the broker and run `retain --max-age none`"))]
+    GuardedWithRetention { name: String },
+    #[error("cannot {operation} stream {name:?}: it has since been given a history guard")]
+    #[diagnostic(code(operation_guarded), help("start the broker without the guard to complete the operation"))]
+    OperationGuarded { name: String, operation: &'static str },
+    #[error("stream {name:?} has no log")]
+    #[diagnostic(code(declared_stream_not_durable))]
+    NotDurable { name: String },
+}
+
+/// Converts an error for the registry, which logs it.
+fn transition_error(error: impl Diagnostic) -> TransitionError {
+    TransitionError::new(error.with_help())
+}
+
+/// Applies the registry's state transitions through the [`StreamManager`].
 struct RegistryRuntime {
     streams: Arc<StreamManager>,
 }
@@ -88,17 +126,15 @@ struct RegistryRuntime {
 impl RegistryRuntime {
     /// Reads a stream's journal record and checks that it has the stream id to which the declaration is bound.
     fn record(&self, stream: &DeclaredStreamSpec) -> Result<Option<StreamRecord>, TransitionError> {
-        let record = self.streams.record(&stream.name).map_err(TransitionError::new)?;
-        match (&record, &stream.stream_id) {
-            (Some(record), Some(bound)) if record.stream_id != *bound => Err(TransitionError(format!(
-                "the stream {:?} is bound to {bound} and the journal has {}; restore the journal that belongs to it",
-                stream.name, record.stream_id
-            ))),
-            (None, Some(bound)) => Err(TransitionError(format!(
-                "the stream {:?} is bound to {bound} and the journal does not have it; restore the journal",
-                stream.name
-            ))),
-            _ => Ok(record),
+        let record = self.streams.record(&stream.name).map_err(transition_error)?;
+        let Some(bound) = stream.stream_id.clone() else { return Ok(record) };
+        let name = stream.name.clone();
+        match record {
+            Some(record) if record.stream_id == bound => Ok(Some(record)),
+            Some(record) => {
+                Err(transition_error(DeclaredStreamError::WrongStreamId { name, bound, found: record.stream_id }))
+            }
+            None => Err(transition_error(DeclaredStreamError::MissingFromJournal { name, bound })),
         }
     }
 
@@ -115,9 +151,9 @@ impl RegistryRuntime {
         record: &StreamRecord,
         guard: &HistoryGuard,
     ) -> Result<(), TransitionError> {
-        let fail = |problem: &str| Err(TransitionError(format!("the guarded stream {:?} {problem}", stream.name)));
+        let fail = |problem| Err(guard_violated(stream, problem));
         if record.stream_id != guard.stream_id {
-            return fail("is another one than its guard says");
+            return fail("has a different stream_id than its guard");
         }
         let definition = &stream.definition;
         if !definition.exactly_once || !definition.replay_published || definition.max_replay.is_some() {
@@ -126,25 +162,25 @@ impl RegistryRuntime {
         if record.first_offset != 1 || record.floor.is_some_and(|floor| floor > 1) {
             return fail("does not begin at offset 1");
         }
-        let current = MetadataStore::read_local(self.streams.root(), &stream.name).map_err(TransitionError::new)?;
+        let current = MetadataStore::read_local(self.streams.root(), &stream.name).map_err(transition_error)?;
         let intact = current.map(|current| current.metadata).filter(|metadata| {
             metadata.stream_id == guard.stream_id
                 && metadata.sealed_logs.is_empty()
                 && metadata.live_log.start_offset == 1
                 && metadata.pending.is_none()
         });
-        let Some(metadata) = intact else { return fail("was migrated, trimmed, or has no documents") };
+        let Some(metadata) = intact else { return fail("was migrated, trimmed, or has no metadata") };
         if metadata.retention.is_some() {
-            return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
+            return Err(transition_error(DeclaredStreamError::GuardedWithRetention { name: stream.name.clone() }));
         }
         let reader = JournalRowReader::open(&self.streams.root().join(JOURNAL_FILE));
-        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(TransitionError::new)?.is_some() {
-            return fail("has offsets without rows, from an erasure, `restore` or `accept-loss`; take its guard out");
+        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(transition_error)?.is_some() {
+            return fail("has holes from an erasure, `restore` or `accept-loss`");
         }
-        let row = match super::lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
+        let row = match lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
             // The log ends before the known row, as it does after restoring an old backup.
             Err(_) if guard.known_offset >= record.end_offset => None,
-            read => read.map_err(TransitionError::new)?,
+            read => read.map_err(transition_error)?,
         };
         match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
             Some(row) if same_row(&row, &guard.known_row) => Ok(()),
@@ -180,11 +216,11 @@ impl StreamRuntime for RegistryRuntime {
         let existing = match self.streams.find(name) {
             Some(served) => Some(served.schema.as_ref().map(|existing| existing.canonical().to_owned())),
             None => {
-                let unknown = |error| {
-                    tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
+                let unknown = |error: BrokerError| {
+                    tracing::warn!(stream = name, error = %error.coded(), "cannot compare a declaration with the journal");
                     ControlApiError::BrokerUnavailable
                 };
-                self.streams.record(name).map_err(unknown)?.map(|record| columns(record, metadata.as_ref()))
+                self.streams.record(name).map_err(unknown)?.map(|record| effective_schema(record, metadata.as_ref()))
             }
         };
         let differs = existing.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
@@ -214,7 +250,7 @@ impl StreamRuntime for RegistryRuntime {
         let Ok(schema) = Schema::compile(&target.schema_value(), true) else { return false };
         let outcome = check_migration(self.streams.root(), name, &schema, changed_order(present, target));
         if let Err(error) = &outcome {
-            tracing::warn!(stream = name, %error, "a migration is refused");
+            tracing::warn!(stream = name, error = %error.coded(), help = error.help_text(), "migration rejected");
         }
         outcome.is_ok()
     }
@@ -232,26 +268,22 @@ impl StreamRuntime for RegistryRuntime {
     fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
         // The name lock keeps the checks below valid until the stream is served.
         let _name_lock = self.streams.lock_name(&stream.name);
-        let record = self.record(stream)?.map(|record| super::lifecycle::current_record(&self.streams, record));
-        let record = record.transpose().map_err(TransitionError::new)?;
+        let record = self.record(stream)?.map(|record| lifecycle::current_record(&self.streams, record));
+        let record = record.transpose().map_err(transition_error)?;
         if record.is_none() && !stream.create {
-            return Err(TransitionError(format!(
-                "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
-                 `restore` or `create` the stream, without a history guard, then ask for it to be served again; \
-                 or `undeclare` it",
-                stream.name
-            )));
+            return Err(transition_error(DeclaredStreamError::Absent { name: stream.name.clone() }));
         }
         if let Some(guard) = &stream.guard {
             let record =
-                record.as_ref().ok_or_else(|| TransitionError("a guarded stream is never created".to_owned()))?;
+                record.as_ref().ok_or_else(|| guard_violated(stream, "does not exist and is never created"))?;
             self.check_history(stream, record, guard)?;
         }
         if let Some(record) = &record {
-            self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(TransitionError::new)?;
+            self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(transition_error)?;
         }
-        let served = self.streams.start_locked(&declared(stream), None).map_err(TransitionError::new)?;
-        let stream_id = served.stream_id.clone().ok_or_else(|| TransitionError("the stream has no log".to_owned()))?;
+        let served = self.streams.start_locked(&stream_config(stream), None).map_err(transition_error)?;
+        let not_durable = || transition_error(DeclaredStreamError::NotDurable { name: stream.name.clone() });
+        let stream_id = served.stream_id.clone().ok_or_else(not_durable)?;
         Ok(StartedStream { stream_id, generation: self.streams.started() })
     }
 
@@ -259,7 +291,7 @@ impl StreamRuntime for RegistryRuntime {
         if self.streams.find(name).is_none() {
             return Ok(());
         }
-        self.streams.stop(name, STOP_TIMEOUT).map_err(TransitionError::new)
+        self.streams.stop(name, STOP_TIMEOUT).map_err(transition_error)
     }
 
     fn finish_stop(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
@@ -268,13 +300,16 @@ impl StreamRuntime for RegistryRuntime {
             // A migration has already published the whole log.
             return Ok(());
         }
-        let schema = Schema::compile(&metadata.live_log.schema, true).map_err(TransitionError::new)?;
+        let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-        let setup =
-            StreamLakeSetup { config: self.streams.config(), declared: &declared(stream), root: self.streams.root() };
+        let setup = StreamLakeSetup {
+            config: self.streams.config(),
+            declared: &stream_config(stream),
+            root: self.streams.root(),
+        };
         let lake = self.streams.lake();
-        setup.attach(lake, &record, &schema, &counters).map_err(TransitionError::new)?;
-        lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(TransitionError::new)
+        setup.attach(lake, &record, &schema, &counters).map_err(transition_error)?;
+        lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(transition_error)
     }
 
     fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
@@ -284,20 +319,20 @@ impl StreamRuntime for RegistryRuntime {
     fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         self.record(stream)?;
         if stream.guard.is_some() && !self.is_retired(&stream.name) {
-            return Err(guarded_error(stream, "retired"));
+            return Err(guarded_error(stream, "retire"));
         }
-        super::lifecycle::retire(&self.streams, &stream.name).map_err(TransitionError::new)
+        lifecycle::retire(&self.streams, &stream.name).map_err(transition_error)
     }
 
     fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
         self.record(stream)?;
         // A migration that has already created its new log is completed despite the guard.
         if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
-            return Err(guarded_error(stream, "migrated"));
+            return Err(guarded_error(stream, "migrate"));
         }
-        let schema = Schema::compile(&target.schema_value(), true).map_err(TransitionError::new)?;
+        let schema = Schema::compile(&target.schema_value(), true).map_err(transition_error)?;
         let sort_by = changed_order(&stream.definition, target);
-        super::lifecycle::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(TransitionError::new)
+        lifecycle::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(transition_error)
     }
 
     fn admission(&self, name: &str) -> Option<StreamAdmission> {
@@ -310,11 +345,12 @@ impl StreamRuntime for RegistryRuntime {
 }
 
 /// The error for an operation that was accepted before the stream got its history guard.
-fn guarded_error(stream: &DeclaredStreamSpec, done: &str) -> TransitionError {
-    TransitionError(format!(
-        "the whole history of {:?} is guarded by now, so it is not {done}; a start without the guard does it",
-        stream.name
-    ))
+fn guarded_error(stream: &DeclaredStreamSpec, operation: &'static str) -> TransitionError {
+    transition_error(DeclaredStreamError::OperationGuarded { name: stream.name.clone(), operation })
+}
+
+fn guard_violated(stream: &DeclaredStreamSpec, problem: &'static str) -> TransitionError {
+    transition_error(DeclaredStreamError::GuardViolated { name: stream.name.clone(), problem })
 }
 
 /// The new sort order of a migration, or `None` to keep the stored one.
@@ -323,7 +359,7 @@ fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -
 }
 
 /// Converts a registry declaration to the broker's stream configuration.
-fn declared(stream: &DeclaredStreamSpec) -> StreamConfig {
+fn stream_config(stream: &DeclaredStreamSpec) -> StreamConfig {
     let definition = &stream.definition;
     // Clamping is harmless: byte limits are reached long before `u32::MAX` items.
     let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
@@ -346,7 +382,7 @@ fn declared(stream: &DeclaredStreamSpec) -> StreamConfig {
 
 /// The canonical schema with which a stream will be served. The metadata takes precedence if the journal has not caught
 /// up with a migration.
-fn columns(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
+fn effective_schema(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
     match metadata.filter(|metadata| is_journal_behind(&record, metadata)) {
         Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
         None => Some(record.schema_canonical),

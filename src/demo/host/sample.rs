@@ -2,6 +2,10 @@
 
 use std::fs;
 
+use procfs::net::InterfaceDeviceStatus;
+use procfs::process::Process;
+use procfs::{CpuTime, FromRead as _, FromReadSI as _, KernelStats, Meminfo};
+
 /// Idle and total time of one core since boot, in clock ticks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct CpuTicks {
@@ -57,34 +61,25 @@ impl HostSample {
     }
 }
 
-fn numbers(fields: &str) -> Vec<u64> {
-    fields.split_ascii_whitespace().map_while(|field| field.parse().ok()).collect()
-}
-
 /// Parses per-core times and the context switch count from /proc/stat (proc_stat(5)).
-pub(super) fn parse_stat(text: &str) -> (Vec<CpuTicks>, u64) {
-    let mut cores = Vec::new();
-    let mut switches = 0;
-    for line in text.lines() {
-        let Some((key, rest)) = line.split_once(' ') else { continue };
-        if key == "ctxt" {
-            switches = rest.trim().parse().unwrap_or(0);
-        } else if key.len() > 3 && key.starts_with("cpu") {
-            // Fields: user nice system idle iowait irq softirq steal. Guest time is included in the first two.
-            let times = numbers(rest);
-            let idle = times.iter().skip(3).take(2).sum();
-            cores.push(CpuTicks { idle, total: times.iter().take(8).sum() });
-        }
-    }
-    (cores, switches)
+fn parse_stat(text: &str) -> (Vec<CpuTicks>, u64) {
+    let ticks = |cpu: &CpuTime| {
+        let idle = cpu.idle + cpu.iowait.unwrap_or(0);
+        // Guest time is already included in `user` and `nice`.
+        let other: u64 = [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+        CpuTicks { idle, total: idle + cpu.user + cpu.nice + cpu.system + other }
+    };
+    KernelStats::from_read(text.as_bytes(), procfs::current_system_info())
+        .map(|stats| (stats.cpu_time.iter().map(ticks).collect(), stats.ctxt))
+        .unwrap_or_default()
 }
 
-/// Sums /proc/schedstat over all cores. The last two of a core's nine fields are wait time in nanoseconds and
-/// timeslices.
-pub(super) fn parse_schedstat(text: &str) -> Option<RunQueueStats> {
+/// Sums /proc/schedstat, for which `procfs` has no parser, over all cores. The last two of a core's nine fields are
+/// the wait time in nanoseconds and the number of timeslices.
+fn parse_schedstat(text: &str) -> Option<RunQueueStats> {
     let mut sum: Option<RunQueueStats> = None;
     for line in text.lines().filter(|line| line.starts_with("cpu")) {
-        let fields = numbers(line.split_once(' ')?.1);
+        let fields: Vec<u64> = line.split_ascii_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
         let (waited_ns, timeslices) = (*fields.get(7)?, *fields.get(8)?);
         let total = sum.get_or_insert_default();
         total.waited_ns += waited_ns;
@@ -96,44 +91,39 @@ pub(super) fn parse_schedstat(text: &str) -> Option<RunQueueStats> {
 /// Sums the scheduler statistics of this process's threads, which many kernels provide even without /proc/schedstat.
 fn own_threads() -> Option<RunQueueStats> {
     let mut sum: Option<RunQueueStats> = None;
-    for thread in fs::read_dir("/proc/self/task").ok()?.flatten() {
-        // A thread may have ended since it was listed.
-        let text = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
-        if let [_, waited_ns, timeslices] = numbers(&text)[..] {
-            let total = sum.get_or_insert_default();
-            total.waited_ns += waited_ns;
-            total.timeslices += timeslices;
-        }
+    // Threads that exit during the scan are skipped.
+    for stats in Process::myself().ok()?.tasks().ok()?.filter_map(|task| task.ok()?.schedstat().ok()) {
+        let total = sum.get_or_insert_default();
+        total.waited_ns += stats.run_delay;
+        total.timeslices += stats.pcount;
     }
     sum
 }
 
 /// Parses /proc/net/dev into the sum of non-loopback interfaces, and loopback.
-pub(super) fn parse_net_dev(text: &str) -> (NetworkCounters, NetworkCounters) {
+fn parse_net_dev(text: &str) -> (NetworkCounters, NetworkCounters) {
     let (mut network, mut loopback) = (NetworkCounters::default(), NetworkCounters::default());
-    for line in text.lines() {
-        let Some((name, rest)) = line.split_once(':') else { continue };
-        let fields = numbers(rest);
-        if let [rx_bytes, rx_packets, _, _, _, _, _, _, tx_bytes, tx_packets, ..] = fields[..] {
-            let total = if name.trim() == "lo" { &mut loopback } else { &mut network };
-            total.rx_bytes += rx_bytes;
-            total.rx_packets += rx_packets;
-            total.tx_bytes += tx_bytes;
-            total.tx_packets += tx_packets;
-        }
+    for (name, device) in InterfaceDeviceStatus::from_read(text.as_bytes()).into_iter().flat_map(|devices| devices.0) {
+        let total = if name == "lo" { &mut loopback } else { &mut network };
+        total.rx_bytes += device.recv_bytes;
+        total.rx_packets += device.recv_packets;
+        total.tx_bytes += device.sent_bytes;
+        total.tx_packets += device.sent_packets;
     }
     (network, loopback)
 }
 
 /// Used memory in bytes: `MemTotal` minus `MemAvailable`.
-pub(super) fn parse_meminfo(text: &str) -> u64 {
-    let kib = |key: &str| text.lines().find_map(|line| numbers(line.strip_prefix(key)?).first().copied()).unwrap_or(0);
-    kib("MemTotal:").saturating_sub(kib("MemAvailable:")) * 1_024
+fn parse_meminfo(text: &str) -> u64 {
+    Meminfo::from_read(text.as_bytes())
+        .map_or(0, |memory| memory.mem_total.saturating_sub(memory.mem_available.unwrap_or(0)))
 }
 
 /// Parses the `some` total of a /proc/pressure file, in microseconds.
-pub(super) fn parse_pressure(text: &str) -> Option<u64> {
-    text.lines().find_map(|line| line.strip_prefix("some ")?.rsplit_once("total=")?.1.trim().parse().ok())
+fn parse_pressure(text: &str) -> Option<u64> {
+    // `procfs::CpuPressure` requires a `full` line, which kernels before 5.13 do not write.
+    let some = text.lines().find(|line| line.starts_with("some "))?;
+    procfs::parse_pressure_record(some).ok().map(|record| record.total)
 }
 
 #[cfg(test)]
@@ -142,18 +132,21 @@ mod tests {
 
     #[test]
     fn proc_files_are_parsed() {
-        let stat = "cpu  9 9 9 9 9 9 9 9 0 0\ncpu0 100 5 20 800 10 1 4 0 7 7\ncpu1 1 0 1 90 0 0 0 8 0 0\nintr 1 2\nctxt 4242\nbtime 1\n";
+        let stat = "cpu  9 9 9 9 9 9 9 9 0 0\ncpu0 100 5 20 800 10 1 4 0 7 7\ncpu1 1 0 1 90 0 0 0 8 0 0\nintr 1 2\nctxt 4242\nbtime 1\nprocesses 1\n";
         let cores = vec![CpuTicks { idle: 810, total: 940 }, CpuTicks { idle: 90, total: 100 }];
         assert_eq!(parse_stat(stat), (cores, 4_242));
         let schedstat =
             "version 17\ntimestamp 1\ncpu0 0 0 0 0 0 0 5 700 10\ndomain0 1 2 3\ncpu1 0 0 0 0 0 0 6 300 30\n";
         assert_eq!(parse_schedstat(schedstat), Some(RunQueueStats { waited_ns: 1_000, timeslices: 40 }));
-        let net = "Inter-|   Receive\n face |bytes\n    lo: 10 1 0 0 0 0 0 0 20 2 0 0 0 0 0 0\n  eth0:100 3 0 0 0 0 0 0 200 4 0 0 0 0 0 0\n\
+        let net = "Inter-|   Receive\n face |bytes\n    lo: 10 1 0 0 0 0 0 0 20 2 0 0 0 0 0 0\n  eth0: 100 3 0 0 0 0 0 0 200 4 0 0 0 0 0 0\n\
                    eth1: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n";
         let (network, loopback) = parse_net_dev(net);
         assert_eq!(network, NetworkCounters { rx_bytes: 101, rx_packets: 4, tx_bytes: 201, tx_packets: 5 });
         assert_eq!(loopback.tx_bytes, 20);
-        assert_eq!(parse_meminfo("MemTotal:  1000 kB\nMemFree: 1 kB\nMemAvailable:  400 kB\n"), 600 * 1_024);
+        let required = "MemFree Buffers Cached SwapCached Active Inactive SwapTotal SwapFree Dirty Writeback Mapped Slab \
+                        Committed_AS VmallocTotal VmallocUsed VmallocChunk";
+        let others: String = required.split(' ').map(|key| format!("{key}: 1 kB\n")).collect();
+        assert_eq!(parse_meminfo(&format!("MemTotal:  1000 kB\nMemAvailable:  400 kB\n{others}")), 600 * 1_024);
         let pressure =
             "some avg10=0.10 avg60=0.00 avg300=0.00 total=987\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=5\n";
         assert_eq!(parse_pressure(pressure), Some(987));
@@ -172,11 +165,11 @@ mod tests {
 
     #[test]
     fn this_machine_can_be_read() {
-        let reading = HostSample::take();
-        assert!(!reading.cores.is_empty() && reading.memory_used_bytes > 0);
-        assert!(reading.run_queue.is_some() || fs::metadata("/proc/self/schedstat").is_err());
+        let sample = HostSample::take();
+        assert!(!sample.cores.is_empty() && sample.memory_used_bytes > 0);
+        assert!(sample.run_queue.is_some() || fs::metadata("/proc/self/schedstat").is_err());
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
         socket.send_to(&[0; 100], socket.local_addr().expect("an address")).expect("sent");
-        assert!(HostSample::take().loopback.tx_bytes >= reading.loopback.tx_bytes + 100);
+        assert!(HostSample::take().loopback.tx_bytes >= sample.loopback.tx_bytes + 100);
     }
 }

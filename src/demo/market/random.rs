@@ -2,45 +2,29 @@
 
 /// Deterministic random number generator for the market simulation.
 pub(super) struct MarketRng {
-    state: [u64; 4],
+    rng: fastrand::Rng,
     spare_normal: Option<f64>,
 }
 
 impl MarketRng {
     /// Creates a generator from any seed.
     pub(super) fn new(seed: u64) -> Self {
-        let mut mixed = seed;
-        let state = std::array::from_fn(|_| {
-            mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = mixed;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            z ^ (z >> 31)
-        });
-        Self { state, spare_normal: None }
-    }
-
-    fn next(&mut self) -> u64 {
-        let [a, b, c, d] = self.state;
-        let result = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
-        let (c1, d1) = (c ^ a, d ^ b);
-        self.state = [a ^ d1, b ^ c1, c1 ^ (b << 17), d1.rotate_left(45)];
-        result
+        Self { rng: fastrand::Rng::with_seed(seed), spare_normal: None }
     }
 
     /// Samples uniformly from `[0, 1)`.
     pub(super) fn uniform(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1u64 << 53) as f64
+        self.rng.f64()
     }
 
     /// Samples an integer uniformly from `0..bound`.
     pub(super) fn below(&mut self, bound: usize) -> usize {
-        ((self.uniform() * bound as f64) as usize).min(bound.saturating_sub(1))
+        self.rng.usize(..bound)
     }
 
     /// Returns 1 or -1 with equal probability.
     pub(super) fn sign(&mut self) -> i32 {
-        if self.next() >> 63 == 0 { 1 } else { -1 }
+        if self.rng.bool() { 1 } else { -1 }
     }
 
     /// Samples the exponential distribution with mean 1.
@@ -102,7 +86,7 @@ mod tests {
         assert!((waited / f64::from(count) - 1.0).abs() < 0.02);
         let thirds = (0..count).filter(|_| random.weighted_index(&[1.0, 2.0]) == Some(0)).count();
         assert!((thirds as f64 / f64::from(count) - 1.0 / 3.0).abs() < 0.01);
-        let first = |seed| MarketRng::new(seed).next();
+        let first = |seed| MarketRng::new(seed).uniform();
         assert_eq!(first(1), first(1));
         assert_ne!(first(1), first(2));
     }
