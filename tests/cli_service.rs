@@ -45,7 +45,7 @@ impl SocketActivatedBroker {
     fn next_notification(&self) -> String {
         let mut bytes = [0; 256];
         let count = self.notifications.recv(&mut bytes).unwrap();
-        String::from_utf8(bytes[..count].to_vec()).unwrap()
+        str::from_utf8(&bytes[..count]).unwrap().trim_end().to_owned()
     }
 
     fn stop(&mut self) {

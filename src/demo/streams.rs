@@ -109,7 +109,7 @@ mod tests {
         for stream in &config.streams {
             assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberMode::Replay);
             let schema = stream.schema.as_ref().expect("a schema");
-            streamcast_proto::Schema::compile(schema, true).expect("a schema of the wire");
+            streamcast_proto::Schema::compile(schema, true).expect("valid schema");
             assert!(schema["properties"].get(&*stream.sort_by[0]).is_some());
         }
     }

@@ -47,7 +47,7 @@ class DemoCommand(unittest.TestCase):
         cls.began, cls.banner = time.monotonic(), ""
         for line in cls.process.stdout:
             cls.banner += line
-            if "Ctrl-C ends it" in line:
+            if "Press Ctrl-C to stop" in line:
                 break
         found = re.search(r"Console\s+http://(\S+?)/", cls.banner)
         assert found, f"the demo did not start: {cls.banner}"

@@ -39,7 +39,7 @@ class CloseRaces(PausedThreadTestCase):
                 await wait_for_metric(broker, QUEUED_ROWS, bool)
                 broker.signal(signal.SIGTERM)
                 self.assertEqual((await drain(subscriber))[0], [])
-                self.assertIn("subscribers are closed without them", broker.log_path.read_text())
+                self.assertIn("closing subscribers without them", broker.log_path.read_text())
 
     async def test_subscriber_dropped_during_replay_gets_4429_at_shutdown(self):
         async with Broker(stream("r", A, max_backlog=64), stop_timeout_s=4 * TIMEOUT_S) as broker:

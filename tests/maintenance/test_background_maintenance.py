@@ -281,7 +281,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 stopping = time.monotonic()
                 await asyncio.to_thread(broker.stop)
                 self.assertLess(time.monotonic() - stopping, 5 + 15)
-                left = re.search(r'not in the table yet; they are left.*"unsealed_rows":(\d+),"unpublished_rows":(\d+)', broker.log())
+                left = re.search(r'unpublished rows stay in the data root.*"unsealed_rows":(\d+),"unpublished_rows":(\d+)', broker.log())
                 self.assertTrue(left, broker.log()[-2000:])
                 self.assertEqual((int(left[1]), int(left[2])), (0, last - went))
                 # The broker also starts during the outage.

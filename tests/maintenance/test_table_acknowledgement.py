@@ -33,7 +33,7 @@ class TableAcknowledgementTests(AsyncCase):
                 proxy.fail("refuse")
                 status, answer = await asyncio.to_thread(self.insert, broker, last, "last")
                 self.assertEqual((status, answer["error"]["code"]), (503, "unavailable"), answer)
-                self.assertIn("not in the published table yet", answer["error"]["message"])
+                self.assertIn("not yet published to the table", answer["error"]["message"])
                 proxy.heal()
                 status, answer = await asyncio.to_thread(self.insert, broker, last, "last")
                 self.assertEqual((status, answer["duplicate"]), (200, True), answer)

@@ -47,7 +47,7 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
         schema.write_text(re.search("schema = '(.*)'", self.declared)[1])
         self.half_deleted()
         broker.config.write_text(self.declared)
-        self.assert_refused(broker, "create", "t", "--schema", schema, why="start it once without")
+        self.assert_refused(broker, "create", "t", "--schema", schema, why="[deletion_pending]")
         undeclare(broker)
         broker.start()
         until(lambda: not any((broker.root / ".deleted").iterdir()), "it is not deleted")
@@ -72,7 +72,7 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
             if not key.endswith("/t.metadata.json"):
                 self.store.client().delete_object(Bucket="tables", Key=key)
         self.broker.config.write_text(self.declared)
-        self.assert_refused(self.broker, "serve", why="start it once without")
+        self.assert_refused(self.broker, "serve", why="[deletion_pending]")
 
     async def test_deletion_removes_empty_table_left_by_failed_restore(self):
         broker = self.broker

@@ -95,8 +95,8 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("deny", "PUT", "holes.json")
         self.assertEqual(self.erase(1), 200)
         self.broker.stop()
-        self.assertIn("the table has all rows", self.broker.log())
-        self.assertNotIn("not in the table yet", self.broker.log())
+        self.assertIn("all rows are published", self.broker.log())
+        self.assertNotIn("unpublished rows stay", self.broker.log())
 
     def assert_deletion_waits(self, *fault) -> None:
         """Asserts that a deletion stays incomplete during the fault and removes the whole table afterwards."""

@@ -120,7 +120,7 @@ class PausedShard(PausedThreadTestCase):
                     self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
                 self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2}), 200)
                 self.assertEqual(call("DELETE", "/v1/streams/r"), 202)
-                await eventually(lambda: "a stream was deleted" in broker.log_path.read_text(), "it is not let go of")
+                await eventually(lambda: "stream deleted" in broker.log_path.read_text(), "it is not let go of")
             offsets, end = await drain(subscriber)
             self.assertNotIn(2, offsets)
             self.assertIn("1001", str(end))

@@ -173,7 +173,7 @@ class DataLoss(AsyncTestCase):
                     (broker.root / name).unlink()
                     await eventually(lambda: broker.process.poll() is not None, "it serves on")
                     self.assertEqual(broker.process.returncode, 1)
-                    self.assertIn(f"{name} was deleted, emptied or replaced", broker.log_path.read_text())
+                    self.assertIn(f"{name} was deleted, truncated or replaced", broker.log_path.read_text())
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
@@ -226,8 +226,8 @@ class DataLoss(AsyncTestCase):
             os.truncate(broker.root / "lake.db", 0)
             await eventually(lambda: broker.process.poll() is not None, "it serves on")
             self.assertEqual(broker.process.returncode, 1)
-            self.assertIn("lake.db was deleted, emptied or replaced", broker.log_path.read_text())
-            self.assertIn("if the next start is refused", broker.log_path.read_text())
+            self.assertIn("lake.db was deleted, truncated or replaced", broker.log_path.read_text())
+            self.assertIn("help: restart the broker, which reports any loss", broker.log_path.read_text())
             shutil.rmtree(broker.root)
             self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 
@@ -441,7 +441,7 @@ class DataLoss(AsyncTestCase):
             await broker.stop()
             (broker.home / "file").touch()
             broker.config["streams"].append(stream("new", A, published=f"file://{broker.home}/file/tables"))
-            with self.assertRaisesRegex(StartFailed, "the directory for tables lies below something that is no directory"):
+            with self.assertRaisesRegex(StartFailed, r"a parent of the table directory is not a directory.*\[invalid_directory\]"):
                 await broker.start()
             broker.config["streams"][-1]["published"] = f"file://{broker.home}/tables"
             await broker.start()

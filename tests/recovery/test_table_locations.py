@@ -423,9 +423,9 @@ class TableLocationClaim(AsyncTestCase):
                 await broker.stop()
                 broker.config["streams"] = declared
                 # The stream would otherwise be created in the empty mount point.
-                with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
+                with self.assertRaisesRegex(StartFailed, r"(?s)\[deletion_pending\].*start once without"):
                     await broker.start()
-            with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
+            with self.assertRaisesRegex(StartFailed, r"(?s)\[deletion_pending\].*start once without"):
                 await broker.start()
             broker.config["streams"] = []
             await broker.start()
@@ -452,10 +452,10 @@ class IgnoredRegistry(AsyncTestCase):
     async def test_startup_warns_when_an_existing_registry_is_not_enabled(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.stop()
-            self.assertNotIn("passed over", broker.log_path.read_text())
+            self.assertNotIn("ignoring registry.db", broker.log_path.read_text())
             del broker.adapter.settings["registry"]
             await broker.start()
-            await eventually(lambda: "registry.db is passed over" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "ignoring registry.db" in broker.log_path.read_text(), "the warning")
 
 
 async def stale_backup(broker):

@@ -200,8 +200,8 @@ class DeclaredStreams(CliTestCase):
             listed = json.loads((await http(broker.port, "GET", "/control/v1/streams")).text)["streams"]
             states = {view["name"]: view["observed"].get("error", view["observed"]["state"]) for view in listed}
             self.assertEqual(states, dict.fromkeys(options, "recovery_failed") | {"right": "serving"})
-            reasons = {"other": "is another one", "changed": "does not have the known row", "short": "does not have the known row"}
-            reasons["erased"] = "has offsets without rows"
+            reasons = {"other": "has a different stream_id", "changed": "does not have the known row", "short": "does not have the known row"}
+            reasons["erased"] = "has holes"
             for name, why in (reasons | {"migrated": "does not begin at offset 1"} | dict.fromkeys(lacking, "needs exactly_once")).items():
                 self.assertIn(f'\\"{name}\\" {why}', broker.log_path.read_text())
                 self.assertEqual((await http(broker.port, "GET", f"/v1/streams/{name}/entries")).code, 404)
@@ -223,7 +223,7 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings = unguarded | GUARD | known
             await broker.start()
             await self.remote(broker, "create", "r", "--open-existing", *whole, code=3)
-            await eventually(lambda: "has offsets without rows" in broker.log_path.read_text(), "the reason is not told")
+            await eventually(lambda: "has holes" in broker.log_path.read_text(), "the reason is not told")
             broker.adapter.settings = unguarded
             await broker.restart()
             await broker.publish("r", row(1))
@@ -236,13 +236,13 @@ class DeclaredStreams(CliTestCase):
             answer = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"g"}')
             self.assertEqual((answer.code, "history_is_guarded" in answer.text), (409, True))
             await broker.stop()
-            self.assertEqual(broker.log_path.read_text().count("known_row are not checked"), 2)
+            self.assertEqual(broker.log_path.read_text().count("history guard has no effect"), 2)
             self.assertIn("is guarded", await self.offline(broker, "create", "g", "--schema", schema_file(broker, A), code=2))
             config = broker.home / "streamcast.toml"
             before = config.read_text()
             wider = f"schema = {json.dumps(json.dumps(WIDER))}\nmigrate = true"
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
-            self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
+            self.assertIn("[migration_guarded]", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
 
     async def test_migrate_warns_about_an_outdated_declaration_in_the_configuration(self):
         async with Broker(stream("r", A)) as broker:
@@ -284,7 +284,7 @@ class DeclaredStreams(CliTestCase):
                 broker.adapter.settings = GUARD
                 await broker.start()
                 async with asyncio.timeout(TIMEOUT_S):
-                    while "is guarded by now" not in broker.log_path.read_text():
+                    while "[operation_guarded]" not in broker.log_path.read_text():
                         await asyncio.sleep(0.05)
                 self.assertEqual(json.loads((broker.root / "r/r.metadata.json").read_text())["sealed_logs"], [])
 
@@ -361,7 +361,7 @@ class DeclaredStreams(CliTestCase):
             await http(broker.port, "DELETE", "/v1/streams/data")
             await broker.stop()
             broker.config["streams"] = [declared | {"published": within}]
-            with self.assertRaisesRegex(StartFailed, "that was deleted are still where"):
+            with self.assertRaisesRegex(StartFailed, r"\[deletion_pending\]"):
                 await broker.start()
             broker.config["streams"] = []
             await broker.start()

@@ -86,7 +86,7 @@ class ThreadLimit(AsyncTestCase):
                 await broker.start()
                 return broker
             except StartFailed as refusal:
-                self.assertRegex(str(refusal), r"(?s)^exited 1: .*raise the limit on processes")
+                self.assertRegex(str(refusal), r"(?s)^exited 1: .*\[thread_limit\]")
                 self.assertFalse(broker.root.exists(), f"with {most} threads")
         self.fail("it never starts")
 
@@ -136,7 +136,7 @@ class ThreadLimit(AsyncTestCase):
             await eventually(lambda: "serving" in said(), "the end of its start")
             limit(broker, 1)
             broker.signal(signal.SIGHUP)
-            await eventually(lambda: "the policy was read again" in said() or broker.process.poll() is not None, "no reload")
+            await eventually(lambda: "policy reloaded" in said() or broker.process.poll() is not None, "no reload")
             self.assertIsNone(broker.process.poll(), said())
 
     async def serving(self, room: int, before=None, **settings) -> tuple[Broker, str]:
@@ -164,13 +164,13 @@ class ThreadLimit(AsyncTestCase):
         def has_registry() -> bool:
             return "registry" in names_of_threads(broker).values()
 
-        await eventually(lambda: "came into service" in said()[earlier:] or "control operation failed" in said() or not has_registry(), "no end")
+        await eventually(lambda: "stream started" in said()[earlier:] or "control operation failed" in said() or not has_registry(), "no end")
         self.assertTrue(has_registry(), said())
         return broker, said()
 
     async def test_maintenance_works_without_spawning_a_thread(self):
         broker, said = await self.serving(room=0)
-        self.assertIn("came into service", said)
+        self.assertIn("stream started", said)
         limit(broker, 1)
         await broker.publish("x", rows(1, 3))
         self.assertEqual(await broker.stop(), 0)

@@ -177,7 +177,7 @@ class TlsService(TlsTestCase):
             shutil.copy(key, self.key_file)
             shutil.copy(cert, self.cert)
             self.broker.signal(signal.SIGHUP)
-            await eventually(lambda: "certificates were read again" in self.log(), "they are not read")
+            await eventually(lambda: "certificates reloaded" in self.log(), "they are not read")
             with self.assertRaises(ssl.SSLError):
                 await self.secret(request("GET", "/healthz"))
             await (await before.ping())
@@ -186,7 +186,7 @@ class TlsService(TlsTestCase):
         self.assertEqual(await is_unfinished(), 0)
         self.cert.write_text("rubbish")
         self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: "certificates cannot be read" in self.log(), "nothing is said of it")
+        await eventually(lambda: "cannot reload the certificates" in self.log(), "nothing is said of it")
         self.assertEqual(await is_unfinished(), 1)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
@@ -196,7 +196,7 @@ class TlsService(TlsTestCase):
             await etl.recv(), await ann.recv(), await ops.recv()
             tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
             self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
-            await self.reload("policy was read again")
+            await self.reload("policy reloaded")
             self.assertEqual((await self.closed(etl), await self.closed(ann)), (4401, 4401))
             await ops.send(row(1))
             self.assertEqual(json.loads(await asyncio.wait_for(ops.recv(), TIMEOUT_S)), {"ok": [1]})
@@ -457,7 +457,7 @@ class ClientCertificates(TlsTestCase):
         await self.broker.restart()
         self.assertEqual(codes(await self.response_with_certificate(revoked)), [101])
         signers.write_text(before + revocation(authority, revoked[0]))
-        await self.reload("certificates were read again")
+        await self.reload("certificates reloaded")
         self.assertEqual(await self.response_with_certificate(revoked), b"")
         for own in (kept, without_list):
             self.assertEqual(codes(await self.response_with_certificate(own)), [101])

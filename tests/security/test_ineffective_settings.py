@@ -28,8 +28,8 @@ class IneffectiveSettingWarnings(unittest.TestCase):
 
     def test_only_an_explicit_log_level_suppresses_warnings(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "none"\ngrants = "*"\n'
-        heard = ["warn", "warning", "info ", "streamcast_uring::journal=debug", "off, streamcast_uring::auth=warn"]
-        for value in [*heard, "off", "error", "streamcast_uring=error"]:
+        heard = ["warn", "warning", "info ", "streamcast_journal=debug", "off, streamcast_auth=warn"]
+        for value in [*heard, "off", "error", "streamcast=error"]:
             with self.subTest(value):
                 self.assertEqual("cannot load a token issuer's JWKS" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
 

@@ -29,14 +29,14 @@ class PolicyReload(AuthTestCase):
                 websockets.connect(self.broker.uri("r"), additional_headers=basic()) as ann:
             await etl.recv(), await ann.recv()
             tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
-            await self.reload("policy was read again")
+            await self.reload("policy reloaded")
             self.assertEqual(await self.closed(etl), 4401)
             self.assertEqual(await self.codes(upgrade("/r?publish", headers)), [401])
             await asyncio.sleep(1.2)
             await (await ann.ping())
             self.write_policy()
             self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
-            await self.reload("policy was read again")
+            await self.reload("policy reloaded")
             self.assertEqual(await self.closed(ann), 4401)
             self.assertEqual(await self.codes(upgrade("/r", basic())), [403])
 
@@ -52,7 +52,7 @@ class PolicyReload(AuthTestCase):
     async def test_reload_warns_about_configuration_changes_it_does_not_apply(self):
         # Reload twice: the warning is logged last, and the second reload starts only after the first has finished.
         for _ in range(2):
-            await self.reload("policy was read again")
+            await self.reload("policy reloaded")
         self.assertNotIn("configuration file has changed", self.log())
         config = self.broker.home / "streamcast.toml"
         config.write_text("stats = false\n" + config.read_text())
@@ -73,7 +73,7 @@ class PolicyReload(AuthTestCase):
         # HTTP is single-threaded, so the reads have been admitted once this later request is answered.
         self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
         self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
-        await self.reload("policy was read again")
+        await self.reload("policy reloaded")
         await asyncio.sleep(1.2)
         body = {"entries": [{"id": 1, "price": 1}]}
         inserted = await http(self.port, "POST", "/v1/streams/r/entries", headers=basic("ops"), body=json.dumps(body).encode())
@@ -104,7 +104,7 @@ class PolicyReload(AuthTestCase):
             self.assertTrue(peer.recv(1024).startswith(b"HTTP/1.1 200"))
             readers.append(peer)
         self.rules.write_text(self.rules.read_text().replace('name = "ops"', 'name = "other"'))
-        await self.reload("policy was read again")
+        await self.reload("policy reloaded")
         await asyncio.sleep(1.2)
         for peer in readers:
             size, last = 0, b""
@@ -134,7 +134,7 @@ class PolicyReload(AuthTestCase):
             begun.append((reader, writer, body[-1:]))
         await asyncio.sleep(0.5)
         self.rules.write_text(self.rules.read_text().replace('name = "ops"', 'name = "other"'))
-        await self.reload("policy was read again")
+        await self.reload("policy reloaded")
         await asyncio.sleep(1.2)
         for (reader, writer, last), call in zip(begun, calls):
             writer.write(last)
@@ -154,16 +154,16 @@ class PolicyReload(AuthTestCase):
         lines = [asyncio.create_task(reader.readuntil(b"\r\n")) for reader, _ in waiting]
         await asyncio.wait(lines, return_when=asyncio.FIRST_COMPLETED)
         self.rules.write_text(self.rules.read_text().replace('name = "ops"', 'name = "other"'))
-        await self.reload("policy was read again")
+        await self.reload("policy reloaded")
         self.assertIn(b"401", [line.split()[1] for line in await asyncio.gather(*lines)])
 
     async def test_invalid_policy_keeps_the_previous_one(self):
         self.rules.write_text("[[principal]]\nname = 7\n")
-        await self.reload("the one from before stays")
+        await self.reload("its previous version stays in effect")
         whole = self.hash
         for self.hash in whole.rsplit("$", 1)[0], whole.replace("t=2", "t=0"), whole.replace("m=19456", "m=4294967295"):
             self.write_policy()
-            await self.reload("the one from before stays")
+            await self.reload("its previous version stays in effect")
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
     async def test_password_guessing_is_rate_limited(self):

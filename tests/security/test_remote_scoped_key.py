@@ -28,7 +28,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
 
     async def test_failed_operation_retried_by_another_client_is_not_reported_as_success(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
-        await self.reload("the policy was read again")
+        await self.reload("policy reloaded")
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
         has_asked = is_repeated = False
@@ -53,7 +53,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
 
     async def test_retried_operation_is_not_reported_as_failed_while_queued(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
-        await self.reload("the policy was read again")
+        await self.reload("policy reloaded")
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
         ops = "remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}"
@@ -75,7 +75,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
 
     async def test_schema_with_a_huge_number_hides_neither_streams_nor_failures(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
-        await self.reload("the policy was read again")
+        await self.reload("policy reloaded")
         body = json.dumps({"schema": A | {"title": 10**400}, "storage_profile": "local"}).encode()
         declared = await http(self.port, "PUT", STREAM, headers=basic("ops") | conditions(STREAM), body=body)
         self.assertEqual(declared.code, 202)

@@ -21,7 +21,7 @@ fn reader_panic_is_detected_and_fails_the_stop() {
         budget: None,
         filter: None,
         requester: None,
-        reply: Box::new(|_| panic!("for this test")),
+        reply: Box::new(|_| panic!("injected panic")),
     });
     broker.telemetry.panic_monitor.wait_for_panic();
     assert_eq!(broker.failed_component(), Some("journal reader"));
@@ -39,7 +39,7 @@ fn only_a_panic_marks_a_task_as_failed() {
             match part {
                 "ends" => {}
                 "is aborted" => std::future::pending::<()>().await,
-                _ => panic!("for this test"),
+                _ => panic!("injected panic"),
             }
         })
     };

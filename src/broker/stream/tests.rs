@@ -56,11 +56,11 @@ impl TestBroker {
     }
 
     fn streams(&self) -> &crate::broker::StreamManager {
-        self.broker.as_ref().expect("it runs").streams()
+        self.broker.as_ref().expect("broker is running").streams()
     }
 
     fn address(&self, name: &str) -> StreamAddress {
-        let address = self.broker.as_ref().expect("it runs").address();
+        let address = self.broker.as_ref().expect("broker is running").address();
         StreamAddress::parse(&format!("ws://{address}/{name}")).expect("an address")
     }
 
@@ -93,7 +93,7 @@ impl TestBroker {
 impl Drop for TestBroker {
     fn drop(&mut self) {
         if let Some(broker) = self.broker.take() {
-            broker.stop().expect("it stops in order");
+            broker.stop().expect("graceful stop");
         }
     }
 }
@@ -120,9 +120,9 @@ fn bind_failure_leaves_the_data_root_untouched() {
 #[test]
 fn writer_panic_is_detected_and_fails_the_stop() {
     let mut running = TestBroker::start();
-    let broker = running.broker.take().expect("it runs");
+    let broker = running.broker.take().expect("broker is running");
     assert_eq!(broker.failed_component(), None);
-    assert!(matches!(broker.streams().on_writer::<()>(|_| panic!("for this test")), Err(BrokerError::WriterStopped)));
+    assert!(matches!(broker.streams().on_writer::<()>(|_| panic!("injected panic")), Err(BrokerError::WriterStopped)));
     while broker.failed_component().is_none() {
         std::thread::yield_now();
     }
@@ -139,7 +139,7 @@ fn deletion_waits_for_a_stalled_writer() {
     };
     let stall = AdminCommand::new(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
-    delete(streams, &served).expect("it is carried out, so its caller has to hear of it");
+    delete(streams, &served).expect("the deletion runs, so it must not time out");
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn config_without_schema_keeps_the_existing_log() {
     }
     let migrating = StreamConfig { durable: true, migrate: true, ..with_limits("r") };
     running.restart(vec![objects, migrating]).expect("started again");
-    assert!(running.streams().find("r").is_some_and(|served| served.schema.is_some()), "it has its columns still");
+    assert!(running.streams().find("r").is_some_and(|served| served.schema.is_some()), "the schema is kept");
     assert_eq!(running.publish("r", 3), 3);
 }
 
@@ -188,7 +188,7 @@ fn restarted_stream_continues_at_its_end_offset() {
         let mut subscription =
             SubscriberConnection::open(&address, &options, Some(1), None).await.expect("a subscription");
         assert_eq!(subscription.next().await.expect("the row").json(), r#"{"id":1}"#);
-        let streams = Arc::clone(running.broker.as_ref().expect("it runs").streams());
+        let streams = Arc::clone(running.broker.as_ref().expect("broker is running").streams());
         let stop = tokio::task::spawn_blocking(move || streams.stop("late", TIMEOUT));
         let ended = subscription.next().await.expect_err("the end");
         stop.await.expect("no panic").expect("stopped");
@@ -217,7 +217,7 @@ fn mismatched_schema_is_rejected_without_side_effects() {
     };
     assert!(matches!(running.streams().start(&other), Err(BrokerError::Journal(_))));
     assert_eq!(running.close_code("one"), 4404);
-    running.streams().start(&declared("one")).expect("as it was");
+    running.streams().start(&declared("one")).expect("original schema is accepted");
     assert_eq!(running.publish("one", 1), 1);
 }
 
@@ -231,7 +231,7 @@ fn failed_creation_leaves_the_name_free() {
     std::fs::write(&file, "mine").expect("written");
     for _ in 0..2 {
         assert!(matches!(running.streams().start(&declared("copy.db")), Err(BrokerError::Lake(_))));
-        assert_eq!(running.streams().record("copy.db").expect("asked"), None);
+        assert_eq!(running.streams().record("copy.db").expect("writer responds"), None);
     }
     std::fs::remove_file(&file).expect("still there");
     running.streams().start(&declared("copy.db")).expect("started");
@@ -279,7 +279,7 @@ fn deletion_removes_only_the_streams_own_table() {
     let served = running.streams().find("x").expect("served");
     let streams: &dyn StreamDirectory = running.streams();
     let deleted = delete(streams, &served).expect("deleted");
-    assert!(table_exists("x"), "its table goes in the background");
+    assert!(table_exists("x"), "the table is deleted asynchronously");
     let again = running.streams().start(&declared("x"));
     assert!(matches!(again, Err(BrokerError::DeletionPending { .. })), "its table is still there");
     for _ in 0..2 {
@@ -290,9 +290,9 @@ fn deletion_removes_only_the_streams_own_table() {
     running
         .streams()
         .on_writer(move |writer| writer.mark_deletion_purged(&stream_id, 1))
-        .expect("asked")
+        .expect("writer responds")
         .expect("noted");
-    running.streams().start(&declared("x")).expect("the place is free");
+    running.streams().start(&declared("x")).expect("location is free");
     assert_eq!(running.publish("x", 1), 1);
     // A late, repeated purge must not touch the new stream.
     streams.remove_storage(&deleted).expect("cleared");
@@ -315,7 +315,7 @@ fn stream_is_served_again_after_failed_deletion() {
     assert!(running.streams().find("x").is_none());
     other.execute_batch("ROLLBACK").expect("unlocked");
     for offset in [2, 3] {
-        streams.reopen("x").expect("the disk is well");
+        streams.reopen("x").expect("journal is writable again");
         assert_eq!(running.publish("x", 1), offset);
     }
 }
@@ -340,7 +340,7 @@ fn leftover_directory_does_not_block_name_reuse() {
     }
     assert_eq!(running.publish("x", 1), 1);
     leave(&running);
-    running.broker.take().expect("it runs").stop().expect("it stops in order");
+    running.broker.take().expect("broker is running").stop().expect("graceful stop");
     let listen = "127.0.0.1:0".parse().expect("an address");
     let config = BrokerConfig { root: root.clone(), listen, streams: vec![declared("x")], ..BrokerConfig::default() };
     running.broker = Some(Broker::start(&config).expect("it starts with another stream of the name"));
@@ -357,7 +357,7 @@ fn foreign_stream_directory_is_rejected_without_a_record() {
             running.streams().start(&declared("x")),
             Err(BrokerError::Lake(MetadataError::StreamMismatch { .. }))
         ));
-        assert_eq!(running.streams().record("x").expect("asked"), None);
+        assert_eq!(running.streams().record("x").expect("writer responds"), None);
     }
 }
 
@@ -392,7 +392,7 @@ fn deletion_does_not_seal_rows() {
     let (stopped, deleted) = (streams.find("x").expect("served"), streams.find("y").expect("served"));
     streams.stop("x", TIMEOUT).expect("stopped");
     delete(streams, &deleted).expect("deleted");
-    assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "a stop does it");
+    assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "stopping seals");
     assert_eq!(deleted.counters.lake.sealed_end(), Some(1));
 }
 
@@ -421,7 +421,7 @@ fn deleted_stream_is_deallocated() {
     running.streams().start(&declared("b")).expect("served");
     let deadline = std::time::Instant::now() + TIMEOUT;
     while weak.strong_count() > 0 {
-        assert!(std::time::Instant::now() < deadline, "it is still held");
+        assert!(std::time::Instant::now() < deadline, "the stream is still referenced");
         running.publish("b", 1);
     }
 }

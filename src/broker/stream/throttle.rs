@@ -108,7 +108,7 @@ mod tests {
         let began = permit.began;
         drop(permit);
         let next = throttle.begin();
-        assert!(next.began - began >= Duration::from_millis(40), "the change, and three times as long");
+        assert!(next.began - began >= Duration::from_millis(40), "operation plus a pause of three times its duration");
         drop(next);
         let paused_until = throttle.state.lock().unwrap().paused_until;
         assert!(paused_until <= Instant::now(), "nothing was committed during the second one");
@@ -121,6 +121,6 @@ mod tests {
         let next = throttle.begin();
         assert!(next.began - hangs.began >= MAX_EXCLUSIVE_TIME);
         drop(hangs);
-        assert_eq!(throttle.state.lock().unwrap().running_since, Some(next.began), "that one is waited for");
+        assert_eq!(throttle.state.lock().unwrap().running_since, Some(next.began), "the newer operation is still tracked");
     }
 }
