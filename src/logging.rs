@@ -166,7 +166,10 @@ pub enum LogFormat {
 pub enum LoggingError {
     /// The log filter contains an invalid directive.
     #[error("invalid log filter in {LOG_FILTER_ENV}: {0}")]
-    #[diagnostic(code(invalid_log_filter), help("use directives such as `info`, `streamcast=debug` or `streamcast_lake=trace`"))]
+    #[diagnostic(
+        code(invalid_log_filter),
+        help("Use directives such as `info`, `streamcast=debug` or `streamcast_lake=trace`.")
+    )]
     Filter(#[from] tracing_subscriber::filter::ParseError),
     /// A global `tracing` subscriber is already installed.
     #[error("logging is already initialised")]

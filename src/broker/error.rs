@@ -24,7 +24,7 @@ pub enum BrokerError {
     Probe(#[from] IoUringProbeError),
     /// The system clock is outside the range of HTTP dates.
     #[error("system clock is before 1970 or after 9999")]
-    #[diagnostic(code(invalid_system_clock), help("set the system time, then start again"))]
+    #[diagnostic(code(invalid_system_clock), help("Set the system time, then start again."))]
     Clock,
     /// A configuration value cannot be applied on this host.
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub enum BrokerError {
     #[error("listen address {address} is not loopback and no policy is configured")]
     #[diagnostic(
         code(unauthenticated_listener),
-        help("give a --policy, bind the socket to 127.0.0.1 or [::1], or pass --insecure")
+        help("Give a --policy, bind the socket to 127.0.0.1 or [::1], or pass --insecure.")
     )]
     NotLoopback {
         /// The offending address.
@@ -81,8 +81,8 @@ pub enum BrokerError {
     #[diagnostic(
         code(deletion_pending),
         help(
-            "a running broker removes them once their storage is reachable; if the configuration declares the \
-              stream, start once without it"
+            "A running broker removes them once their storage is reachable; if the configuration declares the \
+              stream, start once without it."
         )
     )]
     DeletionPending {
@@ -95,7 +95,7 @@ pub enum BrokerError {
     ControlAddress(ListenError),
     /// `control_listen` overlaps `listen`.
     #[error("`control_listen` {address} overlaps `listen` {listen}")]
-    #[diagnostic(code(listen_address_conflict), help("give `control_listen` another port"))]
+    #[diagnostic(code(listen_address_conflict), help("Give `control_listen` another port."))]
     AddressConflict {
         /// Value of `control_listen`.
         address: SocketAddr,
@@ -126,14 +126,14 @@ pub enum BrokerError {
     },
     /// A stream that has a log is configured as live-only.
     #[error("stream {name:?} has a log in the data root but is configured with `durable = false`")]
-    #[diagnostic(code(stream_has_log), help("remove `durable = false`, or give the live-only stream another name"))]
+    #[diagnostic(code(stream_has_log), help("Remove `durable = false`, or give the live-only stream another name."))]
     HasLog {
         /// Name of the stream.
         name: String,
     },
     /// The schema stored in the journal is not valid JSON.
     #[error("stream {name:?}: the schema stored in the journal is invalid: {detail}")]
-    #[diagnostic(code(journal_schema_corrupt), help("restore the data root from a backup"))]
+    #[diagnostic(code(journal_schema_corrupt), help("Restore the data root from a backup."))]
     InvalidStoredSchema {
         /// Name of the stream.
         name: String,
@@ -170,11 +170,11 @@ pub enum BrokerError {
     },
     /// The journal writer has stopped or did not respond in time.
     #[error("the journal writer does not respond")]
-    #[diagnostic(code(writer_unresponsive), help("find the cause in the log, then restart the broker"))]
+    #[diagnostic(code(writer_unresponsive), help("Find the cause in the log, then restart the broker."))]
     WriterStopped,
     /// The replay reader threads did not respond in time.
     #[error("the reader threads do not respond")]
-    #[diagnostic(code(readers_unresponsive), help("find the cause in the log, then restart the broker"))]
+    #[diagnostic(code(readers_unresponsive), help("Find the cause in the log, then restart the broker."))]
     ReadersUnresponsive,
     /// A row could not be read from the log.
     #[error("cannot read the log: {detail}")]
@@ -185,7 +185,7 @@ pub enum BrokerError {
     },
     /// More shards were requested than a connection token can address.
     #[error("{shards} shards exceed the maximum of {max}")]
-    #[diagnostic(code(too_many_shards), help("list fewer cores in --cores"))]
+    #[diagnostic(code(too_many_shards), help("List fewer cores in --cores."))]
     TooManyShards {
         /// Number of shards requested.
         shards: usize,
@@ -194,7 +194,7 @@ pub enum BrokerError {
     },
     /// `RLIMIT_MEMLOCK` is too low for the shards' io_uring instances.
     #[error("locked memory is limited to {limit_bytes} bytes, but {needed_bytes} are needed")]
-    #[diagnostic(code(memlock_limit), help("set `LimitMEMLOCK=64M` in the systemd unit, or run `ulimit -l 65536`"))]
+    #[diagnostic(code(memlock_limit), help("Set `LimitMEMLOCK=64M` in the systemd unit, or run `ulimit -l 65536`."))]
     LockedMemory {
         /// The current limit, in bytes.
         limit_bytes: u64,
@@ -205,7 +205,7 @@ pub enum BrokerError {
     #[error("{} was deleted, moved or replaced while the broker was running", journal.display())]
     #[diagnostic(
         code(data_root_gone),
-        help("the broker stopped without writing anything more; restart it on the intended data root")
+        help("The broker stopped without writing anything more; restart it on the intended data root.")
     )]
     DataRootGone {
         /// Path of the journal.
@@ -215,7 +215,7 @@ pub enum BrokerError {
     #[error("{} was deleted, truncated or replaced while in use", file.display())]
     #[diagnostic(
         code(database_file_gone),
-        help("restart the broker, which reports any loss; never delete files in a data root, including -wal files")
+        help("Restart the broker, which reports any loss; never delete files in a data root, including -wal files.")
     )]
     FileGone {
         /// Path of the affected file.
@@ -225,16 +225,16 @@ pub enum BrokerError {
     #[error("fsync of the journal failed")]
     #[diagnostic(
         code(journal_fsync_failed),
-        help("no acknowledged row is lost: check the disk, then restart the broker to repeat the WAL checkpoint")
+        help("No acknowledged row is lost: check the disk, then restart the broker to repeat the WAL checkpoint.")
     )]
     SyncFailed,
     /// A thread could not be spawned.
     #[error("cannot spawn a thread: {0}")]
-    #[diagnostic(code(thread_limit), help("raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)"))]
+    #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
     ThreadSpawn(io::Error),
     /// The process limit is too low for all of the broker's threads.
     #[error("cannot spawn the {needed} threads that the broker needs: {source}")]
-    #[diagnostic(code(thread_limit), help("raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)"))]
+    #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
     ThreadLimit {
         /// Number of threads needed in addition to those already running.
         needed: usize,
@@ -245,7 +245,7 @@ pub enum BrokerError {
     #[error("{component} panicked")]
     #[diagnostic(
         code(component_panicked),
-        help("this is a bug; report the panic message from standard error, and restart the broker")
+        help("This is a bug; report the panic message from standard error, and restart the broker.")
     )]
     ComponentPanicked {
         /// Name of the thread or task.
@@ -274,19 +274,19 @@ impl BrokerError {
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(super) enum UnusableSettingError {
     #[error("{}: {role} is not a directory", path.display())]
-    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    #[diagnostic(code(invalid_directory), help("Choose a directory on a regular file system."))]
     NotADirectory { path: PathBuf, role: &'static str },
     #[error("{}: a parent of {role} is not a directory", path.display())]
-    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    #[diagnostic(code(invalid_directory), help("Choose a directory on a regular file system."))]
     ParentNotADirectory { path: PathBuf, role: &'static str },
     #[error("{}: {role} is on procfs or sysfs", path.display())]
-    #[diagnostic(code(invalid_directory), help("choose a directory on a regular file system"))]
+    #[diagnostic(code(invalid_directory), help("Choose a directory on a regular file system."))]
     PseudoFileSystem { path: PathBuf, role: &'static str },
     #[error("{}: this user cannot write to {role}: {source}", path.display())]
-    #[diagnostic(code(directory_not_writable), help("the user that runs the broker needs write access"))]
+    #[diagnostic(code(directory_not_writable), help("The user that runs the broker needs write access."))]
     NotWritable { path: PathBuf, role: &'static str, source: io::Error },
     #[error("cannot listen on {ip}: {source}")]
-    #[diagnostic(code(address_not_local), help("use an address of this host"))]
+    #[diagnostic(code(address_not_local), help("Use an address of this host."))]
     AddressNotLocal { ip: IpAddr, source: io::Error },
     #[error("{0}, unless a service manager passes the sockets")]
     #[diagnostic(forward(0))]
@@ -295,12 +295,12 @@ pub(super) enum UnusableSettingError {
     #[diagnostic(forward(0))]
     UnlessStreamExists(MetadataError),
     #[error("cannot migrate stream {name:?}: it has a history guard")]
-    #[diagnostic(code(migration_guarded), help("keep the current schema and sort order, or remove the guard"))]
+    #[diagnostic(code(migration_guarded), help("Keep the current schema and sort order, or remove the guard."))]
     MigrationGuarded { name: String },
     #[error("cannot migrate stream {name:?} at startup: it is declared through the control API")]
     #[diagnostic(
         code(migration_needs_registry),
-        help("start with [registry] and use `streamcast-uring remote migrate`")
+        help("Start with [registry] and use `streamcast-uring remote migrate`.")
     )]
     MigrationNeedsRegistry { name: String },
 }

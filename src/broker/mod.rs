@@ -17,5 +17,4 @@ pub use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked}
 pub use preflight::{check_config, config_warnings};
 pub use server::{Broker, announce, serve};
 pub use stream::cleanup::vacate_name_offline;
-pub use stream::lake_setup::{accept_loss, maintenance_settings, open_data_root, s3_config};
-pub use stream::manager::StreamManager;
+pub use stream::lake_setup::{accept_loss, open_data_root, s3_config};

@@ -3,56 +3,54 @@
 //! Startup order: plan cores, probe the kernel, bind addresses, lock and recover the data root, declare streams, then
 //! start readers, writer, HTTP server and shards. The data root is not touched until the addresses are bound.
 
+mod http_setup;
+mod main_loop;
 mod shutdown;
 #[cfg(test)]
 mod tests;
 
-use std::io::Write as _;
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicIsize};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::atomic::AtomicIsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use sd_notify::NotifyState;
 use streamcast_api::{
-    BatchService, CommitWaiters, HTTP_SHARD_ID, HttpServerHandle, HttpSettings, HttpUpgradeRequest, REGISTRY_FILE,
-    StreamDirectory, StreamRegistry, is_internal_stream, start_http_server,
+    BatchService, CommitWaiters, HTTP_SHARD_ID, HttpServerHandle, REGISTRY_FILE, StreamDirectory, StreamRegistry,
+    is_internal_stream,
 };
-use streamcast_auth::{AuthAction, Authenticator};
+use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, RecordedStreamState, open_journal};
 use streamcast_lake::{CATALOG_FILE, LakeService, reconcile_journal_for_serving, reconcile_with_catalog};
 use streamcast_proto::{ErrorExt as _, RowBatch};
 use streamcast_session::{
-    EstablishedTlsSession, KernelTls, LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext,
-    SessionMessage, SharedStreamTable, attach_grant,
+    LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext, SessionMessage, SharedStreamTable,
 };
 use streamcast_shards::{
-    AcceptNotifier, HttpHandoff, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup,
-    UpgradeRequest, choose_shard, probe_io_uring, shard_inbox, spawn_shard,
+    AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup, probe_io_uring,
+    shard_inbox, spawn_shard,
 };
 use streamcast_sys::{
     BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
     lower_thread_priority, now_us, plan_cores, try_pin_current_thread,
 };
 
+use self::http_setup::{handoff, start_http};
+pub use self::main_loop::{announce, serve};
 use super::commit_dispatch::CommitDispatcher;
 use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
-use super::host::{clock, directories, limits, memory, notify, signals};
+use super::host::{clock, directories, limits, memory};
 use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::InitialStreams;
 use super::stream::manager::StreamManager;
 use super::stream::{build, cleanup, lake_setup, registry_runtime};
 use super::{preflight, security};
-use crate::config::{BrokerConfig, ConfigFile};
+use crate::config::BrokerConfig;
 
 /// Maximum number of shards that a connection token can address.
 const MAX_SHARDS: usize = HTTP_SHARD_ID as usize;
-
-/// Interval at which a serving broker checks its threads and its data root.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 type ShardThread = JoinHandle<std::io::Result<()>>;
 
@@ -397,70 +395,6 @@ impl Broker {
     }
 }
 
-/// Prints `text` to standard output unless that would block. The broker keeps serving if its output is not read.
-pub fn announce(text: &str) {
-    if crate::logging::is_writable(&std::io::stdout()) {
-        let _ = std::io::stdout().write_all(text.as_bytes());
-    }
-}
-
-/// Runs a broker until SIGTERM or SIGINT.
-///
-/// SIGHUP reloads the policy and certificates, and warns if the configuration `file` has changed. With nothing to
-/// reload, SIGHUP stops the broker, except under `nohup`.
-///
-/// # Errors
-/// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
-pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
-    let is_serving = Arc::new(AtomicBool::new(false));
-    let signals = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
-    let mut broker = Broker::start(config)?;
-    is_serving.store(true, SeqCst);
-    let scheme = if broker.certificates.is_some() { "https" } else { "http" };
-    let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
-    let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
-    announce(&lines.chain(control).collect::<String>());
-    notify::notify(NotifyState::Ready);
-    let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
-    while broker.failed_component().is_none() {
-        broker = broker.check_data_root().inspect_err(|_| notify::notify(NotifyState::Stopping))?;
-        // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
-        // for none.
-        if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
-            let plan = broker.plan.clone();
-            let init_thread = move || enter_background(&plan, BackgroundClass::Maintenance);
-            let file = file.cloned();
-            (is_reload_due, reloading) = (
-                false,
-                security::spawn_reload(
-                    &broker.authenticator,
-                    &broker.certificates,
-                    &broker.telemetry,
-                    file,
-                    init_thread,
-                ),
-            );
-        }
-        match signals.recv_timeout(HEALTH_CHECK_INTERVAL) {
-            Ok(signals::RELOAD) if security::can_reload(&broker.authenticator, &broker.certificates) => {
-                is_reload_due = true
-            }
-            Ok(signals::RELOAD) if signals::is_sighup_ignored() => {}
-            Ok(signal) => {
-                tracing::info!(signal, "stopping");
-                break;
-            }
-            Err(mpsc::RecvTimeoutError::Timeout) => {}
-            Err(mpsc::RecvTimeoutError::Disconnected) => break,
-        }
-    }
-    if let Some(component) = broker.failed_component() {
-        tracing::error!(component, "an essential thread has exited; stopping");
-    }
-    notify::notify(NotifyState::Stopping);
-    broker.stop()
-}
-
 fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
     if !plan.unavailable.is_empty() {
         tracing::warn!(
@@ -486,63 +420,6 @@ fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMess
             Ok((ShardHandle { inbox: sender, connections: Arc::new(AtomicIsize::new(0)) }, receiver))
         })
         .collect()
-}
-
-/// WebSockets that the control address accepts beyond `max_connections`, so that the console works on a saturated
-/// broker.
-const CONTROL_WEBSOCKETS: usize = 16;
-
-fn start_http(
-    config: &BrokerConfig,
-    registry: &StreamRegistry,
-    telemetry: &Arc<BrokerTelemetry>,
-    plan: &CorePlan,
-    peers: &[ShardHandle<SessionMessage>],
-    (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    batches: Arc<BatchService>,
-) -> Result<HttpServerHandle, BrokerError> {
-    let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
-    let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
-    let has_capacity = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < max_connections as isize;
-    let shards = peers.to_vec();
-    let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
-    let (peers, tracks_grants) = (peers.to_vec(), authenticator.has_policy());
-    let on_upgrade = move |stream: TcpStream,
-                           head: HttpUpgradeRequest,
-                           rest: Vec<u8>,
-                           tls_session: Option<EstablishedTlsSession>| {
-        let is_subscriber = head.grant.action == AuthAction::DataRead;
-        let tls_mode = match security::tls_mode(ktls.as_ref(), &stream, tls_session, is_subscriber) {
-            Ok(tls_mode) => tls_mode,
-            Err(error) => {
-                tracing::error!(%error, "kernel TLS setup failed; dropping the connection and using user-space TLS from now on");
-                return;
-            }
-        };
-        let peer = &peers[choose_shard(&peers, fastrand::usize(..peers.len()))];
-        peer.connections.fetch_add(1, Relaxed);
-        let head = UpgradeRequest {
-            target: head.target.into_bytes(),
-            headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
-            auth: tracks_grants.then(|| attach_grant(head.grant)),
-            extension: head.extension,
-        };
-        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode));
-    };
-    let settings = HttpSettings {
-        stats_path: config.stats.path().map(str::to_owned),
-        registry: registry.clone(),
-        has_control_listener: config.control_listen.is_some(),
-        batches: Some(batches),
-        authenticator: authenticator.clone(),
-        certificates: certificates.clone(),
-        compression: config.compression,
-        has_capacity: Box::new(has_capacity),
-        inbox_bytes: Box::new(inbox_bytes),
-        ..HttpSettings::new(Arc::new(on_upgrade))
-    };
-    let plan = plan.clone();
-    Ok(start_http_server(settings, Arc::clone(telemetry), move || enter_background(&plan, BackgroundClass::Lowest))?)
 }
 
 /// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority and
@@ -571,15 +448,6 @@ fn join_shards(peers: &[ShardHandle<SessionMessage>], threads: Vec<ShardThread>)
         failed = failed.or(Some(BrokerError::ShardFailed { shard, detail }));
     }
     failed
-}
-
-fn handoff(http: &HttpServerHandle) -> HttpHandoff {
-    let http = http.clone();
-    Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
-        if let Err(error) = http.adopt(stream, bytes) {
-            tracing::debug!(%error, "HTTP connection rejected");
-        }
-    })
 }
 
 fn single_row_batch(mut row: Vec<u8>) -> RowBatch {

@@ -25,7 +25,7 @@ const MAX_SIZE_MEDIANS: f64 = 5_000.0;
 
 /// One trade of the simulated market.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SimulatedTrade {
+pub(crate) struct SimulatedTrade {
     /// Time of the trade, in Unix microseconds.
     pub event_us: i64,
     /// Symbol of the instrument, such as `BTC-USD`.
@@ -41,7 +41,7 @@ pub struct SimulatedTrade {
 }
 
 /// Deterministic generator of trades for several instruments.
-pub struct MarketSimulator {
+pub(crate) struct MarketSimulator {
     random: MarketRng,
     arrivals: TradeArrivalProcess,
     books: Vec<InstrumentState>,
@@ -63,7 +63,7 @@ struct InstrumentState {
 impl MarketSimulator {
     /// Creates a market that opens at `start_us` (Unix microseconds) and averages `rate_rows_per_s` trades per second.
     #[must_use]
-    pub fn new(seed: u64, start_us: i64, rate_rows_per_s: f64) -> Self {
+    pub(crate) fn new(seed: u64, start_us: i64, rate_rows_per_s: f64) -> Self {
         let mut random = MarketRng::new(seed ^ start_us.unsigned_abs());
         let books = INSTRUMENTS.iter().map(|instrument| InstrumentState::new(instrument, &mut random)).collect();
         let mut arrivals = TradeArrivalProcess::new(rate_rows_per_s);
@@ -73,12 +73,12 @@ impl MarketSimulator {
 
     /// Time of the next trade, in Unix microseconds.
     #[must_use]
-    pub fn next_at_us(&self) -> i64 {
+    pub(crate) fn next_at_us(&self) -> i64 {
         self.start_us.saturating_add((self.next_at_s * 1e6) as i64)
     }
 
     /// Generates the next trade.
-    pub fn next_trade(&mut self) -> SimulatedTrade {
+    pub(crate) fn next_trade(&mut self) -> SimulatedTrade {
         let (at_s, event_us) = (self.next_at_s, self.next_at_us());
         let random = &mut self.random;
         self.common += (at_s - self.common_at_s).max(0.0).sqrt() * random.normal();

@@ -10,7 +10,6 @@ mod root;
 mod run;
 mod streams;
 
-pub use market::{MarketSimulator, SimulatedTrade};
-pub use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
+pub use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions};
 pub use root::DemoRoot;
 pub use run::{DemoError, RunningBrokerInfo, run};

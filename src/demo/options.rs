@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use crate::config::{CoreOptions, LoggingConfig};
 
 /// Lowest allowed trade rate, in rows per second.
-pub const MIN_RATE_ROWS_PER_S: f64 = 1.0;
+pub(super) const MIN_RATE_ROWS_PER_S: f64 = 1.0;
 /// Highest allowed trade rate, in rows per second.
-pub const MAX_RATE_ROWS_PER_S: f64 = 100_000.0;
+pub(super) const MAX_RATE_ROWS_PER_S: f64 = 100_000.0;
 /// Default trade rate, in rows per second. The log then grows by about 2 MB per minute.
 pub const DEFAULT_RATE_ROWS_PER_S: f64 = 200.0;
 
@@ -19,7 +19,7 @@ pub struct DemoOptions {
     pub root: Option<PathBuf>,
     /// Listen address; port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Mean trades per second, from [`MIN_RATE_ROWS_PER_S`] to [`MAX_RATE_ROWS_PER_S`].
+    /// Mean trades per second, from 1 to 100,000.
     pub rate_rows_per_s: f64,
     /// Seed of the market simulation. `None` picks a new seed on every run.
     pub seed: Option<u64>,

@@ -34,13 +34,13 @@ pub enum DemoError<E: miette::Diagnostic + 'static> {
     InvalidRate(f64),
     /// The temporary directory could not be created.
     #[error("cannot create a temporary directory: {0}")]
-    #[diagnostic(code(demo_temp_dir), help("name a directory with --root"))]
+    #[diagnostic(code(demo_temp_dir), help("Name a directory with --root."))]
     TempDir(#[source] std::io::Error),
     /// The given directory is not empty and was not created by a demo.
     #[error("{} is not empty and was not created by a demo", .0.display())]
     #[diagnostic(
         code(demo_root_in_use),
-        help("name a new directory with --root, so that no real stream gets demo rows")
+        help("Name a new directory with --root, so that no real stream gets demo rows.")
     )]
     RootInUse(PathBuf),
     /// The broker failed.

@@ -227,7 +227,7 @@ class DataLoss(AsyncTestCase):
             await eventually(lambda: broker.process.poll() is not None, "it serves on")
             self.assertEqual(broker.process.returncode, 1)
             self.assertIn("lake.db was deleted, truncated or replaced", broker.log_path.read_text())
-            self.assertIn("help: restart the broker, which reports any loss", broker.log_path.read_text())
+            self.assertIn("help: Restart the broker, which reports any loss", broker.log_path.read_text())
             shutil.rmtree(broker.root)
             self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 

@@ -207,7 +207,7 @@ fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineS
 }
 
 /// Converts the `[lake]` configuration to maintenance settings.
-pub fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
+pub(crate) fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
     MaintenanceSettings {
         maintain: lake.maintain,
         // Purging erased rows stays automatic even if other maintenance is manual.

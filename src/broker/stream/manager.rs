@@ -41,7 +41,7 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 
 /// Starts and stops the streams of a running broker. Methods block on the writer, the disk and clients, so call them
 /// from a background thread.
-pub struct StreamManager {
+pub(crate) struct StreamManager {
     config: BrokerConfig,
     root: PathBuf,
     table: Arc<SharedStreamTable>,
@@ -135,18 +135,18 @@ impl StreamManager {
 
     /// Number of streams started in this process, including the configured ones.
     #[must_use]
-    pub fn started(&self) -> u64 {
+    pub(crate) fn started(&self) -> u64 {
         self.started.load(Relaxed)
     }
 
     /// Marks names as temporarily unavailable: until they are served or released, connections are closed with 1001
     /// instead of 4404 (docs/reference/protocol.md#close-codes).
-    pub fn hold(&self, names: &[String]) {
+    pub(crate) fn hold(&self, names: &[String]) {
         self.table.change(|table| table.with_reserved(names));
     }
 
     /// Undoes [`Self::hold`]: unless it is served, the name is reported as unknown again.
-    pub fn release(&self, name: &str) {
+    pub(crate) fn release(&self, name: &str) {
         self.table.change(|table| table.without_reserved(name));
     }
 
@@ -154,7 +154,7 @@ impl StreamManager {
     ///
     /// # Errors
     /// Fails if the writer has stopped or the journal cannot be read.
-    pub fn record(&self, name: &str) -> Result<Option<StreamRecord>, BrokerError> {
+    pub(crate) fn record(&self, name: &str) -> Result<Option<StreamRecord>, BrokerError> {
         let name = name.to_owned();
         Ok(self.on_writer(move |writer| writer.record(&name))??)
     }
@@ -163,7 +163,7 @@ impl StreamManager {
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub fn row(&self, stream: u32, offset: i64) -> Result<Option<String>, BrokerError> {
+    pub(crate) fn row(&self, stream: u32, offset: i64) -> Result<Option<String>, BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
         self.readers.page(ReplayPageRequest {
             stream,
@@ -189,19 +189,19 @@ impl StreamManager {
 
     /// A snapshot of the streams in service.
     #[must_use]
-    pub fn table(&self) -> Arc<StreamTable> {
+    pub(crate) fn table(&self) -> Arc<StreamTable> {
         self.table.current()
     }
 
     /// Looks up a served stream by name.
     #[must_use]
-    pub fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
         self.table.current().find(name).cloned()
     }
 
     /// The lake that maintains the streams' Parquet files and Iceberg tables.
     #[must_use]
-    pub fn lake(&self) -> &Arc<LakeService> {
+    pub(crate) fn lake(&self) -> &Arc<LakeService> {
         &self.lake
     }
 
@@ -212,13 +212,13 @@ impl StreamManager {
 
     /// The configuration that the broker was started with.
     #[must_use]
-    pub fn config(&self) -> &BrokerConfig {
+    pub(crate) fn config(&self) -> &BrokerConfig {
         &self.config
     }
 
     /// Path of the data root.
     #[must_use]
-    pub fn root(&self) -> &std::path::Path {
+    pub(crate) fn root(&self) -> &std::path::Path {
         &self.root
     }
 
@@ -240,7 +240,7 @@ impl StreamManager {
     /// Locks the name, then calls [`Self::start_locked`].
 
     #[cfg(test)]
-    pub fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
+    pub(crate) fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
         let _name_lock = self.lock_name(&declared.name);
         self.start_locked(declared, None)
     }
@@ -364,7 +364,7 @@ impl StreamManager {
     /// # Errors
     /// Fails if the stream is not served, the writer has stopped, or rows could not be published. In the last case the
     /// stream is stopped anyway.
-    pub fn stop(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
+    pub(crate) fn stop(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
         let _name_lock = self.lock_name(name);
         let Some(stream) = self.find(name) else { return Err(BrokerError::NotServed { name: name.to_owned() }) };
         self.disconnect_clients(&stream);
@@ -452,7 +452,7 @@ impl StreamManager {
     ///
     /// # Errors
     /// [`BrokerError::WriterStopped`] if the writer has stopped.
-    pub fn on_writer<T: Send + 'static>(
+    pub(crate) fn on_writer<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {

@@ -88,25 +88,25 @@ pub(crate) fn recover_registry<ThreadGuard>(
 #[derive(Debug, thiserror::Error, Diagnostic)]
 enum DeclaredStreamError {
     #[error("stream {name:?} is bound to {bound}, but the journal has {found}")]
-    #[diagnostic(code(registry_journal_mismatch), help("restore the journal that belongs to this registry"))]
+    #[diagnostic(code(registry_journal_mismatch), help("Restore the journal that belongs to this registry."))]
     WrongStreamId { name: String, bound: String, found: String },
     #[error("stream {name:?} is bound to {bound}, which the journal does not have")]
-    #[diagnostic(code(registry_journal_mismatch), help("restore the journal that belongs to this registry"))]
+    #[diagnostic(code(registry_journal_mismatch), help("Restore the journal that belongs to this registry."))]
     MissingFromJournal { name: String, bound: String },
     #[error("stream {name:?} does not exist and is declared without create_if_absent")]
     #[diagnostic(
         code(declared_stream_absent),
-        help("stop the broker and `restore` or `create` the stream (without a history guard), or `undeclare` it")
+        help("Stop the broker and `restore` or `create` the stream (without a history guard), or `undeclare` it.")
     )]
     Absent { name: String },
     #[error("guarded stream {name:?} {problem}")]
-    #[diagnostic(code(history_guard_violated), help("restore the guarded history, or correct or remove the guard"))]
+    #[diagnostic(code(history_guard_violated), help("Restore the guarded history, or correct or remove the guard."))]
     GuardViolated { name: String, problem: &'static str },
     #[error("guarded stream {name:?} has a retention")]
-    #[diagnostic(code(guarded_stream_has_retention), help("stop the broker and run `retain --max-age none`"))]
+    #[diagnostic(code(guarded_stream_has_retention), help("Stop the broker and run `retain --max-age none`."))]
     GuardedWithRetention { name: String },
     #[error("cannot {operation} stream {name:?}: it has since been given a history guard")]
-    #[diagnostic(code(operation_guarded), help("start the broker without the guard to complete the operation"))]
+    #[diagnostic(code(operation_guarded), help("Start the broker without the guard to complete the operation."))]
     OperationGuarded { name: String, operation: &'static str },
     #[error("stream {name:?} has no log")]
     #[diagnostic(code(declared_stream_not_durable))]

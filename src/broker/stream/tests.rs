@@ -55,7 +55,7 @@ impl TestBroker {
         Ok(())
     }
 
-    fn streams(&self) -> &crate::broker::StreamManager {
+    fn streams(&self) -> &super::manager::StreamManager {
         self.broker.as_ref().expect("broker is running").streams()
     }
 

@@ -121,6 +121,10 @@ mod tests {
         let next = throttle.begin();
         assert!(next.began - hangs.began >= MAX_EXCLUSIVE_TIME);
         drop(hangs);
-        assert_eq!(throttle.state.lock().unwrap().running_since, Some(next.began), "the newer operation is still tracked");
+        assert_eq!(
+            throttle.state.lock().unwrap().running_since,
+            Some(next.began),
+            "the newer operation is still tracked"
+        );
     }
 }

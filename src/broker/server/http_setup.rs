@@ -1,0 +1,88 @@
+//! Starts the HTTP server and connects it to the shards: plain HTTP connections are handed off to it, and WebSocket
+//! upgrades are handed back.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_api::{
+    BatchService, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
+};
+use streamcast_auth::{AuthAction, Authenticator};
+use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionMessage, attach_grant};
+use streamcast_shards::{HttpHandoff, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
+use streamcast_sys::{BackgroundClass, BrokerTelemetry, CorePlan};
+
+use super::enter_background;
+use crate::broker::error::BrokerError;
+use crate::broker::host::limits;
+use crate::broker::security;
+use crate::config::BrokerConfig;
+
+/// WebSockets that the control address accepts beyond `max_connections`, so that the console works on a saturated
+/// broker.
+const CONTROL_WEBSOCKETS: usize = 16;
+
+/// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard.
+pub(super) fn start_http(
+    config: &BrokerConfig,
+    registry: &StreamRegistry,
+    telemetry: &Arc<BrokerTelemetry>,
+    plan: &CorePlan,
+    peers: &[ShardHandle<SessionMessage>],
+    (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
+    batches: Arc<BatchService>,
+) -> Result<HttpServerHandle, BrokerError> {
+    let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
+    let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
+    let has_capacity = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < max_connections as isize;
+    let shards = peers.to_vec();
+    let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
+    let (peers, tracks_grants) = (peers.to_vec(), authenticator.has_policy());
+    let on_upgrade = move |stream: TcpStream,
+                           head: HttpUpgradeRequest,
+                           rest: Vec<u8>,
+                           tls_session: Option<EstablishedTlsSession>| {
+        let is_subscriber = head.grant.action == AuthAction::DataRead;
+        let tls_mode = match security::tls_mode(ktls.as_ref(), &stream, tls_session, is_subscriber) {
+            Ok(tls_mode) => tls_mode,
+            Err(error) => {
+                tracing::error!(%error, "kernel TLS setup failed; dropping the connection and using user-space TLS from now on");
+                return;
+            }
+        };
+        let peer = &peers[choose_shard(&peers, fastrand::usize(..peers.len()))];
+        peer.connections.fetch_add(1, Relaxed);
+        let head = UpgradeRequest {
+            target: head.target.into_bytes(),
+            headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
+            auth: tracks_grants.then(|| attach_grant(head.grant)),
+            extension: head.extension,
+        };
+        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode));
+    };
+    let settings = HttpSettings {
+        stats_path: config.stats.path().map(str::to_owned),
+        registry: registry.clone(),
+        has_control_listener: config.control_listen.is_some(),
+        batches: Some(batches),
+        authenticator: authenticator.clone(),
+        certificates: certificates.clone(),
+        compression: config.compression,
+        has_capacity: Box::new(has_capacity),
+        inbox_bytes: Box::new(inbox_bytes),
+        ..HttpSettings::new(Arc::new(on_upgrade))
+    };
+    let plan = plan.clone();
+    Ok(start_http_server(settings, Arc::clone(telemetry), move || enter_background(&plan, BackgroundClass::Lowest))?)
+}
+
+/// The callback with which a shard passes a non-WebSocket connection to the HTTP server.
+pub(super) fn handoff(http: &HttpServerHandle) -> HttpHandoff {
+    let http = http.clone();
+    Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
+        if let Err(error) = http.adopt(stream, bytes) {
+            tracing::debug!(%error, "HTTP connection rejected");
+        }
+    })
+}
