@@ -148,8 +148,11 @@ pub enum BrokerError {
         name: String,
     },
     /// A stream uses a name that is reserved for the broker.
-    #[error("stream name {name:?} is reserved for the broker")]
-    #[diagnostic(code(stream_name_reserved))]
+    #[error("stream name {name:?} is reserved")]
+    #[diagnostic(
+        code(stream_name_reserved),
+        help("The broker uses this name for a file in the data root or for an internal stream. Choose another name.")
+    )]
     ReservedName {
         /// The reserved name.
         name: String,

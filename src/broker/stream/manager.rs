@@ -238,7 +238,6 @@ impl StreamManager {
     }
 
     /// Locks the name, then calls [`Self::start_locked`].
-
     #[cfg(test)]
     pub(crate) fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
         let _name_lock = self.lock_name(&declared.name);
