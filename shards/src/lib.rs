@@ -65,6 +65,6 @@ pub use net::probe::{IoUringProbeError, probe_io_uring};
 pub use net::sendfile::SendfileBuffer;
 pub use shard::{ShardSetup, spawn_shard};
 pub use tls::cipher::{TlsMode, TlsRecordLayer};
-pub use websocket::decoder::WebSocketViolation;
+pub use websocket::decoder::{DecodeControl, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 pub use websocket::extension::negotiate_deflate;
 pub use websocket::handshake::{ParsedRequestHead, UpgradeAuthContext, UpgradeRequest, parse_request_head};

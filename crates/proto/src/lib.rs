@@ -70,7 +70,10 @@ pub use row::encode::{RowEncodeError, push_canonical_row};
 pub use row::index::RowIndex;
 pub use row::node::{BigInteger, JsonNode, JsonView, TreeEntries};
 pub use s3_uri::{check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
-pub use schema::{BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_SCHEMA_NESTING, Schema, SchemaError};
+pub use schema::{
+    BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema,
+    SchemaError,
+};
 pub use stream::calendar::Civil;
 pub use stream::holes::{ErasureRecord, OffsetHole};
 pub use stream::marks::{DedupDecision, MarkCache, SequenceMark};
@@ -100,6 +103,6 @@ pub use wire::row::{
 };
 pub use wire::run::{PublisherRun, RUN_HEADER};
 pub use wire::target::{
-    ConflationParams, InvalidTarget, OffsetParam, RequestTarget, is_managed_name, parse_target, percent_decode,
-    target_access,
+    ConflationParams, InvalidTarget, MAX_PUBLISHER_ID_BYTES, OffsetParam, RequestTarget, is_managed_name, parse_target,
+    percent_decode, target_access,
 };

@@ -13,7 +13,7 @@ const MAX_FRAMES_PER_CALL: usize = 128;
 
 /// A complete WebSocket message or control frame from the peer.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum WebSocketMessage<'a> {
+pub enum WebSocketMessage<'a> {
     /// A text message; valid UTF-8.
     Text(&'a mut [u8]),
     /// A binary message.
@@ -48,7 +48,7 @@ pub enum WebSocketViolation {
 
 /// Incremental WebSocket decoder of one connection. Holds no buffers between messages.
 #[derive(Debug, Default)]
-pub(crate) struct WebSocketDecoder {
+pub struct WebSocketDecoder {
     /// Undecoded input, starting at a frame header.
     pending: Vec<u8>,
     /// Concatenated payloads of the fragments received so far.
@@ -62,7 +62,7 @@ pub(crate) struct WebSocketDecoder {
 
 /// Whether the decoder should continue after a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DecodeControl {
+pub enum DecodeControl {
     /// Decode the next message.
     Continue,
     /// Buffer the remaining input for a later call.
@@ -81,7 +81,7 @@ impl WebSocketDecoder {
 
     /// Returns the allocated size of the decoder's buffers, for memory accounting.
     #[must_use]
-    pub(crate) fn buffered_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.pending.capacity() + self.fragments.capacity()
     }
 
@@ -134,7 +134,7 @@ impl WebSocketDecoder {
     ///
     /// # Errors
     /// A [`WebSocketViolation`] if the input breaks the protocol or the size limit.
-    pub(crate) fn decode(
+    pub fn decode(
         &mut self,
         bytes: &mut [u8],
         limit_bytes: usize,

@@ -13,7 +13,7 @@ use crate::json::{RESERVED_KEY, push_string};
 
 /// Size limit of the canonical schema text. The greeting includes the schema, and clients may reject messages over 1
 /// MiB.
-pub(crate) const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
+pub const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
 
 /// Maximum nesting depth of structs, maps and lists within a column.
 pub const MAX_SCHEMA_NESTING: usize = 100;

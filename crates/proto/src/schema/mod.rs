@@ -10,5 +10,5 @@ mod tests;
 
 pub use binary::BinaryEncoding;
 pub use columns::{Column, ColumnKind, ColumnSet, ElementType, Schema};
-pub use compile::{MAX_SCHEMA_NESTING, SchemaError};
+pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError};
 pub(crate) use compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};

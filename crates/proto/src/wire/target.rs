@@ -7,7 +7,7 @@ use crate::filter::parse::RowFilter;
 const MAX_MANAGED_NAME_BYTES: usize = 128;
 
 /// Maximum length of an exactly-once publisher id, in bytes of UTF-8.
-pub(crate) const MAX_PUBLISHER_ID_BYTES: usize = 128;
+pub const MAX_PUBLISHER_ID_BYTES: usize = 128;
 
 /// Maximum number of digits in the `offset=` parameter.
 const MAX_OFFSET_DIGITS: usize = 4300;
