@@ -1,18 +1,7 @@
-//! Policy files: any text is refused or is a policy, whose grants are patterns that read back as they are written.
+//! Fuzzes the policy file parser.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_uring_fuzz::auth::file::PolicyFile;
-use streamcast_uring_fuzz::auth::grants::Pattern;
+use streamcast_uring_fuzz::check_policy;
 
-fuzz_target!(|data: &[u8]| {
-    let Ok(text) = std::str::from_utf8(data) else { return };
-    let Ok(policy) = PolicyFile::parse(text) else { return };
-    for principal in &policy.principals {
-        assert!(principal.grants.grants().is_ok(), "a policy with grants that are none was taken");
-    }
-    for word in text.split('"') {
-        let pattern = Pattern::parse(word);
-        assert_eq!(Pattern::parse(&pattern.text()).text(), pattern.text());
-    }
-});
+fuzz_target!(|data: &[u8]| check_policy(data));

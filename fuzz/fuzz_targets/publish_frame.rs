@@ -1,64 +1,66 @@
-//! Publish frames: the fast path against the exact parser, and canonical text as a fixed point.
+//! Fuzzes publish frames. The fast parser must agree with the strict JSON parser, and canonical rows must be a fixed
+//! point. The first input byte selects the publish mode and the schema.
 #![no_main]
 
 use std::cell::RefCell;
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_uring_fuzz::schema::Schema;
-use streamcast_uring_fuzz::schema::json::{self, Json};
+use streamcast_proto::json::{self, JsonValue};
+use streamcast_proto::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, Schema};
 use streamcast_uring_fuzz::schemas;
-use streamcast_uring_fuzz::wire::{FrameParser, Numbering, PublishFrame, Refusal};
 
 thread_local! {
-    static PARSER: RefCell<FrameParser> = RefCell::new(FrameParser::new());
+    static PARSER: RefCell<PublishFrameParser> = RefCell::new(PublishFrameParser::new());
     static SCHEMAS: [Schema; 2] = schemas();
 }
 
-fn parse(schema: Option<&Schema>, numbering: Numbering, payload: &[u8]) -> Result<PublishFrame, Refusal> {
-    PARSER.with_borrow_mut(|parser| parser.parse(schema, numbering, payload))
+fn parse(schema: Option<&Schema>, mode: PublishMode, payload: &[u8]) -> Result<PublishFrame, PublishFrameError> {
+    PARSER.with_borrow_mut(|parser| parser.parse(schema, mode, payload))
 }
 
-/// What the exact parser makes of a frame without a schema.
-fn expected(numbering: Numbering, payload: &[u8]) -> Option<Vec<String>> {
-    let rows = match (numbering, json::parse(payload).ok()?) {
-        (Numbering::Plain, value) => value,
-        (Numbering::ExactlyOnce, Json::Array(pair)) => match <[Json; 2]>::try_from(pair).ok()? {
-            [Json::Int(seq), rows] if seq >= 1 => rows,
-            [Json::Wide(digits), rows] if !digits.starts_with('-') => rows,
+/// Reference result: the canonical rows of a schemaless frame, according to the strict JSON parser.
+fn expected(mode: PublishMode, payload: &[u8]) -> Option<Vec<String>> {
+    let rows = match (mode, json::parse(payload).ok()?) {
+        (PublishMode::Plain, value) => value,
+        (PublishMode::ExactlyOnce, JsonValue::Array(pair)) => match <[JsonValue; 2]>::try_from(pair).ok()? {
+            [JsonValue::Int(seq), rows] if seq >= 1 => rows,
+            [JsonValue::BigInt(digits), rows] if !digits.starts_with('-') => rows,
             _ => return None,
         },
         _ => return None,
     };
     match rows {
-        Json::Object(_) => Some(vec![rows.to_text()]),
-        Json::Array(items) if !items.is_empty() && items.iter().all(|item| matches!(item, Json::Object(_))) => {
-            Some(items.iter().map(Json::to_text).collect())
+        JsonValue::Object(_) => Some(vec![rows.to_text()]),
+        JsonValue::Array(items)
+            if !items.is_empty() && items.iter().all(|item| matches!(item, JsonValue::Object(_))) =>
+        {
+            Some(items.iter().map(JsonValue::to_text).collect())
         }
         _ => None,
     }
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Some((&how, payload)) = data.split_first() else { return };
-    let numbering = if how & 1 == 0 { Numbering::Plain } else { Numbering::ExactlyOnce };
+    let Some((&selector, payload)) = data.split_first() else { return };
+    let mode = if selector & 1 == 0 { PublishMode::Plain } else { PublishMode::ExactlyOnce };
 
-    let frame = parse(None, numbering, payload);
-    match (&frame, expected(numbering, payload)) {
+    let frame = parse(None, mode, payload);
+    match (&frame, expected(mode, payload)) {
         (Ok(frame), Some(rows)) => assert!(frame.rows.iter().eq(rows.iter().map(String::as_bytes))),
-        (Err(Refusal::BadFrame(_)), None) => {}
-        (frame, expected) => panic!("{frame:?} where the exact parser has {expected:?}"),
+        (Err(PublishFrameError::BadFrame(_)), None) => {}
+        (frame, expected) => panic!("{frame:?} differs from the reference result {expected:?}"),
     }
 
     let typed = SCHEMAS.with(|schemas| {
-        let schema = &schemas[usize::from(how >> 1) % schemas.len()];
-        let typed = parse(Some(schema), numbering, payload);
-        // Behind a space nothing is copied.
-        assert_eq!(typed.as_ref().ok(), parse(Some(schema), numbering, &[b" ", payload].concat()).as_ref().ok());
+        let schema = &schemas[usize::from(selector >> 1) % schemas.len()];
+        let typed = parse(Some(schema), mode, payload);
+        // A leading space disables the fast path that copies canonical rows.
+        assert_eq!(typed.as_ref().ok(), parse(Some(schema), mode, &[b" ", payload].concat()).as_ref().ok());
         if let Ok(typed) = &typed {
             for row in typed.rows.iter() {
-                match parse(Some(schema), Numbering::Plain, row) {
-                    Ok(again) => assert_eq!(again.rows.row(0), row),
-                    Err(refusal) => panic!("the stored row is refused: {refusal}"),
+                match parse(Some(schema), PublishMode::Plain, row) {
+                    Ok(reparsed) => assert_eq!(reparsed.rows.row(0), row),
+                    Err(error) => panic!("a canonical row was rejected: {error}"),
                 }
             }
         }
@@ -66,7 +68,8 @@ fuzz_target!(|data: &[u8]| {
     });
     match (&frame, &typed) {
         (Ok(frame), Ok(typed)) => assert_eq!(frame.rows.count(), typed.rows.count()),
-        (Ok(_), Err(Refusal::Rejected(_))) | (Err(Refusal::BadFrame(_)), Err(Refusal::BadFrame(_))) => {}
+        (Ok(_), Err(PublishFrameError::Rejected(_)))
+        | (Err(PublishFrameError::BadFrame(_)), Err(PublishFrameError::BadFrame(_))) => {}
         (frame, typed) => panic!("{frame:?} without a schema, {typed:?} with one"),
     }
 });

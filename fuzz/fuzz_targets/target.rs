@@ -1,15 +1,16 @@
-//! Request targets: any bytes parse or are refused, and what comes out keeps the limits of wire.md section 1.3.
+//! Fuzzes request targets. An accepted target must respect the limits in docs/reference/protocol.md, "URLs and
+//! parameters".
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_uring_fuzz::wire::target::{MAX_PUBLISHER_BYTES, OffsetParam, parse};
+use streamcast_proto::{MAX_PUBLISHER_ID_BYTES, OffsetParam, parse_target};
 
-fuzz_target!(|raw: &[u8]| match parse(raw) {
+fuzz_target!(|raw: &[u8]| match parse_target(raw) {
     Ok(target) => {
         assert!(!target.name.starts_with('/'));
         assert!(!target.publish || (target.offset.is_none() && target.filter.is_none()));
         if let Some(id) = &target.publisher {
-            assert!(target.publish && (1..=MAX_PUBLISHER_BYTES).contains(&id.len()));
+            assert!(target.publish && (1..=MAX_PUBLISHER_ID_BYTES).contains(&id.len()));
         }
         match &target.offset {
             Some(OffsetParam::At(offset)) => assert!(*offset >= 0),
@@ -20,6 +21,6 @@ fuzz_target!(|raw: &[u8]| match parse(raw) {
             None => {}
         }
     }
-    // That word would change the client's exception (wire.md section 9.3).
-    Err(bad) => assert!(!bad.detail.contains("publisher")),
+    // The Python client takes the word "publisher" to mean that exactly-once is unsupported.
+    Err(error) => assert!(!error.detail.contains("publisher")),
 });

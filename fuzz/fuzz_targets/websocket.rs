@@ -1,67 +1,66 @@
-//! WebSocket bytes from a client and the head before them: how they are cut into reads makes no difference, what is
-//! announced is bounded, and a head means the same however much follows it.
+//! Fuzzes the WebSocket decoder and the HTTP request head parser. Decoding must not depend on read boundaries, memory
+//! use must be bounded, and bytes after a request head must not affect its parsing.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_shards::head::{self, Head};
-use streamcast_shards::inbound::{Flow, Inbound, Message};
+use streamcast_shards::{DecodeControl, ParsedRequestHead, WebSocketDecoder, WebSocketMessage, parse_request_head};
 
 const LIMIT_BYTES: usize = 4096;
 
-/// What came out: messages in order, and whether the connection could go on.
-fn decode(pieces: impl Iterator<Item = Vec<u8>>) -> (Vec<(u8, Vec<u8>)>, bool) {
-    let mut inbound = Inbound::default();
+/// Decodes a sequence of reads. Returns the messages as opcode and payload, and false after a protocol violation.
+fn decode(reads: impl Iterator<Item = Vec<u8>>) -> (Vec<(u8, Vec<u8>)>, bool) {
+    let mut decoder = WebSocketDecoder::default();
     let mut messages = Vec::new();
-    for mut piece in pieces {
-        let mut each = |message: Message<'_>| {
+    for mut read in reads {
+        let mut on_message = |message: WebSocketMessage<'_>| {
             messages.push(match message {
-                Message::Text(text) => {
+                WebSocketMessage::Text(text) => {
                     assert!(std::str::from_utf8(text).is_ok());
                     (1, text.to_vec())
                 }
-                Message::Binary(bytes) => (2, bytes.to_vec()),
-                Message::Ping(bytes) => (9, bytes.to_vec()),
-                Message::Pong(bytes) => (10, bytes.to_vec()),
-                Message::Close(None) => (8, Vec::new()),
-                Message::Close(Some((code, reason))) => (8, [&code.to_be_bytes(), reason.as_bytes()].concat()),
+                WebSocketMessage::Binary(bytes) => (2, bytes.to_vec()),
+                WebSocketMessage::Ping(bytes) => (9, bytes.to_vec()),
+                WebSocketMessage::Pong(bytes) => (10, bytes.to_vec()),
+                WebSocketMessage::Close(None) => (8, Vec::new()),
+                WebSocketMessage::Close(Some((code, reason))) => (8, [&code.to_be_bytes(), reason.as_bytes()].concat()),
             });
-            Flow::Continue
+            DecodeControl::Continue
         };
-        let mut outcome = inbound.decode(&mut piece, LIMIT_BYTES, &mut each);
-        while matches!(outcome, Ok(Flow::Stop)) {
-            outcome = inbound.decode(&mut [], LIMIT_BYTES, &mut each);
+        let mut outcome = decoder.decode(&mut read, LIMIT_BYTES, &mut on_message);
+        while matches!(outcome, Ok(DecodeControl::Stop)) {
+            outcome = decoder.decode(&mut [], LIMIT_BYTES, &mut on_message);
         }
         if outcome.is_err() {
             return (messages, false);
         }
-        // A frame that has not come whole, one byte more than it may have, and the fragments before it.
-        assert!(inbound.kept_bytes() <= 8 * (LIMIT_BYTES + 64));
+        // The buffers hold at most one incomplete frame and the earlier fragments of its message.
+        assert!(decoder.buffered_bytes() <= 8 * (LIMIT_BYTES + 64));
     }
     (messages, true)
 }
 
-fn frames(data: &[u8]) {
-    let Some((&cut, bytes)) = data.split_first() else { return };
+fn check_frames(data: &[u8]) {
+    let Some((&read_size, bytes)) = data.split_first() else { return };
     let whole = decode(std::iter::once(bytes.to_vec()));
-    let cut = bytes.chunks(usize::from(cut) + 1).map(<[u8]>::to_vec);
-    assert_eq!(whole, decode(cut));
+    let reads = bytes.chunks(usize::from(read_size) + 1).map(<[u8]>::to_vec);
+    assert_eq!(whole, decode(reads));
     for (opcode, payload) in whole.0 {
         assert!(payload.len() <= if opcode < 8 { LIMIT_BYTES } else { 125 });
     }
 }
 
-fn heads(bytes: &[u8]) {
-    let Head::Upgrade { length, head, response } = head::parse(bytes) else { return };
+fn check_request_head(bytes: &[u8]) {
+    let ParsedRequestHead::Upgrade { length, head, response } = parse_request_head(bytes) else { return };
     assert!(length <= bytes.len() && bytes[..length].ends_with(b"\n"));
     assert!(response.starts_with(b"HTTP/1.1 101 ") && response.ends_with(b"\r\n\r\n"));
-    assert_eq!(head::parse(&bytes[..length]), Head::Upgrade { length, head, response });
-    assert_eq!(head::parse(&bytes[..length - 1]), Head::Partial);
+    assert_eq!(parse_request_head(&bytes[..length]), ParsedRequestHead::Upgrade { length, head, response });
+    assert_eq!(parse_request_head(&bytes[..length - 1]), ParsedRequestHead::Partial);
 }
 
 fuzz_target!(|data: &[u8]| {
     if data.starts_with(b"GET ") {
-        heads(data);
+        check_request_head(data);
     } else {
-        frames(data);
+        check_frames(data);
     }
 });

@@ -1,20 +1,45 @@
-//! The rooms under test. Their sources are included rather than linked, so that a fuzz build needs neither SQLite
-//! nor an HTTP server.
+//! Shared code of the fuzz targets.
+//!
+//! The parsers of the auth, api and table crates are included by path instead of linked, so that the sanitizer build
+//! needs neither SQLite, Arrow nor an HTTP server. Their items are crate-private, so the checks for them live here.
 
-pub mod auth;
-pub mod batches;
-pub mod lake;
-#[path = "../../src/schema/mod.rs"]
-pub mod schema;
-/// Of the room `tls`, what a policy is read with.
-#[path = "../../src/tls/loopback.rs"]
-pub mod tls;
-#[path = "../../src/wire/mod.rs"]
-pub mod wire;
+// The included files contain more than the parsers under test.
+#![allow(dead_code)]
 
-/// A schema with every kind of column, and one with few.
+mod auth;
+mod batches;
+mod table;
+
+// Files of streamcast-auth, at the module paths by which they refer to each other.
+#[path = "../../crates/auth/src/action.rs"]
+mod action;
+#[path = "../../crates/auth/src/api_key.rs"]
+mod api_key;
+#[path = "../../crates/auth/src/error.rs"]
+mod error;
+#[path = "../../crates/auth/src/jwt"]
+mod jwt {
+    pub(crate) mod unverified;
+}
+#[path = "../../crates/auth/src/policy"]
+mod policy {
+    pub(crate) mod file;
+    pub(crate) mod grants;
+}
+#[path = "../../crates/auth/src/request"]
+mod request {
+    pub(crate) mod credential;
+    pub(crate) mod head;
+}
+
+pub use auth::{check_credentials, check_policy};
+pub use batches::{check_cursors, check_insert_body};
+use streamcast_proto::Schema;
+pub use table::{check_avro, check_parquet_footer};
+
+/// Returns a schema with every column type, and a schema with two columns.
 #[must_use]
-pub fn schemas() -> [schema::Schema; 2] {
+pub fn schemas() -> [Schema; 2] {
     [
         r#"{"properties":{"b":{"type":"boolean"},"i":{"type":["integer","null"],"format":"int32"},"l":{"type":"integer"},
         "f":{"type":["number","null"],"format":"float"},"d":{"type":"number"},"s":{"type":["string","null"]},
@@ -24,7 +49,7 @@ pub fn schemas() -> [schema::Schema; 2] {
         "additionalProperties":{"type":["string","null"]}}},"required":["b","l","d"]}"#,
         r#"{"properties":{"id":{"type":"integer"},"price":{"type":["number","null"]}},"required":["id"]}"#,
     ]
-    .map(|text| match schema::Schema::compile_text(text, true) {
+    .map(|text| match Schema::compile_text(text, true) {
         Ok(schema) => schema,
         Err(error) => panic!("{error}"),
     })
