@@ -36,10 +36,6 @@ impl JobSender {
     ///
     /// # Errors
     /// Returns the job if the writer has stopped.
-    #[expect(
-        clippy::result_large_err,
-        reason = "the job is returned unchanged; boxing it would allocate for every frame"
-    )]
     pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
         self.core.set_writer_busy();
         self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
