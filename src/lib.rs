@@ -4,4 +4,5 @@ pub mod broker;
 pub mod cli;
 pub mod config;
 pub mod demo;
+mod error_report;
 pub mod logging;

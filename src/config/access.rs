@@ -1,12 +1,15 @@
 //! The `[auth]` and `[tls]` sections of the configuration.
 
-use std::path::{Path, PathBuf};
+use std::ops::Range;
+use std::path::PathBuf;
 
-use toml::de::DeValue;
+use serde::{Deserialize, Deserializer};
+use toml::Spanned;
 
+use super::document::ConfigDocument;
 use super::error::ConfigError;
-use super::file::path_in;
-use super::table::{At, Table};
+use super::problem::ConfigProblem;
+use super::values::keyword;
 
 /// Paths of the authentication files. With neither file, every client is allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,53 +51,60 @@ pub enum KernelTlsMode {
     Off,
 }
 
-/// Reads both tables.
-pub(super) fn read(top: &mut Table<'_>, directory: &Path) -> Result<(AuthConfig, TlsFilesConfig), ConfigError> {
-    let mut auth = AuthConfig::default();
-    if let Some(mut table) = table(top, "auth", "[auth]")? {
-        auth.policy = path(&mut table, "policy", directory)?;
-        auth.keys = path(&mut table, "keys", directory)?;
-        table.finish()?;
+/// The `[auth]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AuthSection {
+    policy: Option<Spanned<String>>,
+    keys: Option<Spanned<String>>,
+}
+
+impl AuthSection {
+    pub(super) fn resolve(self, document: &ConfigDocument<'_>, span: Range<usize>) -> Result<AuthConfig, ConfigError> {
+        let auth =
+            AuthConfig { policy: document.optional_path(self.policy)?, keys: document.optional_path(self.keys)? };
         if !auth.is_enabled() {
-            return Err(table.error("[auth] names no file; give `policy`, `keys` or both"));
+            let problem = ConfigProblem::IncompleteSection { section: "[auth]", needs: "`policy` or `keys`" };
+            return Err(document.error(span, &problem));
         }
-    }
-    let mut tls = TlsFilesConfig::default();
-    if let Some(mut table) = table(top, "tls", "[tls]")? {
-        tls.cert = path(&mut table, "cert", directory)?;
-        tls.key = path(&mut table, "key", directory)?;
-        tls.client_ca = path(&mut table, "client_ca", directory)?;
-        let kernel = table.take("kernel");
-        let is_empty = kernel.is_none() && tls == TlsFilesConfig::default();
-        if let Some(entry) = kernel {
-            tls.kernel = match entry.get_ref() {
-                DeValue::String(text) if text == "auto" => KernelTlsMode::Auto,
-                DeValue::String(text) if text == "off" => KernelTlsMode::Off,
-                _ => return Err(table.mismatch("kernel", "\"auto\" or \"off\"", &entry)),
-            };
-        }
-        table.finish()?;
-        // The others have no option, so they may stand alone: `BrokerConfig::check` sees to it that options name the certificate.
-        if tls.cert.is_some() != tls.key.is_some() || is_empty {
-            return Err(table.error("[tls] needs both `cert` and `key`"));
-        }
-    }
-    Ok((auth, tls))
-}
-
-fn table<'s>(top: &mut Table<'s>, key: &'static str, what: &'static str) -> Result<Option<Table<'s>>, ConfigError> {
-    let Some(entry) = top.take(key) else { return Ok(None) };
-    if !matches!(entry.get_ref(), DeValue::Table(_)) {
-        return Err(top.mismatch(key, "a table of files", &entry));
-    }
-    let (span, source) = (entry.span(), top.source);
-    match entry.into_inner() {
-        DeValue::Table(entries) => Ok(Some(Table::new(source, what, span, entries))),
-        _ => Ok(None),
+        Ok(auth)
     }
 }
 
-fn path(table: &mut Table<'_>, key: &'static str, directory: &Path) -> Result<Option<PathBuf>, ConfigError> {
-    let Some(At { value, span }) = table.text(key)? else { return Ok(None) };
-    path_in(directory, &value).map(Some).map_err(|message| table.source.error(span, message))
+/// The `[tls]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TlsSection {
+    cert: Option<Spanned<String>>,
+    key: Option<Spanned<String>>,
+    client_ca: Option<Spanned<String>>,
+    #[serde(default, deserialize_with = "kernel_tls_mode")]
+    kernel: Option<KernelTlsMode>,
+}
+
+impl TlsSection {
+    pub(super) fn resolve(
+        self,
+        document: &ConfigDocument<'_>,
+        span: Range<usize>,
+    ) -> Result<TlsFilesConfig, ConfigError> {
+        let tls = TlsFilesConfig {
+            cert: document.optional_path(self.cert)?,
+            key: document.optional_path(self.key)?,
+            client_ca: document.optional_path(self.client_ca)?,
+            kernel: self.kernel.unwrap_or_default(),
+        };
+        // `client_ca` and `kernel` may stand alone, to complement --tls-cert and --tls-key. `BrokerConfig::check`
+        // verifies that those options were given.
+        let is_empty = self.kernel.is_none() && tls == TlsFilesConfig::default();
+        if is_empty || tls.cert.is_some() != tls.key.is_some() {
+            let problem = ConfigProblem::IncompleteSection { section: "[tls]", needs: "both `cert` and `key`" };
+            return Err(document.error(span, &problem));
+        }
+        Ok(tls)
+    }
+}
+
+fn kernel_tls_mode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<KernelTlsMode>, D::Error> {
+    keyword(deserializer, [("auto", KernelTlsMode::Auto), ("off", KernelTlsMode::Off)]).map(Some)
 }

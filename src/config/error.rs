@@ -4,29 +4,34 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use miette::Diagnostic;
+
+use crate::error_report::ErrorReport;
+
 /// An invalid configuration. Displays as one line, such as `streamcast.toml:12:1: ...`; [`ConfigError::excerpt`] shows
 /// the source line.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{origin}{message}")]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Diagnostic)]
+#[error("{location}{report}")]
+#[diagnostic(forward(report))]
 pub struct ConfigError {
-    origin: ErrorLocation,
-    message: String,
+    location: ConfigErrorLocation,
+    report: Box<ErrorReport>,
     excerpt: Option<String>,
 }
 
 /// The file and position that a configuration error refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum ErrorLocation {
+enum ConfigErrorLocation {
     /// The error concerns the merged configuration, not a position in a file.
-    Whole,
+    Unknown,
     /// A file, with the 1-based line and column if known. Columns count characters.
     File { path: PathBuf, at: Option<(usize, usize)> },
 }
 
-impl fmt::Display for ErrorLocation {
+impl fmt::Display for ConfigErrorLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Whole => Ok(()),
+            Self::Unknown => Ok(()),
             Self::File { path, at: None } => write!(f, "{}: ", path.display()),
             Self::File { path, at: Some((line, column)) } => write!(f, "{}:{line}:{column}: ", path.display()),
         }
@@ -34,15 +39,23 @@ impl fmt::Display for ErrorLocation {
 }
 
 impl ConfigError {
-    /// An error about the merged configuration, without a file position.
-    pub fn whole(message: impl Into<String>) -> Self {
-        Self { origin: ErrorLocation::Whole, message: message.into(), excerpt: None }
+    /// Wraps an error that has no position in a file, keeping its code and advice.
+    #[must_use]
+    pub fn new(error: &dyn Diagnostic) -> Self {
+        Self { location: ConfigErrorLocation::Unknown, report: Box::new(ErrorReport::new(error)), excerpt: None }
     }
 
     /// An error about a whole file, such as a read error.
-    pub(super) fn file(path: &Path, message: impl Into<String>) -> Self {
-        let origin = ErrorLocation::File { path: path.to_owned(), at: None };
-        Self { origin, message: message.into(), excerpt: None }
+    pub(super) fn in_file(path: &Path, error: &dyn Diagnostic) -> Self {
+        Self { location: ConfigErrorLocation::File { path: path.to_owned(), at: None }, ..Self::new(error) }
+    }
+
+    /// Replaces the error's general advice with `help`, if there is any.
+    pub(super) fn suggest(self, help: Option<String>) -> Self {
+        match help {
+            Some(help) => Self { report: Box::new(self.report.suggest(help)), ..self },
+            None => self,
+        }
     }
 
     /// Drops the source excerpt, for a line that may contain a secret and must not reach a log.
@@ -53,9 +66,9 @@ impl ConfigError {
     /// The 1-based line and column of the error, if it has a position in a file.
     #[must_use]
     pub fn position(&self) -> Option<(usize, usize)> {
-        match &self.origin {
-            ErrorLocation::File { at, .. } => *at,
-            ErrorLocation::Whole => None,
+        match &self.location {
+            ConfigErrorLocation::File { at, .. } => *at,
+            ConfigErrorLocation::Unknown => None,
         }
     }
 
@@ -75,24 +88,24 @@ pub(super) struct SourceFile<'a> {
 
 impl SourceFile<'_> {
     /// An error at a byte range of the text. Offsets are clamped to the text and rounded down to a character boundary.
-    pub(super) fn error(&self, span: Range<usize>, message: impl Into<String>) -> ConfigError {
-        let start = floor_boundary(self.text, span.start);
+    pub(super) fn error(&self, span: Range<usize>, error: &dyn Diagnostic) -> ConfigError {
+        let start = self.text.floor_char_boundary(span.start);
         let line_start = self.text[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let line_end = self.text[start..].find('\n').map_or(self.text.len(), |newline| start + newline);
         let line = self.text[..line_start].matches('\n').count() + 1;
         let column = self.text[line_start..start].chars().count() + 1;
-        let end = floor_boundary(self.text, span.end.min(line_end)).max(start);
+        let end = self.text.floor_char_boundary(span.end.min(line_end)).max(start);
         let width = self.text[start..end].trim_end().chars().count().max(1);
         let excerpt = excerpt(&self.text[line_start..line_end], line, column, width);
-        let origin = ErrorLocation::File { path: self.path.to_owned(), at: Some((line, column)) };
-        ConfigError { origin, message: message.into(), excerpt: Some(excerpt) }
+        let location = ConfigErrorLocation::File { path: self.path.to_owned(), at: Some((line, column)) };
+        ConfigError { location, excerpt: Some(excerpt), ..ConfigError::new(error) }
     }
 
     /// An error at a 1-based line and byte column, as `serde_json` reports them.
-    pub(super) fn error_at(&self, line: usize, column_bytes: usize, message: impl Into<String>) -> ConfigError {
+    pub(super) fn error_at(&self, line: usize, column_bytes: usize, error: &dyn Diagnostic) -> ConfigError {
         let line_start = self.text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
         let start = (line_start + column_bytes.saturating_sub(1)).min(self.text.len());
-        self.error(start..start + 1, message)
+        self.error(start..start + 1, error)
     }
 }
 
@@ -108,20 +121,13 @@ fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
     format!("{gutter} | {shown}\n{:w$} | {pad}{}", "", "^".repeat(width.min(available)), w = gutter.len())
 }
 
-fn floor_boundary(text: &str, at: usize) -> usize {
-    let mut at = at.min(text.len());
-    while !text.is_char_boundary(at) {
-        at -= 1;
-    }
-    at
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ConfigProblem;
 
     fn at(text: &str, span: Range<usize>) -> ConfigError {
-        SourceFile { path: Path::new("f.toml"), text }.error(span, "no")
+        SourceFile { path: Path::new("f.toml"), text }.error(span, &ConfigProblem::NotUtf8)
     }
 
     #[test]
@@ -130,7 +136,7 @@ mod tests {
         for (span, line, column) in [(0..1, 1, 1), (6..8, 2, 1), (11..13, 2, 5), (7..7, 2, 1), (999..1000, 3, 1)] {
             let error = at(text, span.clone());
             assert_eq!(error.position(), Some((line, column)), "{span:?}");
-            assert_eq!(error.to_string(), format!("f.toml:{line}:{column}: no"));
+            assert_eq!(error.to_string(), format!("f.toml:{line}:{column}: invalid UTF-8"));
         }
         assert_eq!(at(text, 11..13).excerpt(), Some("2 | é = 22\n  |     ^^"));
     }
@@ -141,14 +147,14 @@ mod tests {
         let error = at(&text, 5_000..5_003);
         let lines: Vec<&str> = error.excerpt().into_iter().flat_map(str::lines).collect();
         assert!(lines.iter().all(|line| line.len() < 120), "{lines:?}");
-        let mark = lines[1].find('^');
-        assert_eq!(mark.map(|at| &lines[0][at..at + 3]), Some("bad"));
+        let caret = lines[1].find('^');
+        assert_eq!(caret.map(|at| &lines[0][at..at + 3]), Some("bad"));
     }
 
     #[test]
     fn byte_column_is_converted_to_characters() {
         let source = SourceFile { path: Path::new("s.json"), text: "{\n \"é\": x\n}" };
-        assert_eq!(source.error_at(2, 8, "no").position(), Some((2, 7)));
-        assert_eq!(source.error_at(9, 9, "no").position(), Some((3, 2)));
+        assert_eq!(source.error_at(2, 8, &ConfigProblem::NotUtf8).position(), Some((2, 7)));
+        assert_eq!(source.error_at(9, 9, &ConfigProblem::NotUtf8).position(), Some((3, 2)));
     }
 }

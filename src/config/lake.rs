@@ -1,12 +1,16 @@
 //! The `[lake]`, `[stream.lake]` and `[s3]` sections of the configuration.
 
+use std::ops::Range;
 use std::time::Duration;
 
+use serde::{Deserialize, Deserializer};
 use streamcast_proto::{check_bucket_name, check_object_key, split_s3_uri};
-use toml::de::DeValue;
+use toml::Spanned;
 
+use super::document::ConfigDocument;
 use super::error::ConfigError;
-use super::table::{At, Table, describe, short};
+use super::problem::{ConfigProblem, abbreviate};
+use super::values::{BoundedInt, BoundedSeconds, keyword};
 
 /// Schedule, file sizes and retention of maintenance (docs/internals/storage-format.md, "Maintenance").
 #[derive(Debug, Clone, PartialEq)]
@@ -86,139 +90,133 @@ impl Default for S3AccessConfig {
     }
 }
 
-/// Reads `[lake]` or `[stream.lake]`, if it is there; `default` has what it does not say.
-pub(super) fn lake(
-    outer: &mut Table<'_>,
-    what: &'static str,
-    default: &LakeMaintenanceConfig,
-) -> Result<Option<LakeMaintenanceConfig>, ConfigError> {
-    let Some(mut table) = table(outer, "lake", what)? else { return Ok(None) };
-    let mut lake = default.clone();
-    set(&mut lake.maintain, table.boolean("maintain")?);
-    let day = 86_400.0;
-    if let Some(every) = seconds(&mut table, "flush_every_s", 0.0, 30.0 * day)? {
-        lake.flush_every = Some(every).filter(|every| !every.is_zero());
-    }
-    set(&mut lake.seal_every, seconds(&mut table, "seal_every_s", 0.01, day)?);
-    set(&mut lake.publish_every, seconds(&mut table, "publish_every_s", 0.01, day)?);
-    set(&mut lake.compact_every, seconds(&mut table, "compact_every_s", 0.01, day)?);
-    set(&mut lake.clean_every, seconds(&mut table, "clean_every_s", 0.01, day)?);
-    set(&mut lake.target_seal_bytes, table.whole("target_seal_bytes", 1_024..=1 << 30, "bytes")?);
-    if let Some(rows) = table.whole("target_seal_rows", 0..=1 << 40, "rows")? {
-        lake.target_seal_rows = Some(rows).filter(|rows| *rows > 0);
-    }
-    set(&mut lake.target_compact_bytes, table.whole("target_compact_bytes", 1_024..=1 << 40, "bytes")?);
-    set(&mut lake.compact_min_files, table.whole("compact_min_files", 2..=64, "files")?);
-    if let Some(bytes) = table.whole("local_max_bytes", 0..=1 << 50, "bytes")? {
-        lake.local_max_bytes = Some(bytes).filter(|bytes| *bytes > 0);
-    }
-    if let Some(kept) = seconds(&mut table, "local_retention_s", 0.0, 36_500.0 * day)? {
-        lake.local_retention = Some(kept).filter(|kept| !kept.is_zero());
-    }
-    set(&mut lake.snapshot_retention, seconds(&mut table, "snapshot_retention_s", 1.0, 3_650.0 * day)?);
-    let acknowledge = table.take("acknowledge");
-    if let Some(entry) = &acknowledge {
-        lake.acknowledge_after_publish = match entry.get_ref() {
-            DeValue::String(word) if *word == "journal" => false,
-            DeValue::String(word) if *word == "table" => true,
-            _ => return Err(table.mismatch("acknowledge", "\"journal\" or \"table\"", entry)),
+/// Interval of a periodic maintenance task: 10 ms to one day.
+type MaintenanceInterval = BoundedSeconds<10, 1>;
+
+/// The `[lake]` or `[stream.lake]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LakeSection {
+    maintain: Option<bool>,
+    flush_every_s: Option<BoundedSeconds<0, 30>>,
+    seal_every_s: Option<MaintenanceInterval>,
+    publish_every_s: Option<MaintenanceInterval>,
+    compact_every_s: Option<MaintenanceInterval>,
+    clean_every_s: Option<MaintenanceInterval>,
+    target_seal_bytes: Option<BoundedInt<1_024, { 1 << 30 }>>,
+    target_seal_rows: Option<BoundedInt<0, { 1 << 40 }>>,
+    target_compact_bytes: Option<BoundedInt<1_024, { 1 << 40 }>>,
+    compact_min_files: Option<BoundedInt<2, 64>>,
+    local_max_bytes: Option<BoundedInt<0, { 1 << 50 }>>,
+    local_retention_s: Option<BoundedSeconds<0, 36_500>>,
+    snapshot_retention_s: Option<BoundedSeconds<1_000, 3_650>>,
+    acknowledge: Option<Spanned<AcknowledgeValue>>,
+}
+
+impl LakeSection {
+    /// Overrides the `inherited` settings with the keys of this section.
+    pub(super) fn resolve(
+        self,
+        document: &ConfigDocument<'_>,
+        span: Range<usize>,
+        inherited: &LakeMaintenanceConfig,
+    ) -> Result<LakeMaintenanceConfig, ConfigError> {
+        let after_publish = self.acknowledge.as_ref().map(|value| value.get_ref().after_publish);
+        let lake = LakeMaintenanceConfig {
+            maintain: self.maintain.unwrap_or(inherited.maintain),
+            flush_every: self.flush_every_s.map_or(inherited.flush_every, BoundedSeconds::non_zero),
+            seal_every: self.seal_every_s.map_or(inherited.seal_every, BoundedSeconds::get),
+            publish_every: self.publish_every_s.map_or(inherited.publish_every, BoundedSeconds::get),
+            compact_every: self.compact_every_s.map_or(inherited.compact_every, BoundedSeconds::get),
+            clean_every: self.clean_every_s.map_or(inherited.clean_every, BoundedSeconds::get),
+            target_seal_bytes: self.target_seal_bytes.map_or(inherited.target_seal_bytes, BoundedInt::get),
+            target_seal_rows: self.target_seal_rows.map_or(inherited.target_seal_rows, BoundedInt::non_zero),
+            target_compact_bytes: self.target_compact_bytes.map_or(inherited.target_compact_bytes, BoundedInt::get),
+            compact_min_files: self.compact_min_files.map_or(inherited.compact_min_files, BoundedInt::as_u32),
+            local_max_bytes: self.local_max_bytes.map_or(inherited.local_max_bytes, BoundedInt::non_zero),
+            local_retention: self.local_retention_s.map_or(inherited.local_retention, BoundedSeconds::non_zero),
+            snapshot_retention: self.snapshot_retention_s.map_or(inherited.snapshot_retention, BoundedSeconds::get),
+            acknowledge_after_publish: after_publish.unwrap_or(inherited.acknowledge_after_publish),
         };
+        // Without maintenance in the broker, nothing would ever publish the rows that an insert waits for.
+        if lake.acknowledge_after_publish && !lake.maintain {
+            let span = self.acknowledge.map_or(span, |value| value.span());
+            return Err(document.error(span, &ConfigProblem::AcknowledgeWithoutMaintenance));
+        }
+        Ok(lake)
     }
-    if lake.acknowledge_after_publish && !lake.maintain {
-        let span = acknowledge.map_or(table.span.clone(), |entry| entry.span());
-        let message = "`acknowledge = \"table\"` needs `maintain = true`: another process does not know who waits";
-        return Err(table.source.error(span, message));
-    }
-    table.finish()?;
-    Ok(Some(lake))
 }
 
-/// Reads `[s3]`, if it is there.
-pub(super) fn s3(top: &mut Table<'_>) -> Result<S3AccessConfig, ConfigError> {
-    let mut s3 = S3AccessConfig::default();
-    let Some(mut table) = table(top, "s3", "[s3]")? else { return Ok(s3) };
-    if let Some(At { value, span }) = table.text("endpoint")? {
-        let scheme = value.starts_with("http://") || value.starts_with("https://");
-        if !scheme || value.contains('@') {
-            let message = "`endpoint` must be a URL such as \"https://s3.example.org\", without keys in it";
-            return Err(table.source.error(span, message).without_excerpt());
-        }
-        s3.endpoint = Some(value.trim_end_matches('/').to_owned());
-    }
-    s3.region = table.text("region")?.map(|at| at.value);
-    s3.profile = table.text("profile")?.map(|at| at.value);
-    s3.path_style = table.boolean("path_style")?;
-    set(&mut s3.allow_http, table.boolean("allow_http")?);
-    set(&mut s3.conditional_put, table.boolean("conditional_put")?);
-    for key in ["access_key_id", "secret_access_key", "session_token"] {
-        if let Some(entry) = table.take(key) {
-            let message = format!(
-                "`{key}` does not belong in this file; put the keys into the environment (AWS_ACCESS_KEY_ID, \
-                 AWS_SECRET_ACCESS_KEY) or into a profile of ~/.aws/credentials, and name that with `profile`"
-            );
-            return Err(table.source.error(entry.span(), message).without_excerpt());
-        }
-    }
-    table.finish()?;
-    Ok(s3)
+/// Value of the `acknowledge` key: `"journal"` or `"table"`.
+struct AcknowledgeValue {
+    after_publish: bool,
 }
 
-/// A place for tables as it was written: `file:///absolute/path` or `s3://bucket/prefix`.
-pub(super) fn published(table: &mut Table<'_>) -> Result<Option<String>, ConfigError> {
-    let Some(At { value, span }) = table.text("published")? else { return Ok(None) };
-    let trimmed = value.trim_end_matches('/');
-    let plain = |rest: &str| !rest.contains(['%', '?', '#', '@', '"']) && !rest.chars().any(char::is_control);
-    let good = match (trimmed.strip_prefix("file://"), split_s3_uri(trimmed)) {
-        (Some(path), _) => path.starts_with('/') && plain(path),
-        (_, Some((bucket, _))) => !bucket.is_empty() && plain(trimmed),
-        _ => false,
+impl<'de> Deserialize<'de> for AcknowledgeValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self { after_publish: keyword(deserializer, [("journal", false), ("table", true)])? })
+    }
+}
+
+/// The `[s3]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct S3Section {
+    endpoint: Option<Spanned<String>>,
+    region: Option<String>,
+    profile: Option<String>,
+    path_style: Option<bool>,
+    allow_http: Option<bool>,
+    conditional_put: Option<bool>,
+}
+
+impl S3Section {
+    pub(super) fn resolve(self, document: &ConfigDocument<'_>) -> Result<S3AccessConfig, ConfigError> {
+        let is_valid = |url: &str| (url.starts_with("http://") || url.starts_with("https://")) && !url.contains('@');
+        if let Some(endpoint) = self.endpoint.as_ref().filter(|endpoint| !is_valid(endpoint.get_ref())) {
+            let problem = ConfigProblem::InvalidUrl { key: "endpoint", expected: "an HTTP(S) URL without credentials" };
+            return Err(document.error(endpoint.span(), &problem).without_excerpt());
+        }
+        let default = S3AccessConfig::default();
+        Ok(S3AccessConfig {
+            endpoint: self.endpoint.map(|endpoint| endpoint.get_ref().trim_end_matches('/').to_owned()),
+            region: self.region,
+            profile: self.profile,
+            path_style: self.path_style,
+            allow_http: self.allow_http.unwrap_or(default.allow_http),
+            conditional_put: self.conditional_put.unwrap_or(default.conditional_put),
+        })
+    }
+}
+
+/// Validates a `published` key, `file:///absolute/path` or `s3://bucket/prefix`, and strips its trailing slashes.
+pub(super) fn resolve_location(
+    document: &ConfigDocument<'_>,
+    published: Option<Spanned<String>>,
+) -> Result<Option<String>, ConfigError> {
+    const EXPECTED: &str = "an s3://bucket/prefix or file:///path URI without %, ?, #, @ or quotes";
+    let Some(published) = published else { return Ok(None) };
+    let (span, location) = (published.span(), published.get_ref().trim_end_matches('/'));
+    // These characters introduce credentials in a URL, so the value must not be quoted.
+    if location.contains(['@', '?']) {
+        let problem = ConfigProblem::InvalidUrl { key: "published", expected: EXPECTED };
+        return Err(document.error(span, &problem).without_excerpt());
+    }
+    let is_plain = !location.contains(['%', '#', '"']) && !location.contains(char::is_control);
+    let checked = match split_s3_uri(location) {
+        Some((bucket, key)) if is_plain && !bucket.is_empty() => {
+            check_bucket_name(bucket).and_then(|()| check_object_key(key)).map_err(|reason| reason.to_string())
+        }
+        None if is_plain && location.starts_with("file:///") => {
+            if location.split('/').any(|part| part == "..") {
+                Err("the path contains `..`".to_owned())
+            } else {
+                Ok(())
+            }
+        }
+        _ => return Err(document.invalid_value(span, "published", EXPECTED)),
     };
-    if good {
-        let checked = match split_s3_uri(trimmed) {
-            Some((bucket, key)) => check_bucket_name(bucket).and_then(|()| check_object_key(key)),
-            None if trimmed.split('/').any(|part| part == "..") => Err("the path goes up (`..`)"),
-            None => Ok(()),
-        };
-        let refused = |why| table.source.error(span, format!("`published` cannot be \"{}\": {why}", short(&value)));
-        return checked.map(|()| Some(trimmed.to_owned())).map_err(refused);
-    }
-    let message = "`published` must be a place such as \"s3://bucket/prefix\" or \"file:///srv/tables\", without `%`, `?`, `#`, \
-                   `@` and quotes";
-    // That is how keys are written into a URL.
-    if value.contains(['@', '?']) {
-        return Err(table.source.error(span, message).without_excerpt());
-    }
-    Err(table.source.error(span, format!("{message}, not \"{}\"", short(&value))))
-}
-
-fn table<'s>(outer: &mut Table<'s>, key: &'static str, what: &'static str) -> Result<Option<Table<'s>>, ConfigError> {
-    let Some(entry) = outer.take(key) else { return Ok(None) };
-    let span = entry.span();
-    match entry.into_inner() {
-        DeValue::Table(entries) => Ok(Some(Table::new(outer.source, what, span, entries))),
-        other => {
-            let message = format!("`{key}` must be a table, written {what}, not {}", describe(&other));
-            Err(outer.source.error(span, message))
-        }
-    }
-}
-
-/// A number of seconds, with or without a fraction.
-fn seconds(table: &mut Table<'_>, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>, ConfigError> {
-    let Some(entry) = table.take(key) else { return Ok(None) };
-    let number = match entry.get_ref() {
-        DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix()).ok().map(|whole| whole as f64),
-        DeValue::Float(number) => number.as_str().parse::<f64>().ok(),
-        _ => None,
-    };
-    match number.filter(|seconds| (least..=most).contains(seconds)) {
-        Some(seconds) => Ok(Some(Duration::from_secs_f64(seconds))),
-        None => Err(table.mismatch(key, &format!("a number of seconds from {least} to {most}"), &entry)),
-    }
-}
-
-fn set<T>(field: &mut T, value: Option<T>) {
-    if let Some(value) = value {
-        *field = value;
-    }
+    let invalid = |reason| ConfigProblem::InvalidLocation { location: abbreviate(location), reason };
+    document.check(span, checked.map_err(invalid))?;
+    Ok(Some(location.to_owned()))
 }

@@ -1,9 +1,6 @@
 //! Memory budgets. A budget that is not configured is derived from the broker's total memory limit
 //! (docs/guides/tuning.md).
 
-use super::error::ConfigError;
-use super::table::Table;
-
 /// Minimum memory for compaction and the broker's fixed overhead, however small the budgets are.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 
@@ -27,18 +24,6 @@ pub struct MemoryConfig {
 }
 
 impl MemoryConfig {
-    pub(super) fn read(top: &mut Table<'_>) -> Result<Self, ConfigError> {
-        Ok(Self {
-            max_memory_bytes: top.whole("max_memory_bytes", 0..=1 << 50, "bytes")?,
-            max_backlog_bytes: top.whole("max_backlog_bytes", 1 << 20..=1 << 40, "bytes")?,
-            max_shard_backlog_bytes: top.whole("max_shard_backlog_bytes", 4 << 20..=1 << 42, "bytes")?,
-            max_shard_buffer_bytes: top.whole("max_shard_buffer_bytes", 1 << 20..=1 << 40, "bytes")?,
-            max_shard_filter_bytes: top.whole("max_shard_filter_bytes", 1 << 20..=1 << 40, "bytes")?,
-            max_inbound_bytes: top.whole("max_inbound_bytes", 1 << 20..=1 << 40, "bytes")?,
-            shards: 0,
-        })
-    }
-
     /// Resolves the budgets for a broker with `shards` shards and a cgroup memory limit of `cgroup_bytes`.
     #[must_use]
     pub fn within(&self, cgroup_bytes: Option<u64>, shards: usize) -> Self {

@@ -1,17 +1,24 @@
 //! Broker configuration: the `streamcast.toml` parser and the typed [`BrokerConfig`] that it produces.
+//!
+//! Each section of the file is deserialized into a private `*Section` struct that rejects unknown keys and keeps source
+//! positions. Its `resolve` method applies the defaults and the checks that involve several keys. `example.toml`
+//! documents every key, and `docs/reference/configuration.md` is generated from it.
 
-pub(crate) mod access;
-pub(crate) mod error;
-pub(crate) mod file;
-pub(crate) mod lake;
-pub(crate) mod memory;
-pub(crate) mod model;
-pub(crate) mod registry;
-pub(crate) mod schema;
-pub(crate) mod setting;
-pub(crate) mod stream;
-pub(crate) mod table;
-pub(crate) mod validate;
+mod access;
+mod document;
+mod error;
+mod file;
+mod lake;
+mod memory;
+mod model;
+mod problem;
+mod registry;
+mod schema;
+mod setting;
+mod stream;
+
+mod validate;
+mod values;
 
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use error::ConfigError;
@@ -22,6 +29,7 @@ pub use model::{
     BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, SlowSubscriberMode, StatsEndpoint, StreamConfig,
     StreamLimitsConfig,
 };
+pub(crate) use problem::ConfigProblem;
 pub use registry::{HistoryGuard, RegistryConfig, StorageProfile};
 pub use setting::{ConfigFile, ConfigKey, SettingError};
 pub use streamcast_sys::CoreOptions;

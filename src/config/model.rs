@@ -91,7 +91,9 @@ impl Default for BrokerConfig {
 /// longer than `timeout`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepaliveConfig {
+    /// Time from a pong to the next ping.
     pub ping: Duration,
+    /// Time to wait for a pong.
     pub timeout: Duration,
 }
 
@@ -124,6 +126,7 @@ impl StatsEndpoint {
 /// Log level and format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoggingConfig {
+    /// Minimum severity that is logged.
     pub level: LogLevel,
     /// Whether to log JSON lines instead of text. `None` logs text on a terminal and JSON otherwise.
     pub json: Option<bool>,
@@ -132,11 +135,16 @@ pub struct LoggingConfig {
 /// Minimum severity of logged events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogLevel {
+    /// Failures that need an operator.
     Error,
+    /// Problems that the broker works around or retries.
     Warn,
+    /// Startup, shutdown and changes to streams.
     #[default]
     Info,
+    /// Details for diagnosing a problem.
     Debug,
+    /// Every event, including those of libraries.
     Trace,
 }
 
@@ -188,6 +196,7 @@ pub struct StreamConfig {
     pub max_replay: Option<u64>,
     /// Handling of a subscriber that lags by more than `limits.max_backlog_frames`.
     pub slow: SlowSubscriberMode,
+    /// Backpressure and size limits of the stream.
     pub limits: StreamLimitsConfig,
     /// URI prefix of the stream's tables, `file:///prefix` or `s3://bucket/prefix`. `None` keeps them in the data root.
     pub published: Option<String>,

@@ -1,13 +1,21 @@
 //! The `[registry]` section of the configuration, which enables the control API (docs/reference/http-api.md, "Control
 //! API").
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use toml::Spanned;
 use toml::de::DeValue;
 
+use super::document::ConfigDocument;
 use super::error::ConfigError;
+use super::lake::resolve_location;
+use super::problem::ConfigProblem;
 use super::schema::object_from_toml;
-use super::table::{At, Table, short};
+use super::values::{BoundedInt, SpannedTable};
 
 /// Settings of the control API, through which streams are declared at run time.
 #[derive(Debug, Clone, PartialEq)]
@@ -47,6 +55,7 @@ impl Default for RegistryConfig {
 /// A named table location for streams declared through the control API. Clients see only its name and revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageProfile {
+    /// Name by which declarations refer to the profile.
     pub name: String,
     /// Version label of the profile. Streams declared under a different revision are rejected.
     pub revision: String,
@@ -64,6 +73,7 @@ impl Default for StorageProfile {
 /// the stream.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistoryGuard {
+    /// Name of the guarded stream.
     pub name: String,
     /// Expected UUID of the stream.
     pub stream_id: String,
@@ -73,95 +83,91 @@ pub struct HistoryGuard {
     pub known_row: Value,
 }
 
-/// Reads the table, if it is there: without it nothing is declared at run time.
-pub(super) fn read(
-    top: &mut Table<'_>,
-    published: impl Fn(&mut Table<'_>) -> Result<Option<String>, ConfigError>,
-) -> Result<Option<RegistryConfig>, ConfigError> {
-    let Some(entry) = top.take("registry") else { return Ok(None) };
-    let mut table = inner(top, "registry", "[registry]", entry)?;
-    let mut registry = RegistryConfig::default();
-    if let Some(At { value, span }) = table.text("broker_id")? {
-        if value.is_empty() || value.len() > 128 || value.chars().any(char::is_control) {
-            return Err(table.source.error(span, "`broker_id` must have 1 to 128 bytes and no control characters"));
+/// The `[registry]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RegistrySection {
+    broker_id: Option<Spanned<String>>,
+    control_max_bytes: Option<BoundedInt<1_024, { 16 << 20 }>>,
+    max_pending: Option<BoundedInt<1, 10_000>>,
+    profiles: Option<BTreeMap<String, SpannedTable<StorageProfileSection>>>,
+    #[serde(default)]
+    history_guards: BTreeMap<String, SpannedTable<HistoryGuardSection>>,
+}
+
+impl RegistrySection {
+    pub(super) fn resolve(
+        self,
+        document: &ConfigDocument<'_>,
+        span: Range<usize>,
+    ) -> Result<RegistryConfig, ConfigError> {
+        let is_valid = |id: &str| (1..=128).contains(&id.len()) && !id.contains(char::is_control);
+        if let Some(id) = self.broker_id.as_ref().filter(|id| !is_valid(id.get_ref())) {
+            return Err(document.invalid_value(id.span(), "broker_id", "1 to 128 bytes without control characters"));
         }
-        registry.broker_id = value;
+        let default = RegistryConfig::default();
+        let profiles = match self.profiles {
+            None => default.profiles,
+            Some(profiles) if profiles.is_empty() => {
+                let problem = ConfigProblem::IncompleteSection { section: "[registry.profiles]", needs: "a profile" };
+                return Err(document.error(span, &problem));
+            }
+            Some(profiles) => resolve_in_file_order(profiles, |name, profile| profile.resolve(document, name))?,
+        };
+        Ok(RegistryConfig {
+            broker_id: self.broker_id.map_or(default.broker_id, Spanned::into_inner),
+            control_max_bytes: self.control_max_bytes.map_or(default.control_max_bytes, BoundedInt::as_u32),
+            max_pending: self.max_pending.map_or(default.max_pending, BoundedInt::as_u32),
+            profiles,
+            history_guards: resolve_in_file_order(self.history_guards, |name, guard| guard.resolve(document, name))?,
+        })
     }
-    if let Some(bytes) = table.whole("control_max_bytes", 1_024..=16 << 20, "bytes")? {
-        registry.control_max_bytes = bytes;
-    }
-    if let Some(pending) = table.whole("max_pending", 1..=10_000, "operations")? {
-        registry.max_pending = pending;
-    }
-    if let Some(entry) = table.take("profiles") {
-        registry.profiles.clear();
-        each(&table, "profiles", entry, |name, mut profile| {
-            let revision = profile.text("revision")?;
-            let published = published(&mut profile)?;
-            profile.finish()?;
-            let Some(At { value: revision, .. }) = revision else {
-                return Err(profile.error(format!("the profile `{}` has no `revision`", short(&name))));
-            };
-            registry.profiles.push(StorageProfile { name, revision, published });
-            Ok(())
-        })?;
-        if registry.profiles.is_empty() {
-            return Err(table.error("[registry.profiles] names no profile; leave it out for one called `local`"));
-        }
-    }
-    if let Some(entry) = table.take("history_guards") {
-        each(&table, "history_guards", entry, |name, guard| {
-            registry.history_guards.push(read_guard(name, guard)?);
-            Ok(())
-        })?;
-    }
-    table.finish()?;
-    Ok(Some(registry))
 }
 
-fn read_guard(name: String, mut table: Table<'_>) -> Result<HistoryGuard, ConfigError> {
-    let stream_id = table.text("stream_id")?;
-    let known_offset = table.whole("known_offset", 1..=i64::MAX as u64, "rows")?;
-    let known_row = table.take("known_row");
-    table.finish()?;
-    let (Some(stream_id), Some(known_offset), Some(known_row)) = (stream_id, known_offset, known_row) else {
-        let message = format!("the guard of `{}` needs `stream_id`, `known_offset` and `known_row`", short(&name));
-        return Err(table.error(message));
-    };
-    let DeValue::Table(row) = known_row.get_ref() else {
-        return Err(table.mismatch("known_row", "a table with the row's columns", &known_row));
-    };
-    let known_row = object_from_toml(table.source, row)?;
-    let known_offset = i64::try_from(known_offset).unwrap_or(i64::MAX);
-    Ok(HistoryGuard { name, stream_id: stream_id.value, known_offset, known_row })
+/// Calls `resolve` for each named section, in the order of the configuration file.
+fn resolve_in_file_order<S, T>(
+    sections: BTreeMap<String, SpannedTable<S>>,
+    resolve: impl Fn(String, S) -> Result<T, ConfigError>,
+) -> Result<Vec<T>, ConfigError> {
+    let mut sections = Vec::from_iter(sections);
+    sections.sort_by_key(|(_, section)| section.span().start);
+    sections.into_iter().map(|(name, section)| resolve(name, section.into_inner().0)).collect()
 }
 
-/// Reads each table of a table of tables.
-fn each<'s>(
-    outer: &Table<'s>,
-    key: &'static str,
-    entry: Spanned<DeValue<'s>>,
-    mut read: impl FnMut(String, Table<'s>) -> Result<(), ConfigError>,
-) -> Result<(), ConfigError> {
-    let mismatch = outer.mismatch(key, "a table of tables", &entry);
-    let DeValue::Table(entries) = entry.into_inner() else { return Err(mismatch) };
-    for (name, entry) in entries {
-        let what = if key == "profiles" { "a storage profile" } else { "a history guard" };
-        read(name.into_inner().into_owned(), inner(outer, key, what, entry)?)?;
+/// A `[registry.profiles.NAME]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StorageProfileSection {
+    revision: String,
+    published: Option<Spanned<String>>,
+}
+
+impl StorageProfileSection {
+    fn resolve(self, document: &ConfigDocument<'_>, name: String) -> Result<StorageProfile, ConfigError> {
+        Ok(StorageProfile { name, revision: self.revision, published: resolve_location(document, self.published)? })
     }
-    Ok(())
 }
 
-fn inner<'s>(
-    outer: &Table<'s>,
-    key: &'static str,
-    what: &'static str,
-    entry: Spanned<DeValue<'s>>,
-) -> Result<Table<'s>, ConfigError> {
-    let mismatch = outer.mismatch(key, "a table", &entry);
-    let span = entry.span();
-    match entry.into_inner() {
-        DeValue::Table(entries) => Ok(Table::new(outer.source, what, span, entries)),
-        _ => Err(mismatch),
+/// A `[registry.history_guards.NAME]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HistoryGuardSection {
+    stream_id: String,
+    known_offset: BoundedInt<1, { i64::MAX as u64 }>,
+    /// Only the position: the value is converted to JSON from the TOML tree, which has the positions of nested values.
+    known_row: Spanned<IgnoredAny>,
+}
+
+impl HistoryGuardSection {
+    fn resolve(self, document: &ConfigDocument<'_>, name: String) -> Result<HistoryGuard, ConfigError> {
+        let Some(DeValue::Table(row)) = document.value_at(&self.known_row.span()) else {
+            return Err(document.invalid_value(self.known_row.span(), "known_row", "a table of column values"));
+        };
+        Ok(HistoryGuard {
+            name,
+            stream_id: self.stream_id,
+            known_offset: self.known_offset.get().cast_signed(),
+            known_row: object_from_toml(document, row)?,
+        })
     }
 }

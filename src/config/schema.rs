@@ -9,8 +9,9 @@ use serde_json::{Map, Number, Value};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::document::{ConfigDocument, describe};
 use super::error::{ConfigError, SourceFile};
-use super::table::describe;
+use super::problem::ConfigProblem;
 
 /// Parses JSON and rejects duplicate keys, which would silently drop a column.
 pub(super) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
@@ -24,12 +25,12 @@ pub(super) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
 pub(super) fn parse_json_file(path: &Path, text: &str) -> Result<Value, ConfigError> {
     parse_json(text).map_err(|error| {
         let message = without_position(&error);
-        SourceFile { path, text }.error_at(error.line(), error.column(), format!("not valid JSON: {message}"))
+        SourceFile { path, text }.error_at(error.line(), error.column(), &ConfigProblem::JsonSyntax(message))
     })
 }
 
 /// The message of a `serde_json` error without its trailing "at line 1 column 2".
-pub(super) fn without_position(error: &serde_json::Error) -> String {
+fn without_position(error: &serde_json::Error) -> String {
     let mut text = error.to_string();
     if let Some(at) = text.rfind(" at line ") {
         text.truncate(at);
@@ -38,31 +39,32 @@ pub(super) fn without_position(error: &serde_json::Error) -> String {
 }
 
 /// Converts a TOML table to a JSON object. Dates and non-finite floats are errors.
-pub(super) fn object_from_toml(source: SourceFile<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
+pub(super) fn object_from_toml(document: &ConfigDocument<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
     let mut object = Map::new();
     for (key, value) in table {
-        object.insert(key.get_ref().clone().into_owned(), from_toml(source, value)?);
+        object.insert(key.get_ref().clone().into_owned(), from_toml(document, value)?);
     }
     Ok(Value::Object(object))
 }
 
-fn from_toml(source: SourceFile<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
+fn from_toml(document: &ConfigDocument<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
     let number = match value.get_ref() {
         DeValue::String(text) => return Ok(Value::String(text.clone().into_owned())),
         DeValue::Boolean(value) => return Ok(Value::Bool(*value)),
         DeValue::Array(items) => {
-            return items.iter().map(|item| from_toml(source, item)).collect::<Result<_, _>>().map(Value::Array);
+            return items.iter().map(|item| from_toml(document, item)).collect::<Result<_, _>>().map(Value::Array);
         }
-        DeValue::Table(table) => return object_from_toml(source, table),
+        DeValue::Table(table) => return object_from_toml(document, table),
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix()).ok().map(Number::from),
         DeValue::Float(number) => number.as_str().parse().ok().and_then(Number::from_f64),
         DeValue::Datetime(_) => None,
     };
-    let refused = || source.error(value.span(), format!("{} has no form in JSON", describe(value.get_ref())));
-    number.map(Value::Number).ok_or_else(refused)
+    number
+        .map(Value::Number)
+        .ok_or_else(|| document.error(value.span(), &ConfigProblem::NotJson(describe(value.get_ref()))))
 }
 
-/// Serde visitor that builds a JSON [`CellValue`] and rejects objects with duplicate keys.
+/// Serde visitor that builds a JSON [`Value`] and rejects objects with duplicate keys.
 #[derive(Clone, Copy)]
 struct UniqueKeysVisitor;
 
@@ -121,7 +123,7 @@ impl<'de> Visitor<'de> for UniqueKeysVisitor {
         let mut object = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             if object.contains_key(&key) {
-                return Err(A::Error::custom(format_args!("the key {key:?} is there twice")));
+                return Err(A::Error::custom(format_args!("duplicate key {key:?}")));
             }
             let value = entries.next_value_seed(self)?;
             object.insert(key, value);
@@ -147,7 +149,7 @@ mod tests {
     fn error_has_file_line_and_column() {
         let error = parse_json_file(Path::new("s.json"), "{\n  \"a\": 1,\n  \"a\": 2\n}");
         let text = error.map_or_else(|error| error.to_string(), |_| String::new());
-        assert_eq!(text, "s.json:3:5: not valid JSON: the key \"a\" is there twice");
+        assert_eq!(text, "s.json:3:5: invalid JSON: duplicate key \"a\"");
     }
 
     #[test]

@@ -4,30 +4,46 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use miette::Diagnostic;
 use toml::de::DeTable;
 
 use super::error::{ConfigError, SourceFile};
 use super::file;
 use super::model::BrokerConfig;
+use crate::error_report::ErrorReport;
 
 /// Identifies the configuration key that an error is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigKey {
+    /// The top-level key `listen`.
     Listen,
+    /// The top-level key `control_listen`.
     ControlListen,
+    /// The top-level key `root`.
     Root,
+    /// The top-level key `cores`.
     Cores,
+    /// The top-level key `writer_core`.
     WriterCore,
+    /// The top-level key `background_cores`.
     BackgroundCores,
+    /// The top-level key `stats`.
     Stats,
+    /// The `policy` key of `[auth]`.
     Policy,
+    /// The `keys` key of `[auth]`.
     Keys,
+    /// The `cert` key of `[tls]`.
     Cert,
+    /// The `key` key of `[tls]`.
     Key,
+    /// The `client_ca` key of `[tls]`.
     ClientCa,
     /// A key of the named `[[stream]]`. If the file omits the key, errors point at the stream's `name`.
     Stream {
+        /// Name of the stream.
         name: String,
+        /// Name of the key in the stream's section.
         key: &'static str,
     },
     /// The `published` key of the named storage profile.
@@ -99,19 +115,20 @@ impl ConfigKey {
 }
 
 /// A configuration value that is well-formed but unusable, with the key that it came from.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
-#[error("{message}")]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Diagnostic)]
+#[error("{report}")]
+#[diagnostic(forward(report))]
 pub struct SettingError {
+    /// The configuration key that holds the unusable value.
     pub key: ConfigKey,
-    /// Description of the problem.
-    pub message: String,
+    report: Box<ErrorReport>,
 }
 
 impl SettingError {
-    /// Attributes `error` to the configuration key `key`.
+    /// Attributes `error` to the configuration key `key`, keeping its code and advice.
     #[must_use]
-    pub fn new(key: ConfigKey, error: &dyn miette::Diagnostic) -> Self {
-        Self { key, message: error.to_string() }
+    pub fn new(key: ConfigKey, error: &dyn Diagnostic) -> Self {
+        Self { key, report: Box::new(ErrorReport::new(error)) }
     }
 }
 
@@ -134,6 +151,7 @@ impl ConfigFile {
         Ok(Self { path: path.to_owned(), text, from_file })
     }
 
+    /// Path from which the file was read.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -157,6 +175,6 @@ impl ConfigFile {
     pub fn locate(&self, error: &SettingError, merged: &BrokerConfig) -> Option<ConfigError> {
         let document = DeTable::parse(&self.text).ok().filter(|_| error.key.is_from_file(&self.from_file, merged))?;
         let span = error.key.span(document.get_ref())?;
-        Some(SourceFile { path: &self.path, text: &self.text }.error(span, &error.message))
+        Some(SourceFile { path: &self.path, text: &self.text }.error(span, error))
     }
 }

@@ -1,252 +1,221 @@
-//! One `[[stream]]` of the configuration file.
+//! The `[[stream]]` sections of the configuration.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
 use streamcast_proto::{Schema, check_durable_name};
-use toml::Spanned;
 use toml::de::DeValue;
+use toml::{Spanned, Value};
 
+use super::document::ConfigDocument;
 use super::error::ConfigError;
-use super::file::{path_in, read_text};
-use super::lake::{self, LakeMaintenanceConfig};
-use super::model::{SlowSubscriberMode, StreamConfig, StreamLimitsConfig};
-use super::schema::{object_from_toml, parse_json, parse_json_file, without_position};
-use super::table::{At, Table, describe, short, whole};
+use super::file::read_text;
+use super::lake::{LakeSection, resolve_location};
+use super::model::{BrokerConfig, SlowSubscriberMode, StreamConfig, StreamLimitsConfig};
+use super::problem::{ConfigProblem, abbreviate};
+use super::schema::{object_from_toml, parse_json, parse_json_file};
+use super::values::{BoundedInt, SpannedTable, TomlTable, convert_value, keyword, read_section};
+use crate::error_report::ErrorReport;
 
-/// Longest stream name, in bytes.
+/// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
 const MAX_NAME_BYTES: usize = 255;
 
-/// A schema and where it came from.
-struct Written {
-    schema: Value,
-    /// The bytes of the value in the configuration file.
-    span: Range<usize>,
-    /// The file it was read from, if it was one of its own.
-    file: Option<PathBuf>,
+type PositiveU32 = BoundedInt<1, { u32::MAX as u64 }>;
+
+/// One `[[stream]]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StreamSection {
+    pub(super) name: Spanned<String>,
+    /// Only the position: the value is converted to JSON from the TOML tree, which has the positions of nested values.
+    schema: Option<Spanned<IgnoredAny>>,
+    schema_file: Option<Spanned<String>>,
+    durable: Option<bool>,
+    exactly_once: Option<Spanned<bool>>,
+    group_commit: Option<bool>,
+    sort_by: Option<Spanned<Vec<Spanned<String>>>>,
+    migrate: Option<Spanned<bool>>,
+    max_replay: Option<MaxReplayValue>,
+    slow: Option<Spanned<SlowSubscriberValue>>,
+    published: Option<Spanned<String>>,
+    replay_published: Option<Spanned<bool>>,
+    limits: Option<TomlTable<StreamLimitsSection>>,
+    lake: Option<SpannedTable<LakeSection>>,
 }
 
-/// Reads one stream; the place in the result is that of its name. Schema files are looked for from `directory`.
-pub(super) fn read(
-    mut table: Table<'_>,
-    directory: &Path,
-    transport_max_bytes: u32,
-    lake_default: &LakeMaintenanceConfig,
-) -> Result<At<StreamConfig>, ConfigError> {
-    let name = table.text("name")?;
-    let written = schema(&mut table, directory)?;
-    let durable = table.take("durable");
-    let exactly_once = table.take("exactly_once");
-    let group_commit = table.boolean("group_commit")?;
-    let sort_by = table.take("sort_by");
-    let migrate = table.take("migrate");
-    let max_replay = max_replay(&mut table)?;
-    let slow = table.take("slow");
-    let limits = limits(&mut table, transport_max_bytes)?;
-    let published = lake::published(&mut table)?;
-    let replay_published = table.boolean("replay_published")?;
-    let lake = lake::lake(&mut table, "[stream.lake]", lake_default)?;
-    table.finish()?;
+impl StreamSection {
+    /// Validates the stream, and fills in defaults from the top-level settings in `broker`.
+    pub(super) fn resolve(
+        self,
+        document: &ConfigDocument<'_>,
+        broker: &BrokerConfig,
+    ) -> Result<StreamConfig, ConfigError> {
+        let declared = self.read_schema(document)?;
+        let durable = self.durable.unwrap_or(declared.is_some());
+        self.check_name(document, durable)?;
+        let schema = declared.as_ref().map(|declared| declared.compile(document, durable)).transpose()?;
+        let sort_by = self.sort_columns(document, schema.as_ref())?;
+        if let Some((key, span)) = self.durable_only_key().filter(|_| !durable) {
+            return Err(document.error(span, &ConfigProblem::NeedsDurable(key)));
+        }
+        let default = StreamConfig::new(self.name.into_inner(), declared.map(|declared| declared.json));
+        Ok(StreamConfig {
+            durable,
+            durable_unspecified: self.durable.is_none() && schema.is_none(),
+            exactly_once: self.exactly_once.map(Spanned::into_inner),
+            group_commit: self.group_commit.unwrap_or(default.group_commit),
+            sort_by,
+            migrate: self.migrate.map_or(default.migrate, Spanned::into_inner),
+            max_replay: self.max_replay.map_or(default.max_replay, |rows| rows.0),
+            slow: self.slow.map_or(default.slow, |slow| slow.into_inner().0),
+            limits: self.limits.map_or(Ok(default.limits), |limits| limits.0.resolve(document, broker))?,
+            published: resolve_location(document, self.published)?,
+            replay_published: self.replay_published.map_or(default.replay_published, Spanned::into_inner),
+            lake: read_section(self.lake, |lake, span| lake.resolve(document, span, &broker.lake))?,
+            ..default
+        })
+    }
 
-    let Some(name) = name else {
-        return Err(table.error("this stream has no name; add `name = \"…\"` below its [[stream]]"));
-    };
-    check_name(&name.value).map_err(|message| table.source.error(name.span.clone(), message))?;
-    let mut stream = StreamConfig::new(name.value, None);
-    stream.durable = match &durable {
-        Some(entry) => flag(&table, "durable", entry)?,
-        None => written.is_some(),
-    };
-    stream.durable_unspecified = durable.is_none() && written.is_none();
-    if stream.durable {
-        check_durable_name(&stream.name).map_err(|error| table.source.error(name.span.clone(), error.to_string()))?;
-    }
-    let compiled = written.as_ref().map(|written| compile(&table, written, stream.durable)).transpose()?;
-    stream.schema = written.map(|written| written.schema);
-    if let Some(entry) = &exactly_once {
-        let numbered = flag(&table, "exactly_once", entry)?;
-        needs_log(&table, "exactly_once", entry, numbered, stream.durable)?;
-        stream.exactly_once = Some(numbered);
-    }
-    if let Some(group_commit) = group_commit {
-        stream.group_commit = group_commit;
-    }
-    if let Some(entry) = &sort_by {
-        stream.sort_by = columns(&table, entry, compiled.as_ref())?;
-        needs_log(&table, "sort_by", entry, !stream.sort_by.is_empty(), stream.durable)?;
-    }
-    if let Some(entry) = &migrate {
-        stream.migrate = flag(&table, "migrate", entry)?;
-        needs_log(&table, "migrate", entry, stream.migrate, stream.durable)?;
-    }
-    if let Some(max_replay) = max_replay {
-        stream.max_replay = max_replay;
-    }
-    if let Some(entry) = &slow {
-        stream.slow = match entry.get_ref() {
-            DeValue::String(text) if text == "drop" => SlowSubscriberMode::Drop,
-            DeValue::String(text) if text == "replay" => SlowSubscriberMode::Replay,
-            _ => return Err(table.mismatch("slow", "\"drop\" or \"replay\"", entry)),
+    fn check_name(&self, document: &ConfigDocument<'_>, durable: bool) -> Result<(), ConfigError> {
+        let (name, span) = (self.name.get_ref(), self.name.span());
+        let reason = if name.len() > MAX_NAME_BYTES {
+            "is too long"
+        } else if name.starts_with('/') {
+            // Leading slashes are stripped from request paths, so no client could reach the stream.
+            "starts with a slash"
+        } else if durable {
+            return document.check(span, check_durable_name(name));
+        } else {
+            return Ok(());
         };
-        needs_log(&table, "slow = \"replay\"", entry, stream.slow == SlowSubscriberMode::Replay, stream.durable)?;
+        Err(document.error(span, &ConfigProblem::InvalidStreamName { name: abbreviate(name), reason }))
     }
-    stream.limits = limits;
-    if !stream.durable && (published.is_some() || replay_published == Some(true) || lake.is_some()) {
-        let message = "`published`, `replay_published` and [stream.lake] need a durable stream; give this one \
-                       `durable = true`, or drop them";
-        return Err(table.error(message));
-    }
-    stream.published = published;
-    stream.replay_published = replay_published.unwrap_or(false);
-    stream.lake = lake;
-    Ok(At { value: stream, span: name.span })
-}
 
-/// Refuses a name no request can reach.
-fn check_name(name: &str) -> Result<(), String> {
-    if name.len() > MAX_NAME_BYTES {
-        return Err(format!("the stream name `{}` is longer than {MAX_NAME_BYTES} bytes; choose another", short(name)));
+    fn read_schema(&self, document: &ConfigDocument<'_>) -> Result<Option<DeclaredSchema>, ConfigError> {
+        match (&self.schema, &self.schema_file) {
+            (None, None) => Ok(None),
+            (Some(_), Some(file)) => Err(document.error(file.span(), &ConfigProblem::TwoSchemas)),
+            (Some(inline), None) => DeclaredSchema::from_inline(document, inline.span()).map(Some),
+            (None, Some(file)) => {
+                let path = document.resolve_path(file)?;
+                let json = parse_json_file(&path, &document.check(file.span(), read_text(&path))?)?;
+                Ok(Some(DeclaredSchema { json, span: file.span(), origin: path.display().to_string() }))
+            }
+        }
     }
-    if name.starts_with('/') {
-        let bare = short(name.trim_start_matches('/'));
-        return Err(format!("requests lose the slashes in front of a name; call the stream `{bare}`"));
-    }
-    Ok(())
-}
 
-fn schema(table: &mut Table<'_>, directory: &Path) -> Result<Option<Written>, ConfigError> {
-    let inline = table.take("schema");
-    let file = table.text("schema_file")?;
-    let source = table.source;
-    match (inline, file) {
-        (Some(_), Some(file)) => {
-            Err(source.error(file.span, "there is a `schema` and a `schema_file`; keep one of them"))
-        }
-        (None, None) => Ok(None),
-        (None, Some(At { value, span })) => {
-            let path = path_in(directory, &value).map_err(|message| source.error(span.clone(), message))?;
-            let text = read_text(&path).map_err(|error| source.error(span.clone(), format!("schema file {error}")))?;
-            Ok(Some(Written { schema: parse_json_file(&path, &text)?, span, file: Some(path) }))
-        }
-        (Some(entry), None) => {
-            let span = entry.span();
-            let schema = match entry.get_ref() {
-                DeValue::Table(object) => object_from_toml(source, object)?,
-                DeValue::String(text) => parse_json(text).map_err(|error| {
-                    let (line, column) = (error.line(), error.column());
-                    let message = without_position(&error);
-                    let is_file = !text.trim_start().starts_with('{');
-                    let hint = if is_file { "; a file goes into `schema_file`" } else { "" };
-                    let message =
-                        format!("this schema is not valid JSON (its line {line}, column {column}): {message}{hint}");
-                    source.error(span.clone(), message)
-                })?,
-                other => {
-                    let message = format!("`schema` must be a table, or JSON in quotes, not {}", describe(other));
-                    return Err(source.error(span, message));
-                }
+    fn sort_columns(&self, document: &ConfigDocument<'_>, schema: Option<&Schema>) -> Result<Vec<String>, ConfigError> {
+        let mut columns = Vec::new();
+        for column in self.sort_by.iter().flat_map(Spanned::get_ref) {
+            columns.push(column.get_ref().clone());
+            let reason = match schema {
+                Some(schema) => schema.invalid_sort_column(&columns).map(|(_, reason)| reason.to_string()),
+                None => Some("needs a schema, and the stream has none".to_owned()),
             };
-            Ok(Some(Written { schema, span, file: None }))
+            if let Some(reason) = reason {
+                let problem = ConfigProblem::InvalidSortColumn { column: abbreviate(column.get_ref()), reason };
+                return Err(document.error(column.span(), &problem));
+            }
         }
+        Ok(columns)
+    }
+
+    /// The name and position of a setting that only a durable stream may have, if the section has one.
+    fn durable_only_key(&self) -> Option<(&'static str, Range<usize>)> {
+        fn span_if<T>(value: &Option<Spanned<T>>, is_set: impl Fn(&T) -> bool) -> Option<Range<usize>> {
+            value.as_ref().filter(|value| is_set(value.get_ref())).map(Spanned::span)
+        }
+        let keys = [
+            ("`exactly_once`", span_if(&self.exactly_once, |enabled| *enabled)),
+            ("`sort_by`", span_if(&self.sort_by, |columns| !columns.is_empty())),
+            ("`migrate`", span_if(&self.migrate, |enabled| *enabled)),
+            ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberMode::Replay)),
+            ("`published`", span_if(&self.published, |_| true)),
+            ("`replay_published`", span_if(&self.replay_published, |enabled| *enabled)),
+            ("[stream.lake]", span_if(&self.lake, |_| true)),
+        ];
+        keys.into_iter().find_map(|(key, span)| Some((key, span?)))
     }
 }
 
-fn compile(table: &Table<'_>, written: &Written, durable: bool) -> Result<Schema, ConfigError> {
-    Schema::compile(&written.schema, durable).map_err(|error| {
-        let message = match &written.file {
-            Some(path) => format!("the schema in {} is refused: {error}", path.display()),
-            None => format!("this schema is refused: {error}"),
+/// A stream's JSON Schema before compilation, with its source for error messages.
+struct DeclaredSchema {
+    json: serde_json::Value,
+    /// Position of the `schema` or `schema_file` value in the configuration file.
+    span: Range<usize>,
+    /// The schema file's path, or the name of the `schema` key.
+    origin: String,
+}
+
+impl DeclaredSchema {
+    /// Reads the value of the `schema` key: a TOML table, or JSON in a string.
+    fn from_inline(document: &ConfigDocument<'_>, span: Range<usize>) -> Result<Self, ConfigError> {
+        let json = match document.value_at(&span) {
+            Some(DeValue::Table(table)) => object_from_toml(document, table)?,
+            Some(DeValue::String(text)) => parse_json(text).map_err(|error| {
+                let looks_like_path = !text.trim_start().starts_with('{');
+                let hint = looks_like_path.then(|| "To read the schema from a file, use `schema_file`.".to_owned());
+                document.error(span.clone(), &ConfigProblem::JsonSyntax(format!("{error} of the schema"))).suggest(hint)
+            })?,
+            _ => return Err(document.invalid_value(span, "schema", "a table or a JSON string")),
         };
-        table.source.error(written.span.clone(), message)
-    })
-}
+        Ok(Self { json, span, origin: "`schema`".to_owned() })
+    }
 
-fn flag(table: &Table<'_>, key: &str, entry: &Spanned<DeValue<'_>>) -> Result<bool, ConfigError> {
-    match entry.get_ref() {
-        DeValue::Boolean(value) => Ok(*value),
-        _ => Err(table.mismatch(key, "true or false", entry)),
+    fn compile(&self, document: &ConfigDocument<'_>, durable: bool) -> Result<Schema, ConfigError> {
+        let compiled = Schema::compile(&self.json, durable);
+        document.check(self.span.clone(), compiled.map_err(|error| ErrorReport::new(&error).context(&self.origin)))
     }
 }
 
-fn needs_log(
-    table: &Table<'_>,
-    what: &str,
-    entry: &Spanned<DeValue<'_>>,
-    wanted: bool,
-    durable: bool,
-) -> Result<(), ConfigError> {
-    if !wanted || durable {
-        return Ok(());
+/// Value of the `max_replay` key: a row count, or `None` for `"unbounded"` and `false`.
+struct MaxReplayValue(Option<u64>);
+
+impl<'de> Deserialize<'de> for MaxReplayValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        convert_value(deserializer, "a number of rows, or \"unbounded\"", |value| match value {
+            Value::Boolean(false) => Some(Self(None)),
+            Value::String(text) if text == "unbounded" => Some(Self(None)),
+            Value::Integer(rows) => u64::try_from(rows).ok().map(|rows| Self(Some(rows))),
+            _ => None,
+        })
     }
-    let message = format!("`{what}` needs a durable stream; give this one `durable = true`, or drop the key");
-    Err(table.source.error(entry.span(), message))
 }
 
-fn columns(
-    table: &Table<'_>,
-    entry: &Spanned<DeValue<'_>>,
-    schema: Option<&Schema>,
-) -> Result<Vec<String>, ConfigError> {
-    const WANTED: &str = "an array of column names, such as [\"symbol\", \"at\"]";
-    let DeValue::Array(items) = entry.get_ref() else { return Err(table.mismatch("sort_by", WANTED, entry)) };
-    let mut columns: Vec<String> = Vec::new();
-    for item in items {
-        let DeValue::String(name) = item.get_ref() else { return Err(table.mismatch("sort_by", WANTED, item)) };
-        columns.push(name.clone().into_owned());
-        let problem = match schema {
-            Some(schema) => schema.invalid_sort_column(&columns).map(|(_, problem)| problem),
-            None => Some("is no column: the stream has no schema"),
-        };
-        if let Some(problem) = problem {
-            return Err(table.source.error(item.span(), format!("`{}` in `sort_by` {problem}", short(name))));
+/// Value of a stream's `slow` key: `"drop"` or `"replay"`.
+struct SlowSubscriberValue(SlowSubscriberMode);
+
+impl<'de> Deserialize<'de> for SlowSubscriberValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        keyword(deserializer, [("drop", SlowSubscriberMode::Drop), ("replay", SlowSubscriberMode::Replay)]).map(Self)
+    }
+}
+
+/// The `[stream.limits]` section of the configuration file, as written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StreamLimitsSection {
+    max_backlog: Option<PositiveU32>,
+    max_inbound: Option<PositiveU32>,
+    max_in_flight: Option<BoundedInt<1, { 1 << 20 }>>,
+    max_message_bytes: Option<Spanned<PositiveU32>>,
+}
+
+impl StreamLimitsSection {
+    fn resolve(self, document: &ConfigDocument<'_>, broker: &BrokerConfig) -> Result<StreamLimitsConfig, ConfigError> {
+        if let Some(value) = &self.max_message_bytes {
+            let (bytes, limit) = (value.get_ref().as_u32(), broker.transport_max_bytes);
+            if bytes > limit {
+                return Err(document.error(value.span(), &ConfigProblem::MessageAboveTransportLimit { bytes, limit }));
+            }
         }
+        let default = StreamLimitsConfig::default();
+        Ok(StreamLimitsConfig {
+            max_backlog_frames: self.max_backlog.map_or(default.max_backlog_frames, BoundedInt::as_u32),
+            max_inbound_rows: self.max_inbound.map_or(default.max_inbound_rows, BoundedInt::as_u32),
+            max_in_flight_frames: self.max_in_flight.map_or(default.max_in_flight_frames, BoundedInt::as_u32),
+            max_message_bytes: self.max_message_bytes.map(|bytes| bytes.into_inner().as_u32()),
+        })
     }
-    Ok(columns)
-}
-
-/// `Some(None)` is unbounded, as `false` or `"unbounded"`.
-fn max_replay(table: &mut Table<'_>) -> Result<Option<Option<u64>>, ConfigError> {
-    const WANTED: &str = "a whole number of rows, or \"unbounded\"";
-    let Some(entry) = table.take("max_replay") else { return Ok(None) };
-    match entry.get_ref() {
-        DeValue::Boolean(false) => Ok(Some(None)),
-        DeValue::String(text) if text == "unbounded" => Ok(Some(None)),
-        value => match whole(value).filter(|rows| i64::try_from(*rows).is_ok()) {
-            Some(rows) => Ok(Some(Some(rows))),
-            None => Err(table.mismatch("max_replay", WANTED, &entry)),
-        },
-    }
-}
-
-fn limits(table: &mut Table<'_>, transport_max_bytes: u32) -> Result<StreamLimitsConfig, ConfigError> {
-    let mut limits = StreamLimitsConfig::default();
-    let Some(entry) = table.take("limits") else { return Ok(limits) };
-    let span = entry.span();
-    let entries = match entry.into_inner() {
-        DeValue::Table(entries) => entries,
-        other => {
-            let message = format!("`limits` must be a table, written [stream.limits], not {}", describe(&other));
-            return Err(table.source.error(span, message));
-        }
-    };
-    let mut table = Table::new(table.source, "[stream.limits]", span, entries);
-    let backlog = table.whole("max_backlog", 1..=u32::MAX, "frames")?;
-    let inbound = table.whole("max_inbound", 1..=u32::MAX, "rows")?;
-    let in_flight = table.whole("max_in_flight", 1..=1 << 20, "frames")?;
-    let message_bytes = table.whole_at("max_message_bytes", 1..=u32::MAX, "bytes")?;
-    table.finish()?;
-    if let Some(At { value, span }) = &message_bytes
-        && *value > transport_max_bytes
-    {
-        let message = format!(
-            "{value} bytes are more than any frame may have; lower it to {transport_max_bytes}, or raise transport_max_bytes"
-        );
-        return Err(table.source.error(span.clone(), message));
-    }
-    limits.max_backlog_frames = backlog.unwrap_or(limits.max_backlog_frames);
-    limits.max_inbound_rows = inbound.unwrap_or(limits.max_inbound_rows);
-    limits.max_in_flight_frames = in_flight.unwrap_or(limits.max_in_flight_frames);
-    limits.max_message_bytes = message_bytes.map(|at| at.value);
-    Ok(limits)
 }

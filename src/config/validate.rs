@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::access::TlsFilesConfig;
 use super::error::ConfigError;
 use super::model::BrokerConfig;
+use super::problem::ConfigProblem;
 use super::setting::{ConfigKey, SettingError};
 use super::{file, schema};
 
@@ -45,7 +46,7 @@ impl BrokerConfig {
             (ConfigKey::Key, &self.tls.key),
             (ConfigKey::ClientCa, &self.tls.client_ca),
         ];
-        files.into_iter().filter_map(|(setting, path)| Some((setting, path.as_deref()?)))
+        files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
     }
 
     /// Validates the configuration after command-line options were applied.
@@ -55,19 +56,13 @@ impl BrokerConfig {
     /// key.
     pub fn check(&self) -> Result<(), SettingError> {
         let addresses = [(ConfigKey::Listen, Some(self.listen)), (ConfigKey::ControlListen, self.control_listen)];
-        let mut addresses = addresses.into_iter().filter_map(|(setting, address)| Some((setting, address?)));
-        let open = addresses.find(|(_, address)| !address.ip().to_canonical().is_loopback());
-        if let Some((setting, open)) = open.filter(|_| !self.insecure && !self.auth.is_enabled()) {
-            let message = format!(
-                "not listening on {open}: whoever reaches it could read and write every stream, because nobody is asked \
-                 for a password; give a --policy, listen on 127.0.0.1, or accept that with --insecure (`insecure = true` \
-                 in the file)"
-            );
-            return Err(SettingError { key: setting, message });
+        let mut addresses = addresses.into_iter().filter_map(|(key, address)| Some((key, address?)));
+        let exposed = addresses.find(|(_, address)| !address.ip().to_canonical().is_loopback());
+        if let Some((key, address)) = exposed.filter(|_| !self.insecure && !self.auth.is_enabled()) {
+            return Err(SettingError::new(key, &ConfigProblem::InsecureListen(address)));
         }
         if self.tls != TlsFilesConfig::default() && (self.tls.cert.is_none() || self.tls.key.is_none()) {
-            let message = "TLS needs a certificate and its key: give both --tls-cert and --tls-key".to_owned();
-            return Err(SettingError { key: ConfigKey::Cert, message });
+            return Err(SettingError::new(ConfigKey::Cert, &ConfigProblem::IncompleteTls));
         }
         Ok(())
     }
@@ -77,11 +72,11 @@ impl BrokerConfig {
     /// # Errors
     /// Fails on the first file that is missing.
     pub fn check_files(&self) -> Result<(), SettingError> {
-        for (setting, path) in self.files().filter(|(setting, _)| *setting != ConfigKey::Keys) {
+        for (key, path) in self.files().filter(|(key, _)| *key != ConfigKey::Keys) {
             // Only stat the file: it may be a pipe, which can be read once.
-            if let Err(error) = path.metadata() {
-                let message = format!("{}: {error}; it is given as `{}`", path.display(), setting.name());
-                return Err(SettingError { key: setting, message });
+            if let Err(source) = path.metadata() {
+                let problem = ConfigProblem::MissingFile { path: path.to_owned(), key: key.name(), source };
+                return Err(SettingError::new(key, &problem));
             }
         }
         Ok(())

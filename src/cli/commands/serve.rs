@@ -12,7 +12,8 @@ use crate::cli::exit::CliExit;
 use crate::cli::options::{ConfigOverrideArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 use crate::config::{
-    BrokerConfig, ConfigError, ConfigFile, ConfigKey, EXAMPLE_CONFIG, SettingError, SlowSubscriberMode, StreamConfig,
+    BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigProblem, EXAMPLE_CONFIG, SettingError, SlowSubscriberMode,
+    StreamConfig,
 };
 
 /// Run the broker (the default command)
@@ -46,7 +47,7 @@ pub(crate) fn run(args: ServeArgs) -> CliExit {
     args.overrides.apply(&mut config);
     let locate = |refusal: SettingError| {
         let locate = file.as_ref().and_then(|file| file.locate(&refusal, &config));
-        locate.unwrap_or_else(|| ConfigError::whole(refusal.message))
+        locate.unwrap_or_else(|| ConfigError::new(&refusal))
     };
     if let Err(refusal) = check_settings(&config) {
         return CliExit::config(&locate(refusal));
@@ -65,9 +66,7 @@ pub(crate) fn run(args: ServeArgs) -> CliExit {
                 .for_each(|warning| print_stderr(format_args!("warning: {}", locate(warning))));
             print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
         }
-        Err(error) => {
-            CliExit::config(&error.setting_error(&config).map_or_else(|| ConfigError::whole(error.to_string()), locate))
-        }
+        Err(error) => CliExit::config(&error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate)),
     }
 }
 
@@ -76,12 +75,13 @@ fn check_settings(config: &BrokerConfig) -> Result<(), SettingError> {
     config.check_files()?;
     config.check()?;
     if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| is_internal_stream(&stream.name)) {
-        let message = BrokerError::ReservedName { name: name.clone() }.to_string();
-        return Err(SettingError { key: ConfigKey::stream(name, "name"), message });
+        return Err(SettingError::new(
+            ConfigKey::stream(name, "name"),
+            &BrokerError::ReservedName { name: name.clone() },
+        ));
     }
     if let Some(path) = config.stats.path().filter(|path| is_reserved_path(path)) {
-        let message = format!("`stats` is {path}, and something else is there already; choose another path");
-        return Err(SettingError { key: ConfigKey::Stats, message });
+        return Err(SettingError::new(ConfigKey::Stats, &ConfigProblem::StatsPathTaken(path.to_owned())));
     }
     Ok(())
 }

@@ -1,0 +1,51 @@
+//! A type-erased error that keeps its code and advice while its message is given context.
+
+use std::fmt::Display;
+
+use miette::Diagnostic;
+
+/// Owned copy of an error's message, stable code and `help:` text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct ErrorReport {
+    message: String,
+    code: Option<String>,
+    help: Option<String>,
+}
+
+impl ErrorReport {
+    /// Copies the message, code and advice of `error`.
+    pub(crate) fn new(error: &dyn Diagnostic) -> Self {
+        Self {
+            message: error.to_string(),
+            code: error.code().map(|code| code.to_string()),
+            help: error.help().map(|help| help.to_string()),
+        }
+    }
+
+    /// Prefixes the message with `context` and a colon.
+    pub(crate) fn context(self, context: impl Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// Replaces the error's general advice with advice for the situation at hand.
+    pub(crate) fn suggest(self, help: impl Into<String>) -> Self {
+        Self { help: Some(help.into()), ..self }
+    }
+
+    /// Appends a sentence to the error's advice.
+    pub(crate) fn also_suggest(self, more: &str) -> Self {
+        let help = self.help.as_ref().map_or_else(|| more.to_owned(), |help| format!("{help} {more}"));
+        self.suggest(help)
+    }
+}
+
+impl Diagnostic for ErrorReport {
+    fn code<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
+        Some(Box::new(self.code.as_ref()?))
+    }
+
+    fn help<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
+        Some(Box::new(self.help.as_ref()?))
+    }
+}
