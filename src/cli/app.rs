@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
     accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
     retire, schema, serve, show, streams, subscribe, undeclare,
 };
-use super::exit::{CliExit, EXIT_CODES};
+use super::help::{examples_and_exit_codes, with_grouped_commands};
+use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic};
 
 /// A durable fan-out server: rows are fsynced, then sent to every WebSocket subscriber. Without a command, runs
 /// `serve`.
@@ -17,7 +18,14 @@ use super::exit::{CliExit, EXIT_CODES};
     name = "streamcast-uring",
     version,
     args_conflicts_with_subcommands = true,
-    after_help = EXIT_CODES,
+    after_help = examples_and_exit_codes(&[
+        "demo",
+        "create trades --schema trades.json",
+        "serve",
+        "publish ws://127.0.0.1:8765/trades rows.ndjson",
+        "subscribe ws://127.0.0.1:8765/trades --offset earliest",
+        "help publish",
+    ]),
     max_term_width = 120
 )]
 struct CommandLine {
@@ -31,31 +39,37 @@ struct CommandLine {
 enum CliCommand {
     Serve(serve::ServeArgs),
     Demo(demo::DemoArgs),
+    Publish(publish::PublishArgs),
+    Subscribe(subscribe::SubscribeArgs),
     Create(create::CreateArgs),
     Streams(streams::StreamsArgs),
-    Keys(keys::KeysArgs),
-    Migrate(migrate::MigrateArgs),
-    Retire(retire::RetireArgs),
-    Revive(retire::ReviveArgs),
-    Retain(retain::RetainArgs),
-    Restore(restore::RestoreArgs),
-    AcceptLoss(accept_loss::AcceptLossArgs),
+    Show(show::ShowArgs),
     Ingest(ingest::IngestArgs),
+    Migrate(migrate::MigrateArgs),
+    Retain(retain::RetainArgs),
     Flush(flush::FlushArgs),
     Maintain(maintain::MaintainArgs),
-    Show(show::ShowArgs),
-    Publish(publish::PublishArgs),
+    Retire(retire::RetireArgs),
+    Revive(retire::ReviveArgs),
     Remote(remote::RemoteArgs),
-    Undeclare(undeclare::UndeclareArgs),
-    Subscribe(subscribe::SubscribeArgs),
+    Keys(keys::KeysArgs),
     Doctor(doctor::DoctorArgs),
     Schema(schema::SchemaArgs),
+    Restore(restore::RestoreArgs),
+    AcceptLoss(accept_loss::AcceptLossArgs),
+    Undeclare(undeclare::UndeclareArgs),
+}
+
+/// The clap definition of the command line. Man pages, shell completions and the CLI reference are generated from it.
+#[must_use]
+pub fn command() -> clap::Command {
+    with_grouped_commands(CommandLine::command())
 }
 
 /// Parses the process's arguments and runs the command. Invalid arguments exit with code 2.
 #[must_use]
 pub fn main() -> ExitCode {
-    let app = CommandLine::parse();
+    let app = CommandLine::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
     crate::broker::ignore_sigxfsz();
     let handles_signals = |command: &CliCommand| {
         matches!(
@@ -68,12 +82,12 @@ pub fn main() -> ExitCode {
         )
     };
     if !app.command.as_ref().is_none_or(handles_signals) {
-        super::options::exit_on_signals_as_pid_1();
+        exit_on_signals_as_pid_1();
     }
     if !matches!(app.command, None | Some(CliCommand::Serve(_) | CliCommand::Demo(_))) {
-        super::options::exit_on_thread_spawn_panic();
+        exit_on_thread_spawn_panic();
     }
-    let exit = match app.command {
+    let result = match app.command {
         None => serve::run(app.serve),
         Some(CliCommand::Serve(args)) => serve::run(args),
         Some(CliCommand::Demo(args)) => demo::run(args),
@@ -97,18 +111,44 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Doctor(args)) => doctor::run(args),
         Some(CliCommand::Schema(args)) => schema::run(args),
     };
-    CliExit::into(exit)
+    result.map_or_else(ExitCode::from, |()| ExitCode::SUCCESS)
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
+    use crate::cli::COMMAND_GROUPS;
 
     #[test]
     fn clap_definition_is_consistent() {
-        CommandLine::command().debug_assert();
+        command().debug_assert();
+    }
+
+    #[test]
+    fn help_lists_every_command_in_one_group() {
+        let mut command = command();
+        let grouped: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        assert_eq!(grouped, command.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>());
+        let help = command.render_help().to_string();
+        assert!(help.contains("\nDiagnose and recover:\n  doctor       Check the kernel"), "{help}");
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        let root = command();
+        let mut pending = vec![&root];
+        while let Some(command) = pending.pop() {
+            pending.extend(command.get_subcommands());
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let examples: Vec<&str> = help.lines().filter(|line| line.starts_with("  streamcast-uring")).collect();
+            assert!(!examples.is_empty(), "`{}` has no example", command.get_name());
+            for example in examples {
+                assert!(example.contains(command.get_name()), "{example} is not about `{}`", command.get_name());
+                let words = example.split_whitespace().take_while(|word| !["<", ">", ">>"].contains(word));
+                let parsed = CommandLine::try_parse_from(words.map(|word| word.trim_matches('\'')));
+                assert!(parsed.as_ref().map_or_else(|error| error.exit_code() == 0, |_| true), "{example}: {parsed:?}");
+            }
+        }
     }
 
     /// Every option has help text, and every optional value states its default.

@@ -1,15 +1,16 @@
 //! Resolves the configuration file and the data root in the same way as `serve`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use streamcast_journal::JOURNAL_FILE;
 use streamcast_sys::may_exist;
 
-use super::exit::CliExit;
+use super::error::CliError;
+use super::exit::{CliExit, CliResult};
 use crate::config::BrokerConfig;
 
 /// The configuration file that is read if `--config` is not given.
-pub(crate) const DEFAULT_CONFIG_FILE: &str = "streamcast.toml";
+const DEFAULT_CONFIG_FILE: &str = "streamcast.toml";
 
 /// The `--root` and `--config` options, which locate a data root.
 #[derive(Debug, clap::Args)]
@@ -24,9 +25,9 @@ pub(crate) struct DataRootArgs {
 
 impl DataRootArgs {
     /// Loads the configuration and applies `--root` to it.
-    pub(crate) fn config(&self) -> Result<BrokerConfig, CliExit> {
+    pub(crate) fn config(&self) -> CliResult<BrokerConfig> {
         let mut config = match config_path(self.config.clone()) {
-            Some(path) => BrokerConfig::load(&path).map_err(|error| CliExit::config(&error))?,
+            Some(path) => BrokerConfig::load(&path).map_err(CliExit::config)?,
             None => BrokerConfig::default(),
         };
         if let Some(root) = &self.root {
@@ -36,12 +37,12 @@ impl DataRootArgs {
     }
 
     /// Loads the configuration, or returns `None` if `--root` was given without `--config`.
-    pub(crate) fn config_unless_root_only(&self) -> Result<Option<BrokerConfig>, CliExit> {
+    pub(crate) fn config_unless_root_only(&self) -> CliResult<Option<BrokerConfig>> {
         (self.root.is_none() || self.config.is_some()).then(|| self.config()).transpose()
     }
 
     /// Path of the data root. With `--root`, the configuration file is not read.
-    pub(crate) fn root(&self) -> Result<PathBuf, CliExit> {
+    pub(crate) fn root(&self) -> CliResult<PathBuf> {
         match &self.root {
             Some(root) => Ok(root.clone()),
             None => self.config().map(|config| config.root),
@@ -56,10 +57,9 @@ pub(crate) fn config_path(explicit: Option<PathBuf>) -> Option<PathBuf> {
 }
 
 /// Fails if `root` contains no journal.
-pub(crate) fn ensure_data_root_exists(root: &std::path::Path) -> Result<(), CliExit> {
+pub(crate) fn ensure_data_root_exists(root: &Path) -> CliResult {
     if root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
-    let root = root.display();
-    Err(CliExit::File.with_error(format_args!("there is no journal in {root}; name the data root with --root")))
+    Err(CliExit::File.report(&CliError::DataRootNotFound(root.to_owned())))
 }

@@ -1,13 +1,15 @@
 //! Exit codes shared by all commands, and error output on stderr.
 
-use std::fmt::Display;
 use std::io;
 use std::process::ExitCode;
 
+use miette::Diagnostic;
 use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
 use streamcast_lake::MetadataError;
+use streamcast_proto::ErrorExt as _;
 
+use super::error::CliError;
 use super::print::print_stderr;
 use crate::broker::BrokerError;
 use crate::config::ConfigError;
@@ -29,10 +31,30 @@ pub enum CliExit {
     Interrupted,
 }
 
-/// The list of exit codes that `--help` prints.
-pub const EXIT_CODES: &str = "Exit codes: 0 done; 1 ran and something failed (rows refused, a check failed); 2 wrong \
-                              command line or configuration; 3 broker unreachable or refusing; 4 a local file failed; \
-                              130 interrupted.";
+/// Every exit status with its meaning, as `--help` lists them.
+pub const EXIT_CODES: [(CliExit, &str); 6] = [
+    (CliExit::Done, "Success"),
+    (CliExit::Failed, "The command ran but failed, for example because rows were rejected"),
+    (CliExit::Usage, "Invalid arguments or configuration"),
+    (CliExit::Broker, "The broker is unreachable or rejected the request"),
+    (CliExit::File, "I/O error on a local file"),
+    (CliExit::Interrupted, "Interrupted by a signal"),
+];
+
+/// Result of a command or of one of its steps. An `Err` has already been printed and only carries the exit status.
+pub(crate) type CliResult<T = ()> = Result<T, CliExit>;
+
+/// Extension trait that turns a library error into a printed message and an exit status.
+pub(crate) trait OrExit<T> {
+    /// Prints the error, if there is one, and replaces it with `exit`.
+    fn or_exit(self, exit: CliExit) -> CliResult<T>;
+}
+
+impl<T, E: Diagnostic> OrExit<T> for Result<T, E> {
+    fn or_exit(self, exit: CliExit) -> CliResult<T> {
+        self.map_err(|error| exit.report(&error))
+    }
+}
 
 impl CliExit {
     /// The numeric exit code of the process.
@@ -48,35 +70,32 @@ impl CliExit {
         }
     }
 
-    /// Prints `error` to stderr and returns this exit status.
+    /// Prints `error: message [code]` and the `help:` line, if any, to stderr. Returns this exit status.
     #[must_use]
-    pub fn with_error(self, error: impl Display) -> Self {
-        print_stderr(format_args!("error: {error}"));
+    pub(crate) fn report(self, error: &dyn Diagnostic) -> Self {
+        self.report_with_excerpt(error, None)
+    }
+
+    fn report_with_excerpt(self, error: &dyn Diagnostic, excerpt: Option<&str>) -> Self {
+        let excerpt = excerpt.map(|excerpt| format!("\n{excerpt}")).unwrap_or_default();
+        let help = error.help().map(|help| format!("\nhelp: {help}")).unwrap_or_default();
+        print_stderr(format_args!("error: {}{excerpt}{help}", error.coded()));
         self
     }
 
     /// Reports that a command could not spawn a thread or create its runtime.
     #[must_use]
-    pub fn startup_failed(error: io::Error) -> Self {
+    pub(crate) fn startup_failed(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::WouldBlock => Self::Failed.with_error(BrokerError::ThreadSpawn(error)),
-            _ => Self::Failed.with_error(error),
+            io::ErrorKind::WouldBlock => Self::Failed.report(&BrokerError::ThreadSpawn(error)),
+            _ => Self::Failed.report(&CliError::Runtime(error)),
         }
     }
 
     /// Reports a configuration error with its source excerpt; the exit code is 2.
     #[must_use]
-    pub fn config(error: &ConfigError) -> Self {
-        Self::Usage.at(error)
-    }
-
-    /// Prints a configuration error with its source excerpt and returns this exit status.
-    fn at(self, error: &ConfigError) -> Self {
-        let exit = self.with_error(error);
-        if let Some(excerpt) = error.excerpt() {
-            print_stderr(excerpt);
-        }
-        exit
+    pub(crate) fn config(error: ConfigError) -> Self {
+        Self::Usage.report_with_excerpt(&error, error.excerpt())
     }
 
     /// Reports that the broker failed to start or to shut down cleanly. `located` replaces the message if a line of the
@@ -84,7 +103,7 @@ impl CliExit {
     ///
     /// Errors that `--check` also detects exit with 2, as they do there.
     #[must_use]
-    pub fn broker(error: &BrokerError, located: Option<&ConfigError>) -> Self {
+    pub(crate) fn broker(error: &BrokerError, located: Option<&ConfigError>) -> Self {
         let exit = match error {
             // Broker threads may keep serving until the process exits, so do not block on a full stderr pipe.
             _ if !crate::logging::is_writable(&io::stderr()) => return Self::Failed,
@@ -104,15 +123,18 @@ impl CliExit {
             }
             _ => Self::Failed,
         };
-        located.map_or_else(|| exit.with_error(error), |located| exit.at(located))
+        match located {
+            Some(located) => exit.report_with_excerpt(located, located.excerpt()),
+            None => exit.report(error),
+        }
     }
 
     /// Reports a client error: exit code 2 for an invalid URL, otherwise 3.
     #[must_use]
-    pub fn client(error: &ClientError) -> Self {
+    pub(crate) fn client(error: ClientError) -> Self {
         match error {
-            ClientError::InvalidUrl { .. } => Self::Usage.with_error(error),
-            _ => Self::Broker.with_error(error),
+            ClientError::InvalidUrl { .. } => Self::Usage.report(&error),
+            _ => Self::Broker.report(&error),
         }
     }
 }

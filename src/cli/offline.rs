@@ -1,118 +1,109 @@
 //! Options and checks shared by the offline commands, which work on a data root while the broker is stopped.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_api::{DesiredStreamState, RegistryRecord, read_declaration};
 use streamcast_journal::JournalError;
 use streamcast_lake::{DeclaredLayout, LifecycleError, OfflineDataRoot};
+use streamcast_proto::Schema;
 
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
-use super::exit::CliExit;
+use super::error::CliError;
+use super::exit::{CliExit, CliResult, OrExit as _};
 use super::options::{LoggingArgs, start_logging};
 use crate::broker::open_data_root;
-use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig};
+use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig, load_schema};
+use crate::error_report::ErrorReport;
 
 /// Options of the offline commands: data root, configuration file and logging.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OfflineArgs {
     #[command(flatten)]
-    place: DataRootArgs,
+    location: DataRootArgs,
     #[command(flatten)]
     log: LoggingArgs,
 }
 
 impl OfflineArgs {
     /// Path of the data root.
-    pub(crate) fn path(&self) -> Result<PathBuf, CliExit> {
-        self.place.root()
+    pub(crate) fn path(&self) -> CliResult<PathBuf> {
+        self.location.root()
     }
 
     /// The stream's registry record, if the stream was declared through the control API.
-    pub(crate) fn declared(&self, stream: &str) -> Result<Option<RegistryRecord>, CliExit> {
-        read_declaration(&self.path()?, stream).map_err(|error| CliExit::File.with_error(error))
+    pub(crate) fn declared(&self, stream: &str) -> CliResult<Option<RegistryRecord>> {
+        read_declaration(&self.path()?, stream).or_exit(CliExit::File)
     }
 
     /// The stream's entry in the configuration file, if it has one.
-    pub(crate) fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, CliExit> {
-        Ok(self.place.config()?.streams.into_iter().find(|it| it.name == stream))
+    pub(crate) fn stream_config(&self, stream: &str) -> CliResult<Option<StreamConfig>> {
+        Ok(self.location.config()?.streams.into_iter().find(|it| it.name == stream))
     }
 
     /// The `published` location of a configured storage profile, if it has one.
-    pub(crate) fn profile_location(&self, profile: &str) -> Result<Option<String>, CliExit> {
-        Ok(self.place.config()?.registry.and_then(|registry| registry.profile(profile)?.published.clone()))
+    pub(crate) fn profile_location(&self, profile: &str) -> CliResult<Option<String>> {
+        Ok(self.location.config()?.registry.and_then(|registry| registry.profile(profile)?.published.clone()))
     }
 
     /// Fails if the stream was retired through the control API. Reviving such a stream is futile, because the broker
     /// would retire it again.
-    pub(crate) fn ensure_not_retired(&self, stream: &str) -> Result<(), CliExit> {
+    pub(crate) fn ensure_not_retired(&self, stream: &str) -> CliResult {
         if self.declared(stream)?.is_none_or(|record| record.desired != DesiredStreamState::Retired) {
             return Ok(());
         }
-        Err(CliExit::Usage.with_error(format_args!(
-            "stream {stream:?} was retired over the control API, which is for ever: the broker would retire it again; \
-             declare a new one"
-        )))
+        Err(CliExit::Usage.report(&CliError::RetiredPermanently(stream.to_owned())))
     }
 
-    /// Fails if the stream has a history guard or is managed through the control API. `verb` names the `remote`
-    /// subcommand to use instead.
-    pub(crate) fn ensure_not_managed(&self, stream: &str, verb: &str) -> Result<(), CliExit> {
+    /// Fails if the stream has a history guard or is managed through the control API.
+    pub(crate) fn ensure_not_managed(&self, stream: &str) -> CliResult {
         match self.declared(stream)? {
-            None => ensure_not_guarded(&self.place.config()?, stream),
-            Some(_) => Err(CliExit::Usage.with_error(format_args!(
-                "stream {stream:?} is declared over the control API, and its declaration would not know of it: start the \
-                 broker and use `streamcast-uring remote {verb}`"
-            ))),
+            None => ensure_not_guarded(&self.location.config()?, stream),
+            Some(_) => Err(CliExit::Usage.report(&CliError::ManagedRemotely(stream.to_owned()))),
         }
     }
 
     /// Loads the configuration, checks that the data root exists, and starts logging.
-    pub(crate) fn load_config(&self) -> Result<BrokerConfig, CliExit> {
-        let config = self.place.config()?;
+    pub(crate) fn load_config(&self) -> CliResult<BrokerConfig> {
+        let config = self.location.config()?;
         ensure_data_root_exists(&config.root)?;
         self.start_logging()?;
         Ok(config)
     }
 
     /// Opens and locks an existing data root.
-    pub(crate) fn open(&self) -> Result<OfflineDataRoot, CliExit> {
+    pub(crate) fn open(&self) -> CliResult<OfflineDataRoot> {
         open_offline_root(&self.load_config()?)
     }
 
     /// Opens the data root, creating it if it is missing. The flag is true if it was created.
-    pub(crate) fn open_or_create(&self) -> Result<(OfflineDataRoot, bool), CliExit> {
-        let config = self.place.config()?;
+    pub(crate) fn open_or_create(&self) -> CliResult<(OfflineDataRoot, bool)> {
+        let config = self.location.config()?;
         let is_new = !config.root.exists();
         self.start_logging()?;
         Ok((open_offline_root(&config)?, is_new))
     }
 
-    fn start_logging(&self) -> Result<(), CliExit> {
+    fn start_logging(&self) -> CliResult {
         let mut log = LoggingConfig { level: LogLevel::Warn, json: Some(false) };
         self.log.clone().apply(&mut log);
-        start_logging(log).map_err(|error| CliExit::Usage.with_error(error))
+        start_logging(log)
     }
 }
 
 /// Fails if the stream has a history guard, which requires it to remain a single log with all its rows.
-pub(crate) fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> Result<(), CliExit> {
+pub(crate) fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> CliResult {
     if !config.has_history_guard(stream) {
         return Ok(());
     }
-    Err(CliExit::Usage.with_error(format_args!(
-        "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
-    )))
+    Err(CliExit::Usage.report(&CliError::HistoryGuarded(stream.to_owned())))
 }
 
 /// The schema, sort order and table location that the configuration requires of a new or restored stream. Fails if the
 /// stream is configured as not durable.
-pub(crate) fn configured_shape(declared: StreamConfig) -> Result<DeclaredLayout, CliExit> {
+pub(crate) fn configured_layout(declared: StreamConfig) -> CliResult<DeclaredLayout> {
     if !declared.durable && !declared.durable_unspecified {
-        return Err(CliExit::Usage.with_error(format_args!(
-            "stream {:?} is declared in the configuration without a log; give it one there",
-            declared.name
-        )));
+        return Err(CliExit::Usage.report(&CliError::ConfiguredLiveOnly(declared.name)));
     }
     Ok(if declared.may_migrate() {
         DeclaredLayout::new(None, Vec::new(), declared.published)
@@ -121,14 +112,22 @@ pub(crate) fn configured_shape(declared: StreamConfig) -> Result<DeclaredLayout,
     })
 }
 
+/// Reads and compiles the JSON Schema of a durable stream. An invalid file fails with exit code 2.
+pub(crate) fn compile_schema_file(path: &Path) -> CliResult<Schema> {
+    let document = load_schema(path).map_err(CliExit::config)?;
+    Schema::compile(&document, true)
+        .map_err(|error| ErrorReport::new(&error).context(path.display()))
+        .or_exit(CliExit::Usage)
+}
+
 /// Opens and locks the data root that `config` names.
-pub(crate) fn open_offline_root(config: &BrokerConfig) -> Result<OfflineDataRoot, CliExit> {
-    open_data_root(&config.root, config).map_err(|error| lifecycle_failure(&error))
+pub(crate) fn open_offline_root(config: &BrokerConfig) -> CliResult<OfflineDataRoot> {
+    open_data_root(&config.root, config).map_err(lifecycle_failure)
 }
 
 /// Prints a lifecycle error and returns the matching exit status.
-pub(crate) fn lifecycle_failure(error: &LifecycleError) -> CliExit {
-    let exit = match error {
+pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExit {
+    let exit = match &error {
         LifecycleError::StreamNotFound { .. }
         | LifecycleError::RowCountMismatch { .. }
         | LifecycleError::TaskFailed { .. } => CliExit::Failed,
@@ -150,7 +149,7 @@ pub(crate) fn lifecycle_failure(error: &LifecycleError) -> CliExit {
         }
         _ => CliExit::File,
     };
-    exit.with_error(error)
+    exit.report(&error)
 }
 
 /// Value of `retain --max-age`: a retention period, or `None` to keep rows forever.
@@ -172,7 +171,7 @@ pub(crate) fn parse_max_age(text: &str) -> Result<MaxAgeArg, String> {
     let unit = UNITS.iter().find(|(name, _)| *name == unit.trim()).map(|(_, seconds)| *seconds);
     match number.parse::<f64>().ok().zip(unit).map(|(number, unit)| number * unit) {
         Some(seconds) if (1e-6..=1e10).contains(&seconds) => Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))),
-        _ => Err("write a span above zero with its unit, such as 30d, 12h, 45m or 90s, or none".to_owned()),
+        _ => Err("expected a positive duration with a unit, such as 30d, 12h, 45m or 90s, or `none`".to_owned()),
     }
 }
 
@@ -196,8 +195,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn accepted_max_age_fits_i64_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
-            if let Ok(MaxAgeArg(Some(span))) = parse_max_age(&text) {
-                assert!(i64::try_from(span.as_micros()).is_ok());
+            if let Ok(MaxAgeArg(Some(age))) = parse_max_age(&text) {
+                assert!(i64::try_from(age.as_micros()).is_ok());
             }
         }
     }

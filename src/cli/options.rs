@@ -1,17 +1,15 @@
 //! Options that several commands share.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamcast_client::{ConnectionOptions, TrustStore};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::exit::CliExit;
-use crate::broker::BrokerError;
+use super::error::CliError;
+use super::exit::{CliExit, CliResult, OrExit as _};
 use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
-use crate::logging::{self, LogFormat, LoggingError};
+use crate::logging::{LogFormat, init_logging};
 
 /// Options that assign the broker's threads to CPU cores.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -23,7 +21,8 @@ pub(crate) struct CpuCoreArgs {
     /// Core for the writer; every core of --cores then runs a shard [default: the last of --cores]
     #[arg(long, value_name = "CORE", value_parser = parse_core_number)]
     pub writer_core: Option<usize>,
-    /// Cores for HTTP, replays and maintenance [default: those not in --cores, else the writer's]
+    /// Cores for HTTP, replays and maintenance [default: allowed cores outside --cores; else, from four cores on, the
+    /// second to last of --cores; else the writer's]
     #[arg(long, value_name = "LIST", value_parser = config::parse_cores)]
     pub background_cores: Option<String>,
 }
@@ -50,7 +49,7 @@ pub(crate) struct LoggingArgs {
     #[arg(long, value_name = "LEVEL", value_parser = config::parse_level)]
     pub log: Option<LogLevel>,
     /// Log format [default: json for serve when not on a terminal, otherwise text]
-    #[arg(long, value_name = "FORM")]
+    #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormatArg>,
 }
 
@@ -113,33 +112,31 @@ impl ClientTlsArgs {
     /// # Errors
     /// Prints the error and returns the exit code if `--ca` is given without TLS, or if its file is unreadable or
     /// invalid.
-    pub(crate) fn trust(&self, secure: bool) -> Result<TrustStore, CliExit> {
+    pub(crate) fn trust(&self, secure: bool) -> CliResult<TrustStore> {
         let Some(ca) = &self.ca else { return Ok(TrustStore::default()) };
         if !secure {
-            return Err(CliExit::Usage.with_error("--ca is for addresses that begin with wss:// or https://"));
+            return Err(CliExit::Usage.report(&CliError::CaWithoutTls));
         }
         let trust = TrustStore::with_ca_file(ca);
-        match trust.load() {
-            Ok(()) => Ok(trust),
-            Err(error) => Err(CliExit::File.with_error(error)),
-        }
+        trust.load().or_exit(CliExit::File)?;
+        Ok(trust)
     }
 
     /// Connection options for `publish` and `subscribe`.
     ///
     /// # Errors
     /// Fails if the CA certificates cannot be loaded; see [`Self::trust`].
-    pub(crate) fn options(&self, secure: bool) -> Result<ConnectionOptions, CliExit> {
+    pub(crate) fn options(&self, secure: bool) -> CliResult<ConnectionOptions> {
         Ok(ConnectionOptions { trust: self.trust(secure)?, ..ConnectionOptions::default() })
     }
 }
 
 impl CpuCoreArgs {
     /// Overrides the configured cores with the options that were given.
-    pub(crate) fn apply(self, request: &mut config::CoreOptions) {
-        request.cores = self.cores.or(request.cores.take());
-        request.writer_core = self.writer_core.or(request.writer_core);
-        request.background_cores = self.background_cores.or(request.background_cores.take());
+    pub(crate) fn apply(self, cores: &mut config::CoreOptions) {
+        cores.cores = self.cores.or(cores.cores.take());
+        cores.writer_core = self.writer_core.or(cores.writer_core);
+        cores.background_cores = self.background_cores.or(cores.background_cores.take());
     }
 }
 
@@ -147,7 +144,7 @@ impl LoggingArgs {
     /// Overrides the configured log level and format with the options that were given.
     pub(crate) fn apply(self, log: &mut LoggingConfig) {
         log.level = self.log.unwrap_or(log.level);
-        log.json = self.log_format.map(|form| form == LogFormatArg::Json).or(log.json);
+        log.json = self.log_format.map(|format| format == LogFormatArg::Json).or(log.json);
     }
 }
 
@@ -170,120 +167,27 @@ impl ConfigOverrideArgs {
 }
 
 /// Installs the global log subscriber.
-///
-/// # Errors
-/// Returns the error of [`logging::init`].
-pub(crate) fn start_logging(log: LoggingConfig) -> Result<(), LoggingError> {
-    let form = match log.json {
+/// Fails with exit code 2 if `STREAMCAST_LOG` is invalid.
+pub(crate) fn start_logging(log: LoggingConfig) -> CliResult {
+    let format = match log.json {
         None => LogFormat::Auto,
         Some(false) => LogFormat::Text,
         Some(true) => LogFormat::Json,
     };
-    logging::init_logging(log.level.as_str(), form)
-}
-
-/// Builds the single-threaded Tokio runtime that client commands use.
-///
-/// # Errors
-/// Fails if the I/O driver cannot be created.
-pub(crate) fn runtime() -> io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
-}
-
-/// Runs `work`, then shuts the runtime down without waiting. Dropping the runtime would block on an abandoned DNS
-/// lookup.
-pub(crate) fn block_on_and_shut_down<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>) -> T {
-    let outcome = runtime.block_on(work);
-    runtime.shutdown_background();
-    outcome
+    init_logging(log.level.as_str(), format).or_exit(CliExit::Usage)
 }
 
 /// Parses a duration in seconds, such as `5` or `0.5`.
 ///
 /// # Errors
 /// Returns a message for clap unless the text is a number from 0 to 1e9.
-pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(value) if (0.0..=1e9).contains(&value) => Ok(Duration::from_secs_f64(value)),
-        _ => Err("write a number of seconds, such as 5 or 0.5".to_owned()),
+        _ => Err("expected a number of seconds, such as 5 or 0.5".to_owned()),
     }
-}
-
-/// Signals within this interval count as one, because `timeout` and some shells signal both the process and its group.
-const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
-
-/// Debounced listener for the signals that request a graceful shutdown: SIGINT and SIGTERM.
-pub(crate) struct ShutdownSignals {
-    signals: Vec<Signal>,
-    last: Option<Instant>,
-}
-
-impl ShutdownSignals {
-    /// Installs the signal handlers. A signal whose handler cannot be installed keeps its default action.
-    pub(crate) fn listen() -> Self {
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
-        Self { signals: kinds.into_iter().filter_map(Self::register).collect(), last: None }
-    }
-
-    fn register(kind: SignalKind) -> Option<Signal> {
-        let taken = signal(kind).ok()?;
-        // The runtime's thread may be blocked on a full pipe, so the handler itself sets the shutdown flag.
-        // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
-        let _ = unsafe { signal_hook_registry::register(kind.as_raw_value(), super::print::request_shutdown) };
-        Some(taken)
-    }
-
-    /// Also treats SIGHUP as a shutdown request, unless SIGHUP is ignored (`nohup`).
-    #[must_use]
-    pub(crate) fn with_hangup(mut self) -> Self {
-        if !crate::broker::is_sighup_ignored() {
-            self.signals.extend(Self::register(SignalKind::hangup()));
-        }
-        self
-    }
-
-    /// Waits for the next shutdown signal.
-    pub(crate) async fn next(&mut self) {
-        loop {
-            let waiting = self.signals.iter_mut().map(|signal| Box::pin(signal.recv()));
-            if waiting.len() == 0 {
-                std::future::pending::<()>().await;
-            }
-            futures_util::future::select_all(waiting).await;
-            if self.last.is_none_or(|last| last.elapsed() >= SIGNAL_DEBOUNCE) {
-                self.last = Some(Instant::now());
-                return;
-            }
-        }
-    }
-}
-
-/// Makes SIGINT and SIGTERM terminate the process when it is PID 1 of a container, where the kernel drops signals that
-/// have no handler.
-pub(crate) fn exit_on_signals_as_pid_1() {
-    if std::process::id() == 1 {
-        for signal in [libc::SIGINT, libc::SIGTERM] {
-            // SAFETY: the handler only calls `_exit`, which is async-signal-safe.
-            let _ = unsafe { signal_hook_registry::register(signal, move || libc::_exit(128 + signal)) };
-        }
-    }
-}
-
-/// Turns Tokio's panic at the thread limit into an error message and exit code 1. The broker does not use this hook,
-/// because it keeps running.
-pub(crate) fn exit_on_thread_spawn_panic() {
-    let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        match panic.payload_as_str().and_then(|text| text.strip_prefix("OS can't spawn worker thread: ")) {
-            Some(cause) => {
-                let exit = CliExit::Failed.with_error(BrokerError::ThreadSpawn(io::Error::other(cause)));
-                std::process::exit(exit.code().into());
-            }
-            None => default_hook(panic),
-        }
-    }));
 }
 
 fn parse_core_number(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|core| *core <= config::MAX_CORE).ok_or_else(|| "write the number of one core".to_owned())
+    text.parse().ok().filter(|core| *core <= config::MAX_CORE).ok_or_else(|| "expected one core number".to_owned())
 }

@@ -1,12 +1,15 @@
 //! Output to stdout and stderr that survives a closed pipe or a full disk, where `println!` would panic.
 
 use std::fmt::Display;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::exit::CliExit;
+use super::error::CliError;
+use super::exit::{CliExit, CliResult};
 use crate::logging::{WRITE_TIMEOUT_MS, printable, stays_blocked};
 
 /// Set by the signal handler once a shutdown signal has arrived.
@@ -26,14 +29,11 @@ pub(crate) fn is_shutdown_requested() -> bool {
 }
 
 /// Prints newline-terminated lines to stdout. A closed pipe is not an error; other write errors return exit code 4.
-#[must_use]
-pub(crate) fn print_stdout(text: impl Display) -> CliExit {
+pub(crate) fn print_stdout(text: impl Display) -> CliResult {
     let mut out = io::stdout().lock();
     match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            CliExit::File.with_error(format_args!("the output cannot be written: {error}"))
-        }
-        _ => CliExit::Done,
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliExit::File.report(&CliError::Stdout(error))),
+        _ => Ok(()),
     }
 }
 
@@ -58,11 +58,19 @@ pub(crate) fn write_until_shutdown(out: &mut (impl Write + AsRawFd), bytes: &[u8
     bytes.chunks(libc::PIPE_BUF).try_for_each(|chunk| {
         while stays_blocked(out, timeout_ms) {
             if is_shutdown_requested() {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing, and the command is to end"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "output is blocked during shutdown"));
             }
         }
         out.write_all(chunk)
     })
+}
+
+/// Whether the file is non-empty and lacks a final newline.
+pub(crate) fn ends_with_partial_line(file: &File) -> io::Result<bool> {
+    let Some(at) = file.metadata()?.len().checked_sub(1) else { return Ok(false) };
+    let mut last = [0];
+    file.read_exact_at(&mut last, at)?;
+    Ok(last != *b"\n")
 }
 
 /// Formats a count with its noun, such as "1 row" or "2 rows".

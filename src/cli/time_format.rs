@@ -1,12 +1,12 @@
 //! Human-readable durations and timestamps.
 
-use streamcast_proto::Civil;
+use chrono::DateTime;
 
 const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;
 
 /// Formats microseconds in the syntax of `--max-age`, using the largest unit that divides them exactly.
-pub(crate) fn format_duration(us: i64) -> String {
+fn format_duration(us: i64) -> String {
     const UNITS: [(&str, i64); 5] =
         [("d", DAY_S * SECOND_US), ("h", 3_600 * SECOND_US), ("min", 60 * SECOND_US), ("s", SECOND_US), ("ms", 1_000)];
     match UNITS.iter().find(|(_, unit)| us % unit == 0) {
@@ -15,10 +15,14 @@ pub(crate) fn format_duration(us: i64) -> String {
     }
 }
 
+/// Formats a retention period in microseconds as `for 30d`, or `forever` if there is none.
+pub(crate) fn format_retention(us: Option<i64>) -> String {
+    us.map_or_else(|| "forever".to_owned(), |us| format!("for {}", format_duration(us)))
+}
+
 /// Formats microseconds since the Unix epoch as a UTC date and time, to the second.
 pub(crate) fn format_timestamp(us: i64) -> String {
-    let Civil { year, month, day, hour, minute, second } = Civil::of(us);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    DateTime::from_timestamp(us.div_euclid(SECOND_US), 0).map_or_else(|| format!("{us} us"), |time| time.to_string())
 }
 
 #[cfg(test)]

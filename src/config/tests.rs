@@ -243,10 +243,7 @@ fn errors_have_position_message_and_help() {
         ),
         ("listen = 8765".into(), "1:10: `listen` must be a string, not 8765 [config_invalid_value]"),
         ("root = \"\"".into(), "1:8: a path must not be empty"),
-        (
-            "cores = \"one\"".into(),
-            "1:9: invalid core list `one`: `one` is not a number",
-        ),
+        ("cores = \"one\"".into(), "1:9: invalid core list `one`: `one` is not a number"),
         ("cores = -1".into(), "1:9: `cores` must be"),
         ("registry = 1".into(), "1:12: `registry` must be a table, not 1"),
         ("[registry]\nbroker_id = \"\"".into(), "2:13: `broker_id` must be 1 to 128 bytes"),
@@ -262,15 +259,15 @@ fn errors_have_position_message_and_help() {
         ),
         (
             "[registry.profiles.a]\nrevision = \"1\"\npublished = \"s3://buck et/x\"".into(),
-            "3:13: invalid table location \"s3://buck et/x\": a bucket's name has letters",
+            "3:13: invalid table location \"s3://buck et/x\": a bucket name may contain only letters",
         ),
         (
             in_stream("published = \"s3://b/a//b\""),
-            "4:13: invalid table location \"s3://b/a//b\": a key has no empty parts",
+            "4:13: invalid table location \"s3://b/a//b\": an object key must not have an empty",
         ),
         (
             in_stream("published = \"s3://b/../up\""),
-            "4:13: invalid table location \"s3://b/../up\": a key has no empty parts",
+            "4:13: invalid table location \"s3://b/../up\": an object key must not have an empty",
         ),
         (
             in_stream("published = \"file:///a/../b\""),
@@ -345,8 +342,8 @@ fn errors_have_position_message_and_help() {
         ("[[stream]]\nname = \"r\"\nexactly_once = true".into(), "3:16: `exactly_once` needs a durable stream"),
         ("[[stream]]\nname = \"r\"\nslow = \"replay\"".into(), "3:8: `slow = \"replay\"` needs a durable stream"),
         (in_stream("slow = \"stop\""), "4:8: `slow` must be \"drop\" or \"replay\", not the string \"stop\""),
-        (in_stream("sort_by = [\"j\"]"), "4:12: sort column `j` is no column of the schema"),
-        (in_stream("sort_by = [\"i\", \"i\"]"), "4:17: sort column `i` is there twice"),
+        (in_stream("sort_by = [\"j\"]"), "4:12: sort column `j` is not a column of the schema"),
+        (in_stream("sort_by = [\"i\", \"i\"]"), "4:17: sort column `i` is listed twice"),
         (
             "[[stream]]\nname = \"t\"\ndurable = true\nsort_by = [\"i\"]".to_owned(),
             "4:12: sort column `i` needs a schema",

@@ -3,7 +3,8 @@
 use streamcast_lake::DataLossReport;
 
 use crate::broker::accept_loss;
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::{print_stderr, print_stdout};
 
@@ -12,37 +13,31 @@ use crate::cli::print::{print_stderr, print_stdout};
 /// Use this when journal.db-wal is missing or corrupt and has no backup. Rows in Parquet files are kept. Lost offsets
 /// are never reused: the stream continues 2^40 offsets later. A healthy data root is left unchanged.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["accept-loss --root data"]))]
 pub(crate) struct AcceptLossArgs {
     #[command(flatten)]
     root: OfflineArgs,
 }
 
 /// Runs `accept-loss` and prints the lost offset range of each stream.
-pub(crate) fn run(args: AcceptLossArgs) -> CliExit {
-    let config = match args.root.load_config() {
-        Ok(config) => config,
-        Err(exit) => return exit,
-    };
-    let (mut exit, mut any_lost) = (CliExit::Done, false);
-    let accepted = accept_loss(&config, &mut |loss| (exit, any_lost) = (print_stdout(describe_loss(loss)), true));
-    if any_lost {
+pub(crate) fn run(args: AcceptLossArgs) -> CliResult {
+    let config = args.root.load_config()?;
+    let mut printed = None;
+    let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss))));
+    if printed.is_some() {
         print_stderr(
-            "marks of exactly-once publishers, idempotency keys, validators, erasures and deletions may be older than the rows: send only what \
-             the streams lack, with `publish --continue` or under a new id, and make the last changes again",
+            "warning: publisher marks, idempotency keys, validators, erasures and deletions may be out of date\n\
+             help: Resend only the missing rows, with `publish --continue` or a new publisher id, and repeat recent \
+             changes.",
         );
     }
-    match accepted {
-        Ok(()) if any_lost => exit,
-        Ok(()) => print_stdout("no stream that the journal knows has lost rows"),
-        Err(error) => lifecycle_failure(&error),
-    }
+    accepted.map_err(lifecycle_failure)?;
+    printed.unwrap_or_else(|| print_stdout("no stream in the journal has lost rows"))
 }
 
-fn describe_loss(DataLossReport { stream, lost_offsets: offsets, next_offset }: &DataLossReport) -> String {
-    match offsets {
-        Some((first, last)) => {
-            format!("{stream}: offsets {first} to {last} are given up; the next row gets {next_offset}")
-        }
-        None => format!("{stream}: files and documents account for its offsets; the next row gets {next_offset}"),
+fn describe_loss(DataLossReport { stream, lost_offsets, next_offset }: &DataLossReport) -> String {
+    match lost_offsets {
+        Some((first, last)) => format!("{stream}: offsets {first} to {last} are lost; next offset {next_offset}"),
+        None => format!("{stream}: files and stream metadata account for all offsets; next offset {next_offset}"),
     }
 }

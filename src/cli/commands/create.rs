@@ -3,23 +3,26 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_api::{RegistryRecord, read_declaration};
-use streamcast_journal::{Journal, JournalError, JournalSettings};
+use streamcast_journal::{Journal, JournalError, JournalSettings, open_journal};
 use streamcast_lake::{DeclaredLayout, MetadataInitOptions, check_directory_unused, prepare_new_stream_location};
-use streamcast_proto::{Schema, StreamSpec, check_durable_name};
+use streamcast_proto::{StreamSpec, check_durable_name};
 use streamcast_table::TableLayout;
 
 use crate::broker::vacate_name_offline;
 use crate::cli::data_root::DataRootArgs;
-use crate::cli::exit::CliExit;
-use crate::cli::offline::{configured_shape, ensure_not_guarded};
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples;
+use crate::cli::offline::{compile_schema_file, configured_layout, ensure_not_guarded};
 use crate::cli::print::print_stdout;
-use crate::config::load_schema;
+use crate::error_report::ErrorReport;
 
 /// Create a durable stream
 ///
 /// The data root is created if it is missing. Every broker started on it serves the stream. To set limits or replay
 /// options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["create trades --schema trades.json --exactly-once"]))]
 pub(crate) struct CreateArgs {
     /// Stream name, 1 to 128 bytes
     name: String,
@@ -27,7 +30,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "FILE", required = true)]
     schema: PathBuf,
     #[command(flatten)]
-    place: DataRootArgs,
+    location: DataRootArgs,
     /// Accept publisher ids and sequence numbers, so that a resent row is stored once
     #[arg(long)]
     exactly_once: bool,
@@ -37,25 +40,16 @@ pub(crate) struct CreateArgs {
 }
 
 /// Runs `create`. Creating an identical stream again succeeds and changes nothing.
-pub(crate) fn run(args: CreateArgs) -> CliExit {
-    let document = match load_schema(&args.schema) {
-        Ok(document) => document,
-        Err(error) => return CliExit::config(&error),
-    };
-    let schema = match Schema::compile(&document, true) {
-        Ok(schema) => schema,
-        Err(error) => return CliExit::Usage.with_error(format_args!("{}: {error}", args.schema.display())),
-    };
-    if let Err(error) = TableLayout::for_new_log(&schema) {
-        return CliExit::Usage.with_error(format_args!("{}: {error}", args.schema.display()));
-    }
-    if let Some((column, problem)) = schema.invalid_sort_column(&args.sort_by) {
-        return CliExit::Usage.with_error(format_args!("`{column}` in --sort-by {problem}"));
+pub(crate) fn run(args: CreateArgs) -> CliResult {
+    let schema = compile_schema_file(&args.schema)?;
+    let layout = TableLayout::for_new_log(&schema);
+    layout.map_err(|error| ErrorReport::new(&error).context(args.schema.display())).or_exit(CliExit::Usage)?;
+    if let Some((column, reason)) = schema.invalid_sort_column(&args.sort_by) {
+        let (column, reason) = (column.to_owned(), reason.to_string());
+        return Err(CliExit::Usage.report(&CliError::InvalidSortColumn { column, reason }));
     }
     // Validate the name first, so that an invalid name does not leave an empty data root behind.
-    if let Err(error) = check_durable_name(&args.name) {
-        return CliExit::Usage.with_error(error);
-    }
+    check_durable_name(&args.name).or_exit(CliExit::Usage)?;
     let spec = StreamSpec {
         name: args.name,
         schema_canonical: schema.canonical().to_owned(),
@@ -63,67 +57,51 @@ pub(crate) fn run(args: CreateArgs) -> CliExit {
         exactly_once: args.exactly_once,
         group_commit: true,
     };
-    let root = match args.place.root() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    let mut journal = match streamcast_journal::open_journal(&root, JournalSettings::default()) {
-        Ok(journal) => journal,
-        Err(error) => return CliExit::File.with_error(error),
-    };
+    let root = args.location.root()?;
+    let mut journal = open_journal(&root, JournalSettings::default()).or_exit(CliExit::File)?;
     let exists = journal.record(&spec.name).is_some();
-    if !exists && let Err(exit) = prepare(&args.place, &root, &journal, &spec) {
-        return exit;
+    if !exists {
+        prepare(&args.location, &root, &journal, &spec)?;
     }
-    match journal.declare(&spec) {
-        Ok(record) => {
-            let what = if exists { "is there already" } else { "created" };
-            print_stdout(format_args!(
-                "{} {what}: stream id {}, next offset {}",
-                record.name, record.stream_id, record.end_offset
-            ))
-        }
-        Err(error @ (JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. })) => {
-            CliExit::Usage.with_error(error)
-        }
-        Err(error) => CliExit::File.with_error(error),
-    }
+    let record = journal.declare(&spec).map_err(|error| match error {
+        JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. } => CliExit::Usage.report(&error),
+        _ => CliExit::File.report(&error),
+    })?;
+    let outcome = if exists { "already exists" } else { "created" };
+    print_stdout(format_args!(
+        "{} {outcome}: stream id {}, next offset {}",
+        record.name, record.stream_id, record.end_offset
+    ))
 }
 
 /// Checks that the new stream's name and table location are unused, and prepares its metadata directory.
-fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> Result<(), CliExit> {
+fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> CliResult {
     let published = check_declared(location, root, spec)?;
-    vacate_name_offline(journal, &spec.name, published.as_deref()).map_err(|error| CliExit::File.with_error(error))?;
+    vacate_name_offline(journal, &spec.name, published.as_deref()).or_exit(CliExit::File)?;
     if let Some(published) = &published {
-        check_directory_unused(root, &spec.name, published).map_err(|error| CliExit::File.with_error(error))?;
+        check_directory_unused(root, &spec.name, published).or_exit(CliExit::File)?;
     }
-    prepare_new_stream_location(journal.root(), &spec.name, &MetadataInitOptions::default())
-        .map_err(|error| CliExit::File.with_error(error))
+    prepare_new_stream_location(journal.root(), &spec.name, &MetadataInitOptions::default()).or_exit(CliExit::File)
 }
 
 /// Fails if the new stream conflicts with its declaration in the configuration or the control API. Returns the
 /// configured table location, if any.
-fn check_declared(location: &DataRootArgs, root: &Path, spec: &StreamSpec) -> Result<Option<String>, CliExit> {
+fn check_declared(location: &DataRootArgs, root: &Path, spec: &StreamSpec) -> CliResult<Option<String>> {
     let name = &spec.name;
-    let check = |by: &str, shape: &DeclaredLayout| match shape.describe_mismatch(&spec.schema_canonical, &spec.sort_by)
-    {
-        Some(how) => Err(CliExit::Usage.with_error(format_args!(
-            "stream {name:?} is declared {by} {how}; make it as it is declared, or under another name"
-        ))),
-        None => Ok(()),
+    let check = |source_name, layout: &DeclaredLayout| {
+        let Some(difference) = layout.describe_mismatch(&spec.schema_canonical, &spec.sort_by) else { return Ok(()) };
+        Err(CliExit::Usage.report(&CliError::DeclaredDifferently { stream: name.clone(), source_name, difference }))
     };
-    if let Some(RegistryRecord { definition, .. }) =
-        read_declaration(root, name).map_err(|error| CliExit::File.with_error(error))?
-    {
+    if let Some(RegistryRecord { definition, .. }) = read_declaration(root, name).or_exit(CliExit::File)? {
         check(
-            "over the control API",
+            "through the control API",
             &DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, None),
         )?;
     }
     let Some(config) = location.config_unless_root_only()? else { return Ok(None) };
     ensure_not_guarded(&config, name)?;
     let Some(declared) = config.streams.into_iter().find(|declared| declared.name == *name) else { return Ok(None) };
-    let shape = configured_shape(declared)?;
-    check("in the configuration", &shape)?;
-    Ok(shape.published)
+    let layout = configured_layout(declared)?;
+    check("in the configuration", &layout)?;
+    Ok(layout.published)
 }

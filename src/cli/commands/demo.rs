@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::cli::exit::CliExit;
-use crate::cli::options::{CpuCoreArgs, LogFormatArg, ShutdownSignals, runtime, start_logging};
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
+use crate::cli::options::{CpuCoreArgs, LogFormatArg, start_logging};
+use crate::cli::runtime::{ShutdownSignals, client_runtime};
 use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
 use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, DemoRoot, RunningBrokerInfo};
 
@@ -18,6 +21,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// Serves two streams: `trades`, a simulated market, and `host`, this machine's telemetry.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["demo", "demo --rate 5000 --root demo-data"]))]
 pub(crate) struct DemoArgs {
     /// Data root to keep; must be new or from an earlier demo [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
@@ -40,13 +44,13 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = config::parse_level)]
     log: LogLevel,
     /// Log format [default: text on a terminal, otherwise json]
-    #[arg(long, value_name = "FORM")]
+    #[arg(long, value_name = "FORMAT")]
     log_format: Option<LogFormatArg>,
 }
 
 /// Runs `demo` until a shutdown signal arrives.
-pub(crate) fn run(args: DemoArgs) -> CliExit {
-    let log = LoggingConfig { level: args.log, json: args.log_format.map(|form| form == LogFormatArg::Json) };
+pub(crate) fn run(args: DemoArgs) -> CliResult {
+    let log = LoggingConfig { level: args.log, json: args.log_format.map(|format| format == LogFormatArg::Json) };
     let mut options = DemoOptions {
         root: args.root,
         listen: args.listen,
@@ -58,20 +62,12 @@ pub(crate) fn run(args: DemoArgs) -> CliExit {
     };
     args.cores.apply(&mut options.cores);
     if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
-        return CliExit::Usage.with_error(format_args!(
-            "not listening on {}: the demo asks nobody for a password; listen on 127.0.0.1, or accept that with --insecure",
-            options.listen
-        ));
+        return Err(CliExit::Usage.report(&CliError::InsecureDemo(options.listen)));
     }
-    if let Err(error) = start_logging(log) {
-        return CliExit::Usage.with_error(error);
-    }
+    start_logging(log)?;
     // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
     // broker's runtime delivers signals that arrive in between.
-    let signals = match runtime() {
-        Ok(early) => early.block_on(async { ShutdownSignals::listen().with_hangup() }),
-        Err(error) => return CliExit::Failed.with_error(error),
-    };
+    let signals = client_runtime()?.block_on(async { ShutdownSignals::listen().with_hangup() });
     let serve = |config: BrokerConfig, root: Arc<DemoRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
@@ -83,12 +79,11 @@ pub(crate) fn run(args: DemoArgs) -> CliExit {
         }
         broker.stop()
     };
-    match demo::run(&options, serve) {
-        Ok(()) => CliExit::Done,
-        Err(error @ (DemoError::InvalidRate(_) | DemoError::RootInUse(_))) => CliExit::Usage.with_error(error),
-        Err(error @ DemoError::TempDir(_)) => CliExit::File.with_error(error),
-        Err(DemoError::Broker(error)) => CliExit::broker(&error, None),
-    }
+    demo::run(&options, serve).map_err(|error| match &error {
+        DemoError::InvalidRate(_) | DemoError::RootInUse(_) => CliExit::Usage.report(&error),
+        DemoError::TempDir(_) => CliExit::File.report(&error),
+        DemoError::Broker(error) => CliExit::broker(error, None),
+    })
 }
 
 /// Waits for SIGTERM, SIGINT or SIGHUP. A second signal removes the temporary data root and exits immediately.

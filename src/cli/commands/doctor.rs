@@ -14,7 +14,8 @@ use streamcast_sys::{allowed_cores, plan_cores};
 use self::host::HostFiles;
 use self::report::{DoctorFinding, FindingSeverity};
 use crate::cli::data_root::DataRootArgs;
-use crate::cli::exit::CliExit;
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
 use crate::cli::options::CpuCoreArgs;
 use crate::cli::print::print_stdout;
 use crate::config::BrokerConfig;
@@ -25,9 +26,10 @@ use crate::config::BrokerConfig;
 /// Exits with 1 if a check fails. Writes and deletes a small file in the data root and a small object in each
 /// configured bucket.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["doctor --root /var/lib/streamcast --cores 0-7"]))]
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
-    place: DataRootArgs,
+    location: DataRootArgs,
     #[command(flatten)]
     cores: CpuCoreArgs,
     /// Print one JSON document
@@ -36,17 +38,14 @@ pub(crate) struct DoctorArgs {
 }
 
 /// Runs `doctor` and prints the findings.
-pub(crate) fn run(args: DoctorArgs) -> CliExit {
-    let mut config = match args.place.config() {
-        Ok(config) => config,
-        Err(exit) => return exit,
-    };
+pub(crate) fn run(args: DoctorArgs) -> CliResult {
+    let mut config = args.location.config()?;
     args.cores.apply(&mut config.cores);
     let findings = run_checks(&HostFiles::new("/"), &config);
     let printed =
         if args.json { print_stdout(report::as_json(&findings)) } else { print_stdout(report::as_text(&findings)) };
     match report::worst(&findings) {
-        FindingSeverity::Fail => CliExit::Failed,
+        FindingSeverity::Fail => Err(CliExit::Failed),
         FindingSeverity::Ok | FindingSeverity::Warn => printed,
     }
 }

@@ -1,11 +1,13 @@
 //! The `flush` command: publishes all rows of a stream to its Iceberg table.
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
 /// Publish all rows of a stream to its Iceberg table
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["flush trades"]))]
 pub(crate) struct FlushArgs {
     /// Stream name
     name: String,
@@ -17,19 +19,11 @@ pub(crate) struct FlushArgs {
 }
 
 /// Runs `flush` and prints the number of published rows.
-pub(crate) fn run(args: FlushArgs) -> CliExit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    match root.flush(&args.name, args.evict) {
-        Ok(published) => {
-            let (name, end) = (&args.name, published.end);
-            match published.rows {
-                0 => print_stdout(format_args!("{name}: there are no rows to publish")),
-                rows => print_stdout(format_args!("{name}: {rows} rows are published, up to offset {}", end - 1)),
-            }
-        }
-        Err(error) => lifecycle_failure(&error),
+pub(crate) fn run(FlushArgs { name, evict, root }: FlushArgs) -> CliResult {
+    let mut root = root.open()?;
+    let published = root.flush(&name, evict).map_err(lifecycle_failure)?;
+    match published.rows {
+        0 => print_stdout(format_args!("{name}: no rows to publish")),
+        rows => print_stdout(format_args!("{name}: {rows} rows are published, up to offset {}", published.end - 1)),
     }
 }

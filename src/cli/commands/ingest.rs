@@ -1,23 +1,22 @@
 //! The `ingest` command: bulk-loads files into a stream.
 
-use std::io::{self, IsTerminal};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use streamcast_lake::{BulkLoadProgress, BulkLoadRequest, CatalogError, CommittedLoadRange, LifecycleError};
 use streamcast_table::IngestFormat;
 
-use crate::cli::exit::CliExit;
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
-use crate::cli::options::{ShutdownSignals, runtime};
-use crate::cli::print::{print_stderr, print_stdout, write_stderr};
-
-/// Minimum interval between two redraws of the progress bar.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+use crate::cli::print::{print_stderr, print_stdout};
+use crate::cli::progress::progress_bar;
+use crate::cli::runtime::{ShutdownSignals, client_runtime};
 
 /// Bulk-load Parquet, Arrow, CSV or JSON files into a stream
 ///
@@ -25,6 +24,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// types are widened. After a failure or a signal, the command prints which rows were loaded and how to resume. Loading
 /// a file twice duplicates its rows.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["ingest trades january.parquet february.csv"]))]
 pub(crate) struct IngestArgs {
     /// Stream name
     name: String,
@@ -67,28 +67,26 @@ impl From<IngestFormatArg> for IngestFormat {
 }
 
 /// Runs `ingest`. After a failure, prints which rows were loaded and how to resume.
-pub(crate) fn run(args: IngestArgs) -> CliExit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    if let Err(exit) = args.root.ensure_not_retired(&args.name) {
-        return exit;
-    }
+pub(crate) fn run(args: IngestArgs) -> CliResult {
+    let mut root = args.root.open()?;
+    args.root.ensure_not_retired(&args.name)?;
     let load = BulkLoadRequest {
         stream: &args.name,
         sources: &args.files,
         format: args.format.map(IngestFormat::from),
         skip_rows: args.skip_rows,
     };
-    let interrupted = match watch_for_interrupt() {
-        Ok(interrupted) => interrupted,
-        Err(error) => return CliExit::startup_failed(error),
-    };
-    let mut bar = IngestProgressBar::new(args.quiet);
+    let interrupted = watch_for_interrupt()?;
+    let started = Instant::now();
+    let bar = progress_bar("[{bar:30}] {percent:>3} %  {msg}", args.quiet);
     let mut loaded = None;
     let mut progress = |loading: BulkLoadProgress| {
-        bar.show(loading);
+        if !bar.is_hidden() {
+            let rate = loading.rows as f64 / started.elapsed().as_secs_f64().max(1e-3);
+            bar.set_length(loading.bytes_total);
+            bar.set_position(loading.bytes);
+            bar.set_message(format!("{} rows, {rate:.0} rows/s", loading.rows));
+        }
         loaded = loading.loaded;
         if interrupted.load(Relaxed) {
             // The load has no cancellation API, so unwind out of it. This leaves the same state as an error and skips
@@ -97,18 +95,15 @@ pub(crate) fn run(args: IngestArgs) -> CliExit {
         }
     };
     let outcome = catch_unwind(AssertUnwindSafe(|| root.ingest(&load, &mut progress)));
-    bar.clear();
+    bar.finish_and_clear();
     match outcome {
-        Ok(Ok(_)) if args.quiet => CliExit::Done,
+        Ok(Ok(_)) if args.quiet => Ok(()),
         Ok(Ok(loaded)) => {
-            let text = format!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, bar.seconds()));
-            let exit = print_stdout(&text);
-            if exit != CliExit::Done {
-                // Repeat the summary on stderr, so that a failed stdout is not mistaken for a failed load and the load
-                // repeated.
-                print_stderr(text);
-            }
-            exit
+            let text =
+                format!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, started.elapsed().as_secs_f64()));
+            // If stdout fails, repeat the summary on stderr. Otherwise the user might assume that the load failed, and
+            // repeat it.
+            print_stdout(&text).inspect_err(|_| print_stderr(&text))
         }
         Ok(Err(error)) => {
             match (&*error.cause, error.loaded) {
@@ -116,17 +111,17 @@ pub(crate) fn run(args: IngestArgs) -> CliExit {
                     LifecycleError::Catalog(CatalogError::CommitInDoubt { .. }),
                     Some(CommittedLoadRange { start, .. }),
                 ) => print_stderr(format_args!(
-                    "it is not known what was loaded; once the disk is well, `show {}` tells the next offset, and as many rows \
-                     are loaded as that is above {start}",
+                    "the outcome of the load is unknown; once the disk is healthy, run `show {}`: the number of \
+                     loaded rows is its next offset minus {start}",
                     args.name
                 )),
                 (_, loaded) => report_partial_load(&args, loaded),
             }
-            lifecycle_failure(&error.cause)
+            Err(lifecycle_failure(*error.cause))
         }
         Err(cause) if cause.is::<IngestInterrupted>() => {
             report_partial_load(&args, loaded);
-            CliExit::Interrupted.with_error("interrupted")
+            Err(CliExit::Interrupted.report(&CliError::Interrupted))
         }
         Err(cause) => resume_unwind(cause),
     }
@@ -136,21 +131,23 @@ pub(crate) fn run(args: IngestArgs) -> CliExit {
 struct IngestInterrupted;
 
 /// Returns a flag that the first shutdown signal sets. A second signal exits the process.
-fn watch_for_interrupt() -> io::Result<Arc<AtomicBool>> {
+fn watch_for_interrupt() -> CliResult<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     let setter = Arc::clone(&flag);
-    let runtime = runtime()?;
+    let runtime = client_runtime()?;
     let mut signals = runtime.block_on(async { ShutdownSignals::listen().with_hangup() });
-    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        runtime.block_on(async {
-            signals.next().await;
-            setter.store(true, Relaxed);
-            signals.next().await;
-        });
-        let exit = CliExit::Interrupted
-            .with_error("asked twice: ending at once; `show` tells by the next offset what was loaded");
-        std::process::exit(exit.code().into());
-    })?;
+    std::thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(move || {
+            runtime.block_on(async {
+                signals.next().await;
+                setter.store(true, Relaxed);
+                signals.next().await;
+            });
+            let exit = CliExit::Interrupted.report(&CliError::IngestAborted);
+            std::process::exit(exit.code().into());
+        })
+        .map_err(CliExit::startup_failed)?;
     Ok(flag)
 }
 
@@ -177,49 +174,10 @@ fn report_partial_load(args: &IngestArgs, loaded: Option<CommittedLoadRange>) {
     ));
     if let Some(file) = args.files.get(loaded.source) {
         print_stderr(format_args!(
-            "to go on, load {} with --skip-rows {}, and the files behind it",
+            "to resume, load {} with --skip-rows {}, followed by the remaining files",
             file.display(),
             loaded.source_rows
         ));
-    }
-}
-
-/// Progress bar of `ingest`, shown only if stderr is a terminal.
-struct IngestProgressBar {
-    shown: bool,
-    quiet: bool,
-    started: Instant,
-    last: Option<Instant>,
-}
-
-impl IngestProgressBar {
-    fn new(quiet: bool) -> Self {
-        let quiet = quiet || !std::io::stderr().is_terminal();
-        Self { shown: false, quiet, started: Instant::now(), last: None }
-    }
-
-    fn seconds(&self) -> f64 {
-        self.started.elapsed().as_secs_f64()
-    }
-
-    fn show(&mut self, loading: BulkLoadProgress) {
-        const WIDTH: usize = 30;
-        if self.quiet || self.last.is_some_and(|last| last.elapsed() < REFRESH_INTERVAL) {
-            return;
-        }
-        self.last = Some(Instant::now());
-        self.shown = true;
-        let part = if loading.bytes_total == 0 { 1.0 } else { loading.bytes as f64 / loading.bytes_total as f64 };
-        let filled = (part.clamp(0.0, 1.0) * WIDTH as f64) as usize;
-        let bar: String = (0..WIDTH).map(|index| if index < filled { '#' } else { '.' }).collect();
-        let rate = loading.rows as f64 / self.seconds().max(1e-3);
-        write_stderr(format_args!("\r\x1b[K[{bar}] {:3.0} %  {} rows, {rate:.0} rows/s", part * 100.0, loading.rows));
-    }
-
-    fn clear(&mut self) {
-        if std::mem::take(&mut self.shown) {
-            write_stderr("\r\x1b[K");
-        }
     }
 }
 

@@ -1,24 +1,29 @@
 //! The `keys` command: manages API keys and hashes passwords.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use streamcast_auth::{
-    ApiKeyFile, ApiKeyRecord, AuthError, GrantsConfig, StringOrList, api_key_id, check_password, hash_password,
-    unix_seconds,
+    ApiKeyFile, ApiKeyRecord, GrantsConfig, StringOrList, api_key_id, check_password, hash_password, unix_seconds,
 };
 use streamcast_proto::ErrorExt as _;
 
 use crate::cli::data_root::config_path;
-use crate::cli::exit::CliExit;
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples;
 use crate::cli::print::{print_stderr, print_stdout, write_stderr};
 use crate::config::BrokerConfig;
+
+const RELOAD_HINT: &str = "help: Send SIGHUP to a running broker to reload the keys.";
 
 /// Manage API keys and hash passwords
 ///
 /// A running broker reloads the key file on SIGHUP.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["keys add dashboard --grant 'data.read=trades.*' --expires 90d", "keys list"]))]
 pub(crate) struct KeysArgs {
     #[command(subcommand)]
     action: KeysSubcommand,
@@ -34,6 +39,7 @@ enum KeysSubcommand {
 
 /// Create an API key and print it once; only its hash is stored
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["keys add dashboard --grant 'data.read=trades.*' --expires 90d"]))]
 struct AddKeyArgs {
     /// Name of the principal that uses the key
     name: String,
@@ -42,7 +48,7 @@ struct AddKeyArgs {
     #[arg(long = "grant", value_name = "ACTION=STREAM", value_parser = parse_grant)]
     grants: Vec<GrantArg>,
     /// Lifetime with unit s, m, h or d, such as 90d [default: unlimited]
-    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     #[command(flatten)]
     file: KeyFileArgs,
@@ -50,6 +56,7 @@ struct AddKeyArgs {
 
 /// List API keys, without their secrets
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["keys list --json"]))]
 struct ListKeysArgs {
     /// Print one JSON object per line
     #[arg(long)]
@@ -60,6 +67,7 @@ struct ListKeysArgs {
 
 /// Revoke an API key
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["keys revoke KEY_ID"]))]
 struct RevokeKeyArgs {
     /// Key id (the part between the underscores), or the whole key
     id: String,
@@ -69,6 +77,7 @@ struct RevokeKeyArgs {
 
 /// Hash a password from stdin for the policy file
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["keys password < password.txt"]))]
 struct HashPasswordArgs {}
 
 /// Options that locate the API key file.
@@ -83,70 +92,59 @@ struct KeyFileArgs {
 }
 
 impl KeyFileArgs {
-    fn path(self) -> Result<PathBuf, CliExit> {
+    fn path(self) -> CliResult<PathBuf> {
         if let Some(path) = self.file {
             return Ok(path);
         }
         let config = config_path(self.config).map(|path| BrokerConfig::load(&path)).transpose();
-        let keys = config.map_err(|error| CliExit::config(&error))?.and_then(|config| config.auth.keys);
+        let keys = config.map_err(CliExit::config)?.and_then(|config| config.auth.keys);
         Ok(keys.unwrap_or_else(|| PathBuf::from("keys.json")))
-    }
-
-    fn with_path(self, act: impl FnOnce(&Path) -> Result<CliExit, AuthError>) -> CliExit {
-        match self.path() {
-            Ok(path) => act(&path).unwrap_or_else(|error| CliExit::File.with_error(error)),
-            Err(exit) => exit,
-        }
     }
 }
 
 /// Runs a `keys` subcommand.
-pub(crate) fn run(args: KeysArgs) -> CliExit {
+pub(crate) fn run(args: KeysArgs) -> CliResult {
     match args.action {
-        KeysSubcommand::Add(AddKeyArgs { name, grants, expires, file }) => {
-            file.with_path(|path| add(&name, grants, expires, path))
-        }
-        KeysSubcommand::List(ListKeysArgs { json, file }) => file.with_path(|path| list(path, json)),
-        KeysSubcommand::Revoke(RevokeKeyArgs { id, file }) => {
-            file.with_path(|path| revoke(api_key_id(&id).unwrap_or(&id), path))
-        }
+        KeysSubcommand::Add(AddKeyArgs { name, grants, expires, file }) => add(&name, grants, expires, &file.path()?),
+        KeysSubcommand::List(ListKeysArgs { json, file }) => list(&file.path()?, json),
+        KeysSubcommand::Revoke(RevokeKeyArgs { id, file }) => revoke(api_key_id(&id).unwrap_or(&id), &file.path()?),
         KeysSubcommand::Password(_) => password(),
     }
 }
 
-fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path) -> Result<CliExit, AuthError> {
+fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path) -> CliResult {
     let grants = (!grants.is_empty()).then(|| {
-        let mut table = std::collections::BTreeMap::<String, Vec<String>>::new();
+        let mut table = BTreeMap::<String, Vec<String>>::new();
         grants.into_iter().for_each(|(action, mut streams)| table.entry(action).or_default().append(&mut streams));
         GrantsConfig::Some(table.into_iter().map(|(action, streams)| (action, StringOrList::More(streams))).collect())
     });
     if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
-        return Ok(CliExit::Usage.with_error("a name has at least one character, no colon and no control characters"));
+        return Err(CliExit::Usage.report(&CliError::InvalidPrincipalName));
     }
     if let Some(warning) = grants.as_ref().and_then(GrantsConfig::lint) {
         print_stderr(format_args!("warning: {warning}"));
     }
-    let _lock = ApiKeyFile::lock(path)?;
-    let mut file = ApiKeyFile::load_or_new(path)?;
+    let _lock = ApiKeyFile::lock(path).or_exit(CliExit::File)?;
+    let mut file = ApiKeyFile::load_or_new(path).or_exit(CliExit::File)?;
     let (record, key) = ApiKeyRecord::generate(name, expires, grants);
     let id = record.id.clone();
     file.keys.push(record);
-    file.save(path)?;
+    file.save(path).or_exit(CliExit::File)?;
     // A broken pipe is an error here, because the key can never be printed again.
     if let Err(error) = writeln!(std::io::stdout(), "{key}") {
         file.keys.pop();
-        file.save(path)?;
-        return Ok(CliExit::File.with_error(format_args!("the output cannot be written, so no key was added: {error}")));
+        file.save(path).or_exit(CliExit::File)?;
+        return Err(CliExit::File.report(&CliError::KeyNotPrinted(error)));
     }
     print_stderr(format_args!(
-        "key {id} for {name}, in {}; it is not shown again. Send SIGHUP to a running broker.",
+        "added key {id} for {name} to {}; it cannot be shown again\n{RELOAD_HINT}",
         path.display()
     ));
-    Ok(CliExit::Done)
+    Ok(())
 }
 
-fn list(path: &Path, json: bool) -> Result<CliExit, AuthError> {
-    let file = ApiKeyFile::load(path)?;
+fn list(path: &Path, json: bool) -> CliResult {
+    let file = ApiKeyFile::load(path).or_exit(CliExit::File)?;
     let now = unix_seconds(SystemTime::now());
     let line = |key: &ApiKeyRecord| {
         if json {
@@ -155,7 +153,7 @@ fn list(path: &Path, json: bool) -> Result<CliExit, AuthError> {
                 .to_string();
         }
         let expires = match key.expires.map(|at| at.saturating_sub(now)) {
-            None => "no end".to_owned(),
+            None => "no expiry".to_owned(),
             Some(0) => "expired".to_owned(),
             Some(left_s @ ..3600) => format!("{} min left", left_s.div_ceil(60)),
             Some(left_s @ ..86_400) => format!("{} h left", left_s.div_ceil(3600)),
@@ -164,12 +162,12 @@ fn list(path: &Path, json: bool) -> Result<CliExit, AuthError> {
         format!("{}  {:<24} {:<12} {}", key.id, key.name, expires, describe_grants(key.grants.as_ref()))
     };
     let lines: Vec<String> = file.keys.iter().map(line).collect();
-    Ok(if lines.is_empty() { CliExit::Done } else { print_stdout(lines.join("\n")) })
+    print_stdout(lines.join("\n"))
 }
 
 fn describe_grants(grants: Option<&GrantsConfig>) -> String {
     match grants {
-        None => "as the policy says".to_owned(),
+        None => "from the policy".to_owned(),
         Some(GrantsConfig::All(all)) => all.clone(),
         Some(GrantsConfig::Some(table)) => {
             let each = table.iter().map(|(action, streams)| format!("{action}={}", streams.as_slice().join(",")));
@@ -178,47 +176,41 @@ fn describe_grants(grants: Option<&GrantsConfig>) -> String {
     }
 }
 
-fn revoke(id: &str, path: &Path) -> Result<CliExit, AuthError> {
-    let _lock = ApiKeyFile::lock(path)?;
-    let mut file = ApiKeyFile::load(path)?;
+fn revoke(id: &str, path: &Path) -> CliResult {
+    let _lock = ApiKeyFile::lock(path).or_exit(CliExit::File)?;
+    let mut file = ApiKeyFile::load(path).or_exit(CliExit::File)?;
     let before = file.keys.len();
     file.keys.retain(|key| key.id != id);
     if file.keys.len() == before {
-        return Ok(CliExit::Failed.with_error(format_args!("there is no key {id:?}; `keys list` shows them")));
+        return Err(CliExit::Failed.report(&CliError::KeyNotFound(id.to_owned())));
     }
-    file.save(path)?;
+    file.save(path).or_exit(CliExit::File)?;
     let printed = print_stdout(format_args!("revoked {id}"));
-    print_stderr("Send SIGHUP to a running broker.");
-    Ok(printed)
+    print_stderr(RELOAD_HINT);
+    printed
 }
 
-fn password() -> CliExit {
+fn password() -> CliResult {
     if std::io::stdin().is_terminal() {
-        write_stderr("Password (it is shown while you type): ");
+        write_stderr("Password (visible as you type): ");
     }
     let mut line = String::new();
-    if let Err(error) = std::io::stdin().lock().read_line(&mut line) {
-        return CliExit::File.with_error(format_args!("standard input: {error}"));
-    }
+    let read = std::io::stdin().lock().read_line(&mut line);
+    read.map_err(|source| CliError::Input { path: "stdin".into(), source }).or_exit(CliExit::File)?;
     // Strip the byte order mark that some editors write at the start of a file.
     let password = line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']);
     if password.is_empty() {
-        return CliExit::Usage.with_error("no password on standard input");
+        return Err(CliExit::Usage.report(&CliError::EmptyPassword));
     }
-    if let Err(reason) = check_password(password) {
-        return CliExit::Usage.with_error(reason);
-    }
-    match hash_password(password) {
-        Ok(hash) => print_stdout(hash),
-        Err(error) => CliExit::Failed.with_error(error),
-    }
+    check_password(password).or_exit(CliExit::Usage)?;
+    print_stdout(hash_password(password).or_exit(CliExit::Failed)?)
 }
 
 /// Value of `--grant`: an action and the stream patterns that it is granted on.
 type GrantArg = (String, Vec<String>);
 
 fn parse_grant(text: &str) -> Result<GrantArg, String> {
-    let (action, streams) = text.split_once('=').ok_or("write ACTION=STREAM, such as data.read=trades.*")?;
+    let (action, streams) = text.split_once('=').ok_or("expected ACTION=STREAM, such as data.read=trades.*")?;
     let streams: Vec<String> = streams.split(',').map(str::to_owned).collect();
     let table = [(action.to_owned(), StringOrList::More(streams.clone()))];
     GrantsConfig::Some(table.into_iter().collect()).compile().map_err(|error| error.coded().to_string())?;
@@ -236,7 +228,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let number = text.get(..text.len().saturating_sub(1)).and_then(|digits| digits.parse::<u64>().ok());
     match number.and_then(|number| number.checked_mul(unit_s)) {
         Some(seconds) if seconds > 0 && seconds < 1 << 40 => Ok(Duration::from_secs(seconds)),
-        _ => Err("write a number with s, m, h or d, such as 90d".to_owned()),
+        _ => Err("expected a number with unit s, m, h or d, such as 90d".to_owned()),
     }
 }
 
@@ -261,8 +253,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn accepted_lifetimes_never_overflow_the_clock(text in "[-+é]?[0-9]{0,22}[smhdé]?") {
-            if let Ok(parse_lifetime) = parse_lifetime(&text) {
-                assert!(std::time::SystemTime::now().checked_add(parse_lifetime).is_some());
+            if let Ok(lifetime) = parse_lifetime(&text) {
+                assert!(std::time::SystemTime::now().checked_add(lifetime).is_some());
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The `maintain` command: one maintenance pass while the broker is stopped.
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
@@ -8,6 +9,7 @@ use crate::cli::print::print_stdout;
 ///
 /// Use this if the broker runs with `maintain = false`, or before archiving a data root.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["maintain", "maintain trades --dry-run"]))]
 pub(crate) struct MaintainArgs {
     /// Stream name [default: all streams]
     name: Option<String>,
@@ -19,38 +21,30 @@ pub(crate) struct MaintainArgs {
 }
 
 /// Runs `maintain`. A failure in one stream does not stop the others.
-pub(crate) fn run(args: MaintainArgs) -> CliExit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
+pub(crate) fn run(args: MaintainArgs) -> CliResult {
+    let mut root = args.root.open()?;
     let names = match &args.name {
         Some(name) => vec![name.clone()],
         None => root.stream_names(),
     };
-    let (mut exit, mut nothing_done) = (CliExit::Done, true);
+    let (mut result, mut nothing_done) = (Ok(()), true);
     for name in names {
         match root.maintain(&name, args.dry_run) {
             Ok(done) => {
                 nothing_done &= done.is_empty();
                 let lines: String = done.iter().map(|line| format!("{name}: {line}\n")).collect();
                 // Keep maintaining the other streams even if stdout has failed.
-                exit = match print_stdout(lines) {
-                    CliExit::Done => exit,
-                    failed => failed,
-                };
+                result = print_stdout(lines).and(result);
             }
-            Err(error) => exit = lifecycle_failure(&error),
+            Err(error) => result = Err(lifecycle_failure(error)),
         }
     }
-    if exit != CliExit::Done || !args.dry_run {
-        return exit;
+    if result.is_err() || !args.dry_run {
+        return result;
     }
-    match root.due_trash() {
-        Ok(due) if due.is_empty() && nothing_done => print_stdout("nothing would be deleted\n"),
-        Ok(due) => print_stdout(String::from_iter(
-            due.iter().map(|uri| format!("{uri} is read no more and would be deleted\n")),
-        )),
-        Err(error) => lifecycle_failure(&error),
+    let due = root.due_trash().map_err(lifecycle_failure)?;
+    if due.is_empty() && nothing_done {
+        return print_stdout("nothing would be deleted");
     }
+    print_stdout(String::from_iter(due.iter().map(|uri| format!("{uri} is unreferenced and would be deleted\n"))))
 }

@@ -1,20 +1,23 @@
-pub(crate) mod accept_loss;
-pub(crate) mod create;
-pub(crate) mod demo;
-pub(crate) mod doctor;
-pub(crate) mod flush;
-pub(crate) mod ingest;
-pub(crate) mod keys;
-pub(crate) mod maintain;
-pub(crate) mod migrate;
-pub(crate) mod publish;
-pub(crate) mod remote;
-pub(crate) mod restore;
-pub(crate) mod retain;
-pub(crate) mod retire;
-pub(crate) mod schema;
-pub(crate) mod serve;
-pub(crate) mod show;
-pub(crate) mod streams;
-pub(crate) mod subscribe;
-pub(crate) mod undeclare;
+//! One module per command. Each defines its clap arguments, whose doc comments are the `--help` text, and a `run`
+//! function.
+
+pub(super) mod accept_loss;
+pub(super) mod create;
+pub(super) mod demo;
+pub(super) mod doctor;
+pub(super) mod flush;
+pub(super) mod ingest;
+pub(super) mod keys;
+pub(super) mod maintain;
+pub(super) mod migrate;
+pub(super) mod publish;
+pub(super) mod remote;
+pub(super) mod restore;
+pub(super) mod retain;
+pub(super) mod retire;
+pub(super) mod schema;
+pub(super) mod serve;
+pub(super) mod show;
+pub(super) mod streams;
+pub(super) mod subscribe;
+pub(super) mod undeclare;

@@ -1,5 +1,8 @@
 //! The `publish` command: sends rows from a file or stdin to a stream.
 
+mod dead_letter;
+mod progress;
+
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::ops::ControlFlow;
@@ -8,14 +11,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_client::{
-    BatchLimits, ClientError, InputBatcher, PublishError, PublishEvent, PublishOptions, StreamAddress, feed, read_lines,
+    BatchLimits, InputBatcher, PublishError, PublishEvent, PublishOptions, StreamAddress, feed, read_lines,
 };
 
-use crate::cli::dead_letter::{DeadLetterFile, is_device};
-use crate::cli::exit::{CliExit, EXIT_CODES};
-use crate::cli::options::{ClientTlsArgs, ShutdownSignals, block_on_and_shut_down, runtime, seconds};
+use self::dead_letter::{DeadLetterFile, is_device};
+use self::progress::PublishProgress;
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples_and_exit_codes;
+use crate::cli::options::{ClientTlsArgs, parse_seconds};
 use crate::cli::print::{pluralize, print_stderr};
-use crate::cli::progress::PublishProgress;
+use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
+use crate::error_report::ErrorReport;
 
 /// Publish rows to a stream, one JSON object per line
 ///
@@ -26,9 +33,13 @@ use crate::cli::progress::PublishProgress;
 /// any failure: stored rows are skipped. A new input needs a new id or --continue. A rejected row stops such a run
 /// unless --refused is given.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
+#[command(after_help = examples_and_exit_codes(&[
+    "publish ws://127.0.0.1:8765/trades rows.ndjson",
+    "publish ws://127.0.0.1:8765/trades rows.ndjson --publisher import-1 --refused rejected.ndjson",
+]))]
 pub(crate) struct PublishArgs {
-    /// Stream URL, ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM; STREAMCAST_TOKEN supplies a bearer token
+    /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    #[arg(value_name = "URL")]
     uri: String,
     /// Input file; - is stdin
     #[arg(default_value = "-")]
@@ -57,66 +68,34 @@ pub(crate) struct PublishArgs {
     #[arg(long, value_name = "FILE")]
     refused: Option<PathBuf>,
     /// Seconds to retry the first connection; 0 tries once
-    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = parse_seconds)]
     wait: Duration,
     /// Seconds to retry after a lost connection or a failed commit [default: unlimited]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     retry: Option<Duration>,
     /// Print only errors and rejected or skipped rows
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
-    reach: ClientTlsArgs,
+    tls: ClientTlsArgs,
 }
 
 /// Runs `publish` until the input is acknowledged, an error is fatal, or a signal arrives.
-pub(crate) fn run(args: PublishArgs) -> CliExit {
-    let mut address = match StreamAddress::parse(&args.uri) {
-        Ok(address) => address.with_token(ClientTlsArgs::token()),
-        Err(error) => return CliExit::client(&error),
-    };
-    let options = match args.reach.options(address.is_secure()) {
-        Ok(options) => options,
-        Err(exit) => return exit,
-    };
-    if address.offset.is_some() || address.filter.is_some() {
-        return CliExit::Usage
-            .with_error("offset= and where= in an address are for subscribers; they leave no row out here");
-    }
-    if args.publisher.is_some() && address.publisher.is_some() {
-        return CliExit::Usage.with_error("the address has a publisher= already; leave out that or --publisher");
-    }
-    let publisher = args.publisher.or_else(|| address.publisher.take());
-    if args.continued && publisher.is_none() {
-        return CliExit::Usage
-            .with_error("--continue goes on behind the rows of a publisher; name it with --publisher");
-    }
-    if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
-        return CliExit::Usage.with_error("a publisher id has 1 to 128 bytes");
-    }
-    if args.refused.as_deref().is_some_and(|refused| is_same_file(refused, &args.file)) {
-        return CliExit::Usage.with_error("--refused names the input, which would never end; name another file");
-    }
-    if publisher.is_some() && !args.continued && args.refused.as_deref().is_some_and(is_device) {
-        return CliExit::Usage.with_error(
-            "--refused names a device or a pipe; with --publisher the next run has to read it, so name a file",
-        );
-    }
+pub(crate) fn run(args: PublishArgs) -> CliResult {
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token());
+    let connection = args.tls.options(address.is_secure())?;
+    let publisher = validate_options(&args, &mut address).or_exit(CliExit::Usage)?;
     let mut dead_letters =
-        match DeadLetterFile::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued) {
-            Ok(dead_letters) => dead_letters,
-            Err(error) => return CliExit::File.with_error(error),
-        };
-    let input = match open(&args.file) {
-        Ok(input) => input,
-        Err(error) => return CliExit::File.with_error(format_args!("{}: {error}", args.file.display())),
-    };
+        DeadLetterFile::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)
+            .or_exit(CliExit::File)?;
+    let input =
+        open(&args.file).map_err(|source| CliError::Input { path: args.file, source }).or_exit(CliExit::File)?;
     let limits = BatchLimits {
         rows: args.batch as usize,
         bytes: args.batch_bytes as usize,
         linger: Duration::from_millis(args.linger.into()),
     };
-    let plan = PublishOptions {
+    let options = PublishOptions {
         address,
         publisher,
         stream_id: dead_letters.stream_id.clone(),
@@ -124,36 +103,58 @@ pub(crate) fn run(args: PublishArgs) -> CliExit {
         window_frames: args.window as usize,
         connect_retry_timeout: args.wait,
         reconnect_timeout: args.retry,
-        connection: options,
+        connection,
     };
-    let started = runtime().and_then(|runtime| Ok((runtime, read_lines(input)?)));
-    let (runtime, lines) = match started {
-        Ok(started) => started,
-        Err(error) => return CliExit::startup_failed(error),
-    };
+    let runtime = client_runtime()?;
+    let lines = read_lines(input).map_err(CliExit::startup_failed)?;
     let mut batches = InputBatcher::new(lines, limits, std::mem::take(&mut dead_letters.rejected_earlier));
     let mut progress = PublishProgress::new(args.quiet);
     let mut write_error = None;
     let result = block_on_and_shut_down(runtime, async {
         let mut signals = ShutdownSignals::listen().with_hangup();
         let report =
-            |event: PublishEvent<'_>| handle_event(event, &plan, &mut dead_letters, &mut progress, &mut write_error);
-        feed(&plan, &mut batches, signals.next(), report).await
+            |event: PublishEvent<'_>| handle_event(event, &options, &mut dead_letters, &mut progress, &mut write_error);
+        feed(&options, &mut batches, signals.next(), report).await
     });
     progress.finish();
     if let Some(warning) = dead_letters.rerun_warning() {
         print_stderr(warning);
     }
-    match write_error.or_else(|| dead_letters.sync().err()) {
-        Some(error) => CliExit::File.with_error(format_args!("the file for refused rows cannot be written: {error}")),
-        None => exit_status(result, &plan, &progress, batches.remaining_skip()),
+    if let Some(source) = write_error.or_else(|| dead_letters.sync().err()) {
+        return Err(CliExit::File.report(&CliError::DeadLetterIo { path: args.refused.unwrap_or_default(), source }));
     }
+    exit_status(result, &options, &progress, batches.remaining_skip())
+}
+
+/// Checks that the options and the URL's parameters agree. Returns the publisher id, which it removes from `address`.
+fn validate_options(args: &PublishArgs, address: &mut StreamAddress) -> Result<Option<String>, CliError> {
+    if address.offset.is_some() || address.filter.is_some() {
+        return Err(CliError::SubscriberParameter);
+    }
+    if args.publisher.is_some() && address.publisher.is_some() {
+        return Err(CliError::DuplicateUrlParameter("publisher"));
+    }
+    let publisher = args.publisher.clone().or_else(|| address.publisher.take());
+    if args.continued && publisher.is_none() {
+        return Err(CliError::ContinueWithoutPublisher);
+    }
+    if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
+        return Err(CliError::InvalidPublisherId);
+    }
+    // Rejected rows would be appended to the input and read again, without end.
+    if args.refused.as_deref().is_some_and(|refused| is_same_file(refused, &args.file)) {
+        return Err(CliError::DeadLetterIsInput);
+    }
+    if publisher.is_some() && !args.continued && args.refused.as_deref().is_some_and(is_device) {
+        return Err(CliError::DeadLetterIsDevice);
+    }
+    Ok(publisher)
 }
 
 /// Updates the progress and the dead-letter file for one publisher event. `Break` stops the run.
 fn handle_event(
     event: PublishEvent<'_>,
-    plan: &PublishOptions,
+    options: &PublishOptions,
     dead_letters: &mut DeadLetterFile,
     progress: &mut PublishProgress,
     write_error: &mut Option<io::Error>,
@@ -168,8 +169,7 @@ fn handle_event(
             progress.skipped += rows;
             // Printed even with --quiet: if the input differs from the earlier one, new rows are being skipped.
             progress.always_note(&format!(
-                "the broker has {} of this publisher already; as many from the beginning of the input are taken for them and \
-                 skipped",
+                "the broker already has {} from this publisher; skipping as many at the start of the input",
                 pluralize(rows, "row")
             ));
         }
@@ -178,18 +178,21 @@ fn handle_event(
             progress.duplicates += dup;
             progress.refresh();
         }
-        PublishEvent::Retrying { error, delay: pause, possible_duplicates: unsure } => {
-            progress.resent += unsure;
-            let again = if unsure > 0 { format!("; {unsure} rows may be stored twice") } else { String::new() };
-            progress.note(&format!("{error}; trying again in {:.1} s{again}", pause.as_secs_f64()));
+        PublishEvent::Retrying { error, delay, possible_duplicates } => {
+            progress.resent += possible_duplicates;
+            let mut text = format!("{error}; retrying in {:.1} s", delay.as_secs_f64());
+            if possible_duplicates > 0 {
+                text += &format!("; {possible_duplicates} rows may be stored twice");
+            }
+            progress.note(&text);
         }
-        PublishEvent::Refused(refused) => {
-            progress.reject(refused);
-            if let Err(error) = dead_letters.add(refused) {
+        PublishEvent::Refused(rejected) => {
+            progress.reject(rejected);
+            if let Err(error) = dead_letters.add(rejected) {
                 *write_error = Some(error);
                 return ControlFlow::Break(());
             }
-            if plan.publisher.is_some() && !dead_letters.is_enabled() {
+            if options.publisher.is_some() && !dead_letters.is_enabled() {
                 return ControlFlow::Break(());
             }
         }
@@ -197,71 +200,71 @@ fn handle_event(
     ControlFlow::Continue(())
 }
 
+/// Reports how the run ended. `result` is `None` after a signal, and `remaining_skip` counts the stored rows of this
+/// publisher that the input did not contain.
 fn exit_status(
     result: Option<Result<(), PublishError>>,
-    plan: &PublishOptions,
+    options: &PublishOptions,
     progress: &PublishProgress,
-    not_skipped: u64,
-) -> CliExit {
-    match result {
-        None => CliExit::Interrupted.with_error(format_args!("interrupted{}", unacknowledged_note(plan, progress))),
-        Some(Err(stopped @ PublishError::Stopped { .. })) if plan.continued => {
-            CliExit::Failed.with_error(format_args!(
-                "{stopped}, because numbered rows have no holes; put it right and go on with the input from \
-             that line: with --continue the lines before it would be stored twice. --refused FILE sets such rows aside",
-            ))
+    remaining_skip: u64,
+) -> CliResult {
+    let with_unacknowledged_note = |exit| {
+        print_stderr(format_args!("note: {}", unacknowledged_note(options, progress)));
+        exit
+    };
+    Err(match result {
+        None => with_unacknowledged_note(CliExit::Interrupted.report(&CliError::Interrupted)),
+        Some(Err(error @ PublishError::Stopped { .. })) => {
+            let rerun = if options.continued {
+                "resume from that line, because --continue would store earlier lines twice"
+            } else {
+                "run the same input again"
+            };
+            let help = format!("Fix the row and {rerun}. To skip rejected rows instead, pass --refused FILE.");
+            CliExit::Failed.report(&ErrorReport::new(&error).suggest(help))
         }
-        Some(Err(stopped @ PublishError::Stopped { .. })) => CliExit::Failed.with_error(format_args!(
-            "{stopped}, because numbered rows have no holes; put it right and run the same input \
-             again, or set such rows aside with --refused FILE",
-        )),
-        Some(Err(error @ PublishError::Unlisted { .. })) => CliExit::Failed.with_error(format_args!(
-            "{error}; is it another input, or was another file named with --refused? Nothing was stored"
-        )),
-        Some(Err(PublishError::Client(error @ ClientError::InvalidUrl { .. }))) => CliExit::Usage.with_error(error),
+        Some(Err(error @ PublishError::Unlisted { .. })) => CliExit::Failed.report(&error),
         Some(Err(PublishError::Client(error)))
-            if progress.connected && (plan.continued || error.is_retryable_after_connect()) =>
+            if progress.connected && (options.continued || error.is_retryable_after_connect()) =>
         {
-            CliExit::Broker.with_error(format_args!("{error}; given up{}", unacknowledged_note(plan, progress)))
+            with_unacknowledged_note(CliExit::client(error))
         }
-        Some(Err(PublishError::Client(error))) => CliExit::Broker.with_error(error),
-        Some(Err(error @ PublishError::Input(_))) => CliExit::File.with_error(error),
-        Some(Ok(())) if not_skipped > 0 => CliExit::Failed.with_error(format_args!(
-            "the broker has {not_skipped} rows of this publisher more than the input; is it another input? \
-             (--continue goes on after them)"
-        )),
+        Some(Err(PublishError::Client(error))) => CliExit::client(error),
+        Some(Err(error @ PublishError::Input(_))) => CliExit::File.report(&error),
+        Some(Ok(())) if remaining_skip > 0 => CliExit::Failed.report(&CliError::InputTooShort(remaining_skip)),
         Some(Ok(())) if progress.rejected > 0 => CliExit::Failed,
-        Some(Ok(())) => CliExit::Done,
-    }
+        Some(Ok(())) => return Ok(()),
+    })
 }
 
 /// Describes what may have happened to the unacknowledged rows of a run that ended early.
-fn unacknowledged_note(plan: &PublishOptions, progress: &PublishProgress) -> String {
-    if plan.continued {
+fn unacknowledged_note(options: &PublishOptions, progress: &PublishProgress) -> String {
+    if options.continued {
         format!(
-            " after {} of this input, and those that were on their way may be stored as well; with --continue the same input \
+            "stopped after {} of this input, and rows in flight may be stored too; with --continue, the same input \
              would store them twice",
             pluralize(progress.stored, "row")
         )
-    } else if plan.publisher.is_some() {
-        "; run the same input again to go on".to_owned()
+    } else if options.publisher.is_some() {
+        "run the same input again to resume".to_owned()
     } else {
-        "; rows that were on their way may be stored as well".to_owned()
+        "rows in flight may have been stored".to_owned()
     }
 }
 
 /// Whether `path` is the same regular file as `input`, where `-` means stdin.
 fn is_same_file(path: &Path, input: &Path) -> bool {
     let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
-    let identity =
-        |path: &Path| path.metadata().ok().filter(|found| found.is_file()).map(|found| (found.dev(), found.ino()));
+    let identity = |path: &Path| {
+        path.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| (metadata.dev(), metadata.ino()))
+    };
     identity(path).is_some_and(|file| identity(input) == Some(file))
 }
 
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
     if path == Path::new("-") {
         if io::stdin().is_terminal() {
-            print_stderr("reading rows from the terminal, one JSON object a line; Ctrl-D ends");
+            print_stderr("reading rows from the terminal, one JSON object per line; press Ctrl-D to finish");
         }
         return Ok(Box::new(io::stdin()));
     }

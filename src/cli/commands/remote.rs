@@ -1,19 +1,23 @@
 //! The `remote` command: manages the streams of a running broker through its control API (docs/reference/http-api.md,
 //! "Control API").
 
-use std::path::PathBuf;
+mod error;
+
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use streamcast_client::{ClientError, ControlClient, ControlResponse, Method, RevisionPrecondition, percent_encode};
-use streamcast_proto::Schema;
-use streamcast_table::TableLayout;
 use tokio::time::Instant;
 
-use crate::cli::exit::CliExit;
-use crate::cli::options::{ClientTlsArgs, SortOrderArgs, block_on_and_shut_down, runtime};
+use self::error::{RemoteError, invalid_declaration, rejection};
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
+use crate::cli::options::{ClientTlsArgs, SortOrderArgs};
 use crate::cli::print::print_stdout;
+use crate::cli::runtime::{block_on_and_shut_down, client_runtime};
 use crate::config::load_schema;
+use crate::error_report::ErrorReport;
 
 /// Interval between two status requests for a pending operation.
 const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,27 +36,34 @@ const DECLARATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Manage the streams of a running broker through its control API
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&[
+    "remote create orders --schema orders.json",
+    "remote streams --broker https://broker:8765",
+]))]
 pub(crate) struct RemoteArgs {
-    /// Broker URL, http[s]://[USER:PASSWORD@]HOST[:PORT]; STREAMCAST_TOKEN supplies a bearer token
+    /// Broker URL, `http[s]://[USER:PASSWORD@]HOST[:PORT]`; STREAMCAST_TOKEN supplies a bearer token
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:8765", global = true)]
     broker: String,
     /// Seconds to wait for the operation; 0 returns once it is accepted
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, global = true, value_parser = clap::value_parser!(u64).range(..=1_000_000_000))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, global = true)]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=1_000_000_000))]
     wait: u64,
     #[command(flatten)]
-    reach: ClientTlsArgs,
+    tls: ClientTlsArgs,
     #[command(subcommand)]
-    verb: RemoteSubcommand,
+    subcommand: RemoteSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum RemoteSubcommand {
     /// List declared streams, or show one as JSON
+    #[command(after_help = examples(&["remote streams"]))]
     Streams {
         /// Stream name [default: all streams]
         name: Option<String>,
     },
     /// Declare a stream and serve it
+    #[command(after_help = examples(&["remote create orders --schema orders.json --exactly-once"]))]
     Create {
         /// Stream name
         name: String,
@@ -71,7 +82,7 @@ enum RemoteSubcommand {
         /// Let replays read evicted rows from the published table
         #[arg(long)]
         replay_published: bool,
-        /// Maximum rows that a replay may reach back, or `unbounded` [default: 100000]
+        /// Maximum rows that a replay may tls back, or `unbounded` [default: 100000]
         #[arg(long, value_name = "ROWS", value_parser = parse_max_replay)]
         max_replay: Option<Value>,
         /// Adopt an existing stream only. If there is none, the name stays blocked until an offline `create` or
@@ -83,21 +94,25 @@ enum RemoteSubcommand {
         stopped: bool,
     },
     /// Start serving a stream
+    #[command(after_help = examples(&["remote serve orders"]))]
     Serve {
         /// Stream name
         name: String,
     },
     /// Stop serving a stream and close its connections; its rows are kept
+    #[command(after_help = examples(&["remote stop orders"]))]
     Stop {
         /// Stream name
         name: String,
     },
     /// Make a stream permanently read-only
+    #[command(after_help = examples(&["remote retire orders"]))]
     Retire {
         /// Stream name
         name: String,
     },
     /// Change the schema or sort order of a stopped stream
+    #[command(after_help = examples(&["remote migrate orders --schema orders-v2.json"]))]
     Migrate {
         /// Stream name
         name: String,
@@ -111,10 +126,12 @@ enum RemoteSubcommand {
 
 /// Reason that a `remote` subcommand failed.
 enum RemoteFailure {
+    /// The request did not reach the broker, or the response was malformed.
     Client(ClientError),
     /// The broker rejected the request, or the operation failed or timed out.
-    Refused(String),
-    Exit(CliExit),
+    Rejected(ErrorReport),
+    /// A local error that has already been printed.
+    Reported(CliExit),
 }
 
 impl From<ClientError> for RemoteFailure {
@@ -123,37 +140,33 @@ impl From<ClientError> for RemoteFailure {
     }
 }
 
-/// Runs a `remote` subcommand.
-pub(crate) fn run(args: RemoteArgs) -> CliExit {
-    let trust = match args.reach.trust(args.broker.starts_with("https://")) {
-        Ok(trust) => trust,
-        Err(exit) => return exit,
-    };
-    let control = match ControlClient::new(&args.broker, ClientTlsArgs::token(), trust) {
-        Ok(control) => control,
-        Err(error) => return CliExit::client(&error),
-    };
-    let runtime = match runtime() {
-        Ok(runtime) => runtime,
-        Err(error) => return CliExit::Failed.with_error(error),
-    };
-    let session = RemoteSession { control, wait: Duration::from_secs(args.wait) };
-    match block_on_and_shut_down(runtime, session.run(args.verb)) {
-        Ok(()) => CliExit::Done,
-        Err(RemoteFailure::Client(error)) => CliExit::client(&error),
-        Err(RemoteFailure::Refused(why)) => CliExit::Broker.with_error(why),
-        Err(RemoteFailure::Exit(exit)) => exit,
+impl From<RemoteError> for RemoteFailure {
+    fn from(error: RemoteError) -> Self {
+        Self::Rejected(ErrorReport::new(&error))
     }
 }
 
+/// Runs a `remote` subcommand.
+pub(crate) fn run(args: RemoteArgs) -> CliResult {
+    let trust = args.tls.trust(args.broker.starts_with("https://"))?;
+    let control = ControlClient::new(&args.broker, ClientTlsArgs::token(), trust).map_err(CliExit::client)?;
+    let session = RemoteSession { control, wait: Duration::from_secs(args.wait) };
+    block_on_and_shut_down(client_runtime()?, session.run(args.subcommand)).map_err(|failure| match failure {
+        RemoteFailure::Client(error) => CliExit::client(error),
+        RemoteFailure::Rejected(report) => CliExit::Broker.report(&report),
+        RemoteFailure::Reported(exit) => exit,
+    })
+}
+
+/// A control API client together with the time to wait for each operation.
 struct RemoteSession {
     control: ControlClient,
     wait: Duration,
 }
 
 impl RemoteSession {
-    async fn run(&self, verb: RemoteSubcommand) -> Result<(), RemoteFailure> {
-        match verb {
+    async fn run(&self, subcommand: RemoteSubcommand) -> Result<(), RemoteFailure> {
+        match subcommand {
             RemoteSubcommand::Streams { name: None } => self.list().await,
             RemoteSubcommand::Streams { name: Some(name) } => {
                 let response = self.read(&path(&name)).await?;
@@ -189,8 +202,8 @@ impl RemoteSession {
                     return Ok(());
                 }
                 self.set_desired_state(&name, "serving", "served").await.map_err(|failure| match failure {
-                    RemoteFailure::Refused(why) if open_existing => RemoteFailure::Refused(format!(
-                        "{why}. If there is no stream {name} to open, stop the broker and make it with `create` first"
+                    RemoteFailure::Rejected(report) if open_existing => RemoteFailure::Rejected(report.also_suggest(
+                        &format!("If stream {name} does not exist, stop the broker and run `create` first."),
                     )),
                     other => other,
                 })
@@ -219,10 +232,12 @@ impl RemoteSession {
             }
             let page = accepted(response)?.body;
             let streams =
-                page["streams"].as_array().ok_or_else(|| protocol_error("its answer is no list of streams"))?;
+                page["streams"].as_array().ok_or_else(|| protocol_error("the response has no list of streams"))?;
             lines.extend(streams.iter().map(as_text));
             match page["next_cursor"].as_str().map(|cursor| format!("&cursor={cursor}")) {
-                Some(query) if query == next => return Err(protocol_error("a page of its streams leads to itself")),
+                Some(query) if query == next => {
+                    return Err(protocol_error("a page of the stream list links to itself"));
+                }
                 Some(query) => next = query,
                 None => return lines.iter().try_for_each(|line| print_line(line)),
             }
@@ -251,15 +266,12 @@ impl RemoteSession {
     ) -> Result<(), RemoteFailure> {
         let response = self.control.change(method, &format!("{}{suffix}", path(name)), precondition, body).await?;
         if response.code() == "invalid_declaration" {
-            return Err(RemoteFailure::Refused(format!(
-                "the broker does not take this declaration: {}",
-                explain_invalid_declaration(body)
-            )));
+            return Err(RemoteFailure::Rejected(invalid_declaration(body)));
         }
         let response = accepted(response)?;
         let id = response.body["operation_id"]
             .as_str()
-            .ok_or_else(|| protocol_error("its answer names no operation"))?
+            .ok_or_else(|| protocol_error("the response has no operation id"))?
             .to_owned();
         let revision = &response.body["revision"];
         let started = Instant::now();
@@ -268,35 +280,28 @@ impl RemoteSession {
             match self.status_of(&id, name, revision.as_u64(), started.elapsed()).await {
                 Some("succeeded") => return print_line(&format!("{done}, revision {revision}")),
                 Some("failed") => {
-                    let again = match body["state"].as_str() {
+                    let mut report = ErrorReport::new(&RemoteError::OperationFailed { id });
+                    if body["state"] == "serving" {
                         // This includes `remote create`, which cannot be repeated once the stream is declared.
-                        Some("serving") => "`remote serve NAME`",
-                        _ => "The same command again",
-                    };
-                    let why = format!(
-                        "operation {id} failed; the broker's log says why. {again} repeats it; `undeclare NAME` gives it \
-                         up while the broker is stopped"
-                    );
-                    return Err(RemoteFailure::Refused(why));
+                        report = report.suggest(
+                            "The broker's log has the cause. Retry with `remote serve NAME`, or stop the broker and \
+                             run `undeclare NAME` to abandon the operation.",
+                        );
+                    }
+                    return Err(RemoteFailure::Rejected(report));
                 }
                 _ if self.wait.is_zero() => {
-                    return print_line(&format!("accepted, revision {revision}; operation {id} goes on"));
+                    return print_line(&format!("accepted, revision {revision}; operation {id} is running"));
                 }
                 _ if Instant::now() >= deadline => {
-                    let waited = self.wait.as_secs();
-                    let why = format!(
-                        "operation {id} is still under way after {waited} s and goes on, at revision {revision}; \
-                         `remote streams NAME` shows what comes of it, --wait waits longer"
-                    );
-                    return Err(RemoteFailure::Refused(why));
+                    let (revision, waited_s) = (revision.clone(), self.wait.as_secs());
+                    return Err(RemoteError::OperationPending { id, revision, waited_s }.into());
                 }
                 _ => tokio::time::sleep(OPERATION_POLL_INTERVAL).await,
             }
         }
     }
-}
 
-impl RemoteSession {
     /// The final status of an accepted operation; `None` if it is still pending or the status request failed.
     async fn status_of(&self, id: &str, name: &str, revision: Option<u64>, since: Duration) -> Option<&'static str> {
         let response = self.control.get(&format!("/control/v1/operations/{id}")).await.ok()?;
@@ -324,100 +329,26 @@ impl RemoteSession {
 fn accepted(response: ControlResponse) -> Result<ControlResponse, RemoteFailure> {
     match response.status {
         200 | 202 => Ok(response),
-        404 if response.body["error"].is_null() => Err(RemoteFailure::Refused(
-            "there is no control API at this address (404); where the broker has `control_listen`, give that as --broker"
-                .to_owned(),
-        )),
-        status => {
-            Err(RemoteFailure::Refused(format!("the broker answered {status} {}{}", response.code(), hint(response.code()))))
-        }
+        404 if response.body["error"].is_null() => Err(RemoteError::NoControlApi.into()),
+        status => Err(RemoteFailure::Rejected(rejection(status, response.code()))),
     }
 }
 
 /// Error for a successful response whose body does not follow the control API.
-fn protocol_error(why: &str) -> RemoteFailure {
-    RemoteFailure::Client(ClientError::Protocol(why.to_owned()))
-}
-
-/// Validates a declaration locally to find why the broker rejected it; the response gives no detail.
-fn explain_invalid_declaration(declaration: &Value) -> String {
-    let schema = match Schema::compile_strict(&declaration["schema"], true) {
-        Ok(schema) => schema,
-        Err(error) => return error.to_string(),
-    };
-    if let Err(error) = TableLayout::for_new_log(&schema) {
-        return error.to_string();
-    }
-    let sort_by = declaration["sort_by"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    if let Some((column, problem)) = schema.invalid_sort_column(&sort_by.map(str::to_owned).collect::<Vec<_>>()) {
-        return format!("it is to be sorted by `{column}`, which {problem}");
-    }
-    match declaration["storage_profile"].as_str() {
-        Some(profile) => format!("see whether --profile {profile} is one of [registry.profiles] in its configuration"),
-        None => "a column keeps its type for the life of a stream, and files are sorted by plain values; the broker's log says \
-                 more"
-            .to_owned(),
-    }
-}
-
-/// Advice for the common error codes of the control API.
-fn hint(code: &str) -> &'static str {
-    match code {
-        "authentication_required" => {
-            "; put USER:PASSWORD@ into --broker, or a token into STREAMCAST_TOKEN, which is used instead if it is set"
-        }
-        "forbidden" => {
-            "; the broker's configuration needs a [registry], and its policy has to grant this. Without a policy it is \
-             managed from its own host only"
-        }
-        "management_disabled" => "; the broker's configuration has no [registry]",
-        "body_too_large" => "; raise `control_max_bytes` in the broker's [registry]",
-        "precondition_required" => "; there is such a stream already",
-        "precondition_failed" => "; somebody else has changed it meanwhile, try again",
-        "transition_pending" => {
-            "; an operation is under way, or has failed and waits for the same command again. One that cannot succeed is given \
-             up with `undeclare NAME` while the broker is stopped"
-        }
-        "collection_changed" => "; streams keep changing while they are listed, try again",
-        "profile_revision_changed" => {
-            "; a stream was declared under a profile or a revision that [registry.profiles] does not have, and the broker's log \
-             names them"
-        }
-        "identity_mismatch" => {
-            "; a stream that has never been served has no log to migrate: serve it and stop it first, or `undeclare` it \
-             while the broker is stopped"
-        }
-        "must_be_stopped" => "; stop it first, unless it is retired, which is for ever",
-        "unknown_stream" => {
-            "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \
-             and those of `create` and of the batch API not until `remote create` takes them up"
-        }
-        "static_stream" => "; the broker's configuration declares this stream: change it there",
-        "migration_required" => {
-            "; the stream is there with other columns or another order: give these, then `remote migrate`. One without a \
-             schema cannot be taken up: `migrate` gives it one while the broker is stopped"
-        }
-        "invalid_name" => {
-            "; a name is up to 128 letters, digits, `_`, `.` and `-`, begins with a letter or a digit, and is none of the broker's own"
-        }
-        "retired_stream" => {
-            "; a retired stream can only be read, and one that was retired over the control API stays so: declare a new one"
-        }
-        "unbound_stream" => "; it has never been served, so there is nothing to end",
-        _ => "",
-    }
+fn protocol_error(detail: &str) -> RemoteFailure {
+    RemoteFailure::Client(ClientError::Protocol(detail.to_owned()))
 }
 
 /// Parses `--max-replay` into its JSON form: a number, or `null` for unbounded.
 fn parse_max_replay(text: &str) -> Result<Value, &'static str> {
     match text {
         "unbounded" => Ok(Value::Null),
-        _ => text.parse::<u64>().map(Value::from).map_err(|_| "give a whole number of rows, or `unbounded`"),
+        _ => text.parse::<u64>().map(Value::from).map_err(|_| "expected a number of rows, or `unbounded`"),
     }
 }
 
-fn read_schema(path: &std::path::Path) -> Result<Value, RemoteFailure> {
-    load_schema(path).map_err(|error| RemoteFailure::Exit(CliExit::config(&error)))
+fn read_schema(path: &Path) -> Result<Value, RemoteFailure> {
+    load_schema(path).map_err(|error| RemoteFailure::Reported(CliExit::config(error)))
 }
 
 /// The control API path of a stream.
@@ -431,7 +362,7 @@ fn as_text(view: &Value) -> String {
     let error = observed["error"].as_str().map(|error| format!(" ({error})")).unwrap_or_default();
     let pending = if view["pending"].is_null() { "" } else { ", an operation is pending" };
     format!(
-        "{:<24} {}{error}, wanted {}, revision {}{pending}, stream id {}",
+        "{:<24} {}{error}, desired {}, revision {}{pending}, stream id {}",
         text(&view["name"]),
         text(&observed["state"]),
         text(&view["desired"]),
@@ -441,8 +372,5 @@ fn as_text(view: &Value) -> String {
 }
 
 fn print_line(line: &str) -> Result<(), RemoteFailure> {
-    match print_stdout(line) {
-        CliExit::Done => Ok(()),
-        exit => Err(RemoteFailure::Exit(exit)),
-    }
+    print_stdout(line).map_err(RemoteFailure::Reported)
 }

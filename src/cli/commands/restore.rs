@@ -1,10 +1,11 @@
 //! The `restore` command: rebuilds a stream from its published tables and metadata.
 
 use streamcast_api::{RegistryRecord, rebind_stream};
-use streamcast_lake::{DeclaredLayout, RestoreOptions};
+use streamcast_lake::{DeclaredLayout, OfflineDataRoot, RestoreOptions, RestoreOutcome};
 
-use crate::cli::exit::CliExit;
-use crate::cli::offline::{OfflineArgs, configured_shape, lifecycle_failure};
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples;
+use crate::cli::offline::{OfflineArgs, configured_layout, lifecycle_failure};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 
 /// Restore a stream from its published tables
@@ -12,6 +13,7 @@ use crate::cli::print::{pluralize, print_stderr, print_stdout};
 /// The data root must not have the stream yet. Unpublished rows are lost, and offsets jump ahead so that none is
 /// reused. The old broker is fenced off from the tables. Also restores streams of the Python server.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["restore trades --published s3://bucket/prefix"]))]
 pub(crate) struct RestoreArgs {
     /// Stream name
     name: String,
@@ -38,7 +40,7 @@ pub(crate) struct RestoreArgs {
 
 /// The schema, sort order and location that the stream is declared with. Checked before restoring, so that a data root
 /// that cannot serve the stream does not fence off its owner.
-fn declared(args: &RestoreArgs) -> Result<DeclaredLayout, CliExit> {
+fn declared(args: &RestoreArgs) -> CliResult<DeclaredLayout> {
     if args.revive {
         args.root.ensure_not_retired(&args.name)?;
     }
@@ -49,24 +51,24 @@ fn declared(args: &RestoreArgs) -> Result<DeclaredLayout, CliExit> {
         let published = args.root.profile_location(&definition.storage_profile)?;
         return Ok(DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, published));
     }
-    args.root.stream_config(&args.name)?.map_or(Ok(DeclaredLayout::default()), configured_shape)
+    args.root.stream_config(&args.name)?.map_or(Ok(DeclaredLayout::default()), configured_layout)
 }
 
 /// Runs `restore`. If the restore fails, a data root that it created is removed again.
-pub(crate) fn run(args: RestoreArgs) -> CliExit {
-    let (mut root, is_new) = match args.root.open_or_create() {
-        Ok(opened) => opened,
-        Err(exit) => return exit,
-    };
-    let declared = match declared(&args) {
-        Ok(declared) => declared,
-        Err(exit) => {
-            if is_new {
-                root.remove_if_empty();
-            }
-            return exit;
-        }
-    };
+pub(crate) fn run(args: RestoreArgs) -> CliResult {
+    let (mut root, is_new) = args.root.open_or_create()?;
+    let restored = restore(&args, &mut root);
+    if restored.is_err() && is_new {
+        root.remove_if_empty();
+    }
+    let (restored, rebound) = restored?;
+    rebound.and(print_summary(&args, &restored))
+}
+
+/// Restores the stream and binds its control API declaration, if any, to the restored stream id. The second value is
+/// the result of that binding, which does not undo a successful restore.
+fn restore(args: &RestoreArgs, root: &mut OfflineDataRoot) -> CliResult<(RestoreOutcome, CliResult)> {
+    let declared = declared(args)?;
     let options = RestoreOptions {
         stream: &args.name,
         published: &args.published,
@@ -76,55 +78,49 @@ pub(crate) fn run(args: RestoreArgs) -> CliExit {
         table_only: args.table_only,
         declared: &declared,
     };
-    let outcome = root.restore(&options);
+    let outcome = root.restore(&options).map_err(lifecycle_failure);
     // Rebind even after an error: an earlier, interrupted restore may have completed everything else.
     let rebound = match (args.root.path(), root.restored_id(&args.name)) {
-        (Ok(path), Some(stream_id)) => rebind_stream(&path, &args.name, &stream_id),
+        (Ok(path), Some(stream_id)) => rebind_stream(&path, &args.name, &stream_id).or_exit(CliExit::File),
         _ => Ok(()),
     };
-    match outcome {
-        Ok(restored) => {
-            if let Some(former) = &restored.former_root {
-                print_stderr(format_args!(
-                    "the data root {} is still there. Rows that it has not published are only in it, or in files beside \
-                     tables on disk, which the next start may delete: copy it and these now if they matter",
-                    former.display()
-                ));
-            }
-            if restored.tables_in_former_root {
-                print_stderr(
-                    "do not delete or move that data root: the stream's tables stay in it, and new rows go there too",
-                );
-            }
-            if restored.from_table_only {
-                print_stderr(
-                    "there was only the table, and no document: the stream has another stream_id, keeps its rows for ever, and \
-                     has those again that were erased and not purged yet",
-                );
-            }
-            let printed = print_stdout(format_args!(
-                "{} is restored: its present log {} has {} and ends before offset {}, older logs are where they were; the \
-                 next row gets offset {}\nvalidators and idempotency keys of the batch API were in the lost journal: set a \
-                 validator again\nso were the erasures of its last seconds: make them again\nand the marks of exactly-once \
-                 publishers: they begin at 1, and rows that they send again are stored again{}",
-                args.name,
-                restored.log,
-                pluralize(restored.rows, "row"),
-                restored.published_end,
-                restored.next_offset,
-                if args.exactly_once { "" } else { ". Without --exactly-once, only the configuration lets them in" }
-            ));
-            rebound.map_or_else(|error| CliExit::File.with_error(error), |()| printed)
-        }
-        Err(error) => {
-            let exit = lifecycle_failure(&error);
-            if let Err(error) = rebound {
-                print_stderr(format_args!("{error}"));
-            }
-            if is_new {
-                root.remove_if_empty();
-            }
-            exit
-        }
+    Ok((outcome?, rebound))
+}
+
+/// Prints what was restored, and warns about the state that a restore cannot bring back.
+fn print_summary(args: &RestoreArgs, restored: &RestoreOutcome) -> CliResult {
+    if let Some(former) = &restored.former_root {
+        print_stderr(format_args!(
+            "warning: the old data root {} still exists. Unpublished rows are only there, or in files beside local \
+             tables that the next start may delete; copy both now if you need those rows",
+            former.display()
+        ));
     }
+    if restored.tables_in_former_root {
+        print_stderr(
+            "warning: do not delete or move the old data root: it holds the stream's tables, including new rows",
+        );
+    }
+    if restored.from_table_only {
+        print_stderr(
+            "warning: restored without stream metadata: the stream has a new stream id and no retention period, and \
+             rows that were erased but not purged are back",
+        );
+    }
+    let mut text = format!(
+        "{} is restored: its current log {} has {} and ends before offset {}; next offset {}\n\
+         older logs stay in their original locations\n\
+         validators and idempotency keys of the batch API were lost: set validators again\n\
+         erasures from the last seconds were lost: repeat them\n\
+         publisher marks were lost: sequence numbers restart at 1, and resent rows are stored again",
+        args.name,
+        restored.log,
+        pluralize(restored.rows, "row"),
+        restored.published_end,
+        restored.next_offset,
+    );
+    if !args.exactly_once {
+        text += "\nwithout --exactly-once, publisher ids are accepted only if the configuration enables them";
+    }
+    print_stdout(text)
 }

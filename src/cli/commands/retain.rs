@@ -2,12 +2,13 @@
 
 use streamcast_lake::RetentionOutcome;
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{
     MaxAgeArg, OfflineArgs, ensure_not_guarded, lifecycle_failure, open_offline_root, parse_max_age,
 };
 use crate::cli::print::{print_stderr, print_stdout};
-use crate::cli::time_format::format_duration;
+use crate::cli::time_format::format_retention;
 
 /// Set a stream's retention period
 ///
@@ -15,11 +16,12 @@ use crate::cli::time_format::format_duration;
 /// files when the table's snapshots expire. Only whole files are dropped; until then, replays and Iceberg readers still
 /// see the rows.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["retain trades --max-age 30d", "retain trades --dry-run"]))]
 pub(crate) struct RetainArgs {
     /// Stream name
     name: String,
     /// Maximum row age, such as 30d, 12h or 90s; none keeps rows forever [default: the current setting, with --dry-run]
-    #[arg(long, value_name = "SPAN", value_parser = parse_max_age, required_unless_present = "dry_run")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_max_age, required_unless_present = "dry_run")]
     max_age: Option<MaxAgeArg>,
     /// Print what would expire now and change nothing
     #[arg(long)]
@@ -29,47 +31,38 @@ pub(crate) struct RetainArgs {
 }
 
 /// Runs `retain`.
-pub(crate) fn run(args: RetainArgs) -> CliExit {
-    let (mut root, config) = match args.root.load_config().and_then(|config| Ok((open_offline_root(&config)?, config)))
-    {
-        Ok(both) => both,
-        Err(exit) => return exit,
-    };
+pub(crate) fn run(args: RetainArgs) -> CliResult {
+    let config = args.root.load_config()?;
+    let mut root = open_offline_root(&config)?;
     let window_us =
         args.max_age.map(|MaxAgeArg(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
     if args.dry_run {
-        return match root.preview_retention(&args.name, window_us) {
-            Ok(preview) => print_stdout(describe_preview(&args.name, &preview)),
-            Err(error) => lifecycle_failure(&error),
-        };
+        let preview = root.preview_retention(&args.name, window_us).map_err(lifecycle_failure)?;
+        return print_stdout(describe_preview(&args.name, &preview));
     }
-    if window_us.flatten().is_some()
-        && let Err(exit) = ensure_not_guarded(&config, &args.name)
-    {
-        return exit;
+    if window_us.flatten().is_some() {
+        ensure_not_guarded(&config, &args.name)?;
     }
     if let Err(error) = root.retain(&args.name, window_us.flatten()) {
         if root.report(&args.name).is_ok_and(|report| report.retention_us == window_us.flatten()) {
-            print_stderr("the retention is in force all the same; run the command again to complete it");
+            print_stderr(
+                "note: the new retention period is already in effect; run the command again to complete the change",
+            );
         }
-        return lifecycle_failure(&error);
+        return Err(lifecycle_failure(error));
     }
     if let Some(floor) = root.report(&args.name).ok().and_then(|report| report.pending_floor) {
-        print_stderr(format_args!("rows below offset {floor} are cut off already, and go all the same"));
+        print_stderr(format_args!("note: rows below offset {floor} have already expired and will still be deleted"));
     }
-    print_stdout(format_args!(
-        "{} keeps rows for {}",
-        args.name,
-        window_us.flatten().map_or("ever".to_owned(), format_duration)
-    ))
+    print_stdout(format_args!("{} keeps rows {}", args.name, format_retention(window_us.flatten())))
 }
 
 fn describe_preview(name: &str, preview: &RetentionOutcome) -> String {
     let logs = |dropped: &[String]| if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
     match preview {
-        RetentionOutcome::Unchanged => format!("{name}: nothing would be cut off or deleted now"),
+        RetentionOutcome::Unchanged => format!("{name}: nothing would expire or be deleted now"),
         RetentionOutcome::Expired { floor, dropped } => {
-            format!("{name}: rows below offset {floor} would be cut off; whole logs among them: {}", logs(dropped))
+            format!("{name}: rows below offset {floor} would expire; whole logs: {}", logs(dropped))
         }
         RetentionOutcome::Deleted { floor, dropped } => {
             format!("{name}: files below offset {floor} would be deleted; whole logs: {}", logs(dropped))

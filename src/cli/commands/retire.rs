@@ -1,11 +1,13 @@
 //! The `retire` and `revive` commands: make a stream read-only, and writable again.
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
 /// Make a stream read-only and publish its remaining rows
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["retire trades"]))]
 pub(crate) struct RetireArgs {
     /// Stream name
     name: String,
@@ -18,6 +20,7 @@ pub(crate) struct RetireArgs {
 /// The stream continues at its end offset with the same schema. Publisher marks are reset, so sequence numbers restart
 /// at 1.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["revive trades"]))]
 pub(crate) struct ReviveArgs {
     /// Stream name
     name: String,
@@ -26,41 +29,21 @@ pub(crate) struct ReviveArgs {
 }
 
 /// Runs `retire` and prints the stream's end offset.
-pub(crate) fn retire(args: RetireArgs) -> CliExit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    if let Err(exit) = args.root.ensure_not_managed(&args.name, "retire") {
-        return exit;
-    }
-    match root.retire(&args.name) {
-        Ok(retirement) => {
-            print_stdout(format_args!("{} is retired; it ends before offset {}", args.name, retirement.end_offset))
-        }
-        Err(error) => lifecycle_failure(&error),
-    }
+pub(crate) fn retire(RetireArgs { name, root: args }: RetireArgs) -> CliResult {
+    let mut root = args.open()?;
+    args.ensure_not_managed(&name)?;
+    let retirement = root.retire(&name).map_err(lifecycle_failure)?;
+    print_stdout(format_args!("{name} is retired; it ends before offset {}", retirement.end_offset))
 }
 
 /// Runs `revive` and prints the new log and its first offset.
-pub(crate) fn revive(args: ReviveArgs) -> CliExit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    if let Err(exit) = args.root.ensure_not_retired(&args.name) {
-        return exit;
+pub(crate) fn revive(ReviveArgs { name, root: args }: ReviveArgs) -> CliResult {
+    let mut root = args.open()?;
+    args.ensure_not_retired(&name)?;
+    let log = root.revive(&name).map_err(lifecycle_failure)?;
+    let mut text = format!("{name} continues in log {} from offset {}", log.name, log.start_offset);
+    if root.is_exactly_once(&name) {
+        text += "\nwarning: publisher marks were reset to 0, so rows that are resent will be stored again";
     }
-    match root.revive(&args.name) {
-        Ok(log) => {
-            let warning =
-                "\nnumbered publishers begin again with row 1: what they publish once more is stored once more";
-            let warning = if root.is_exactly_once(&args.name) { warning } else { "" };
-            print_stdout(format_args!(
-                "{} goes on in log {} from offset {}{warning}",
-                args.name, log.name, log.start_offset
-            ))
-        }
-        Err(error) => lifecycle_failure(&error),
-    }
+    print_stdout(text)
 }

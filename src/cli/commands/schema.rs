@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use serde_json::Value;
 use streamcast_proto::Schema;
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
 use crate::config::load_schema;
+use crate::error_report::ErrorReport;
 
 /// Validate a JSON Schema and print its canonical form
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["schema --source trades.json"]))]
 pub(crate) struct SchemaArgs {
     /// File with one schema, or an array of schemas; invalid array elements print as null
     #[arg(long, value_name = "FILE", required = true)]
@@ -18,11 +21,8 @@ pub(crate) struct SchemaArgs {
 }
 
 /// Runs `schema`.
-pub(crate) fn run(args: SchemaArgs) -> CliExit {
-    let document = match load_schema(&args.source) {
-        Ok(document) => document,
-        Err(error) => return CliExit::config(&error),
-    };
+pub(crate) fn run(args: SchemaArgs) -> CliResult {
+    let document = load_schema(&args.source).map_err(CliExit::config)?;
     if let Value::Array(schemas) = &document {
         let forms = schemas.iter().map(|schema| match Schema::compile_types(schema) {
             Ok(schema) => schema.canonical().to_owned(),
@@ -32,6 +32,6 @@ pub(crate) fn run(args: SchemaArgs) -> CliExit {
     }
     match Schema::compile(&document, true) {
         Ok(schema) => print_stdout(schema.canonical()),
-        Err(error) => CliExit::Failed.with_error(format_args!("{}: {error}", args.source.display())),
+        Err(error) => Err(CliExit::Failed.report(&ErrorReport::new(&error).context(args.source.display()))),
     }
 }

@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_api::{is_internal_stream, is_reserved_path};
-use streamcast_proto::Schema;
+use streamcast_proto::{ErrorExt as _, Schema};
 use streamcast_sys::{CorePlanError, allowed_cores, format_core_list, plan_cores};
 
 use crate::broker::{self, BrokerError};
 use crate::cli::data_root::config_path;
-use crate::cli::exit::CliExit;
+use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::help::examples;
 use crate::cli::options::{ConfigOverrideArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 use crate::config::{
@@ -20,6 +21,11 @@ use crate::config::{
 ///
 /// Options override the configuration file. SIGTERM or SIGINT shuts down gracefully; a second signal exits immediately.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&[
+    "serve --root data --cores 0-7",
+    "serve --config streamcast.toml --check",
+    "serve --print-config > streamcast.toml",
+]))]
 pub(crate) struct ServeArgs {
     /// Configuration file [default: streamcast.toml, if present]
     #[arg(long, value_name = "FILE")]
@@ -35,39 +41,30 @@ pub(crate) struct ServeArgs {
 }
 
 /// Runs `serve` until the broker shuts down.
-pub(crate) fn run(args: ServeArgs) -> CliExit {
+pub(crate) fn run(args: ServeArgs) -> CliResult {
     if args.print_config {
         return print_stdout(EXAMPLE_CONFIG);
     }
-    let file = match config_path(args.config).map(|path| ConfigFile::read(&path)).transpose() {
-        Ok(file) => file,
-        Err(error) => return CliExit::config(&error),
-    };
+    let file = config_path(args.config).map(|path| ConfigFile::read(&path)).transpose().map_err(CliExit::config)?;
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
     args.overrides.apply(&mut config);
-    let locate = |refusal: SettingError| {
-        let locate = file.as_ref().and_then(|file| file.locate(&refusal, &config));
-        locate.unwrap_or_else(|| ConfigError::new(&refusal))
+    let locate = |error: SettingError| {
+        file.as_ref().and_then(|file| file.locate(&error, &config)).unwrap_or_else(|| ConfigError::new(&error))
     };
-    if let Err(refusal) = check_settings(&config) {
-        return CliExit::config(&locate(refusal));
-    }
+    check_settings(&config).map_err(locate).map_err(CliExit::config)?;
     // Start logging before `--check` too, so that it prints the same warnings as a real start.
-    if let Err(error) = start_logging(config.log) {
-        return CliExit::Usage.with_error(error);
-    }
+    start_logging(config.log)?;
     if !args.check {
-        let failed = |error: BrokerError| CliExit::broker(&error, error.setting_error(&config).map(locate).as_ref());
-        return broker::serve(&config, file.as_ref()).map_or_else(failed, |()| CliExit::Done);
+        let served = broker::serve(&config, file.as_ref());
+        return served.map_err(|error| CliExit::broker(&error, error.setting_error(&config).map(locate).as_ref()));
     }
-    match broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)) {
-        Ok(cores) => {
-            broker::config_warnings(&config)
-                .for_each(|warning| print_stderr(format_args!("warning: {}", locate(warning))));
-            print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
-        }
-        Err(error) => CliExit::config(&error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate)),
+    let cores = broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)).map_err(|error| {
+        CliExit::config(error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate))
+    })?;
+    for warning in broker::config_warnings(&config) {
+        print_stderr(format_args!("warning: {}", locate(warning).with_help()));
     }
+    print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
 }
 
 /// Validates the merged configuration and the files that it names, without touching the data root.
@@ -91,7 +88,7 @@ fn describe_cores(config: &BrokerConfig) -> Result<String, CorePlanError> {
     let plan = plan_cores(&config.cores, &allowed_cores())?;
     let list = format_core_list;
     let missing =
-        if plan.unavailable.is_empty() { String::new() } else { format!("; not there: {}", list(&plan.unavailable)) };
+        if plan.unavailable.is_empty() { String::new() } else { format!("; unavailable: {}", list(&plan.unavailable)) };
     Ok(format!("shards {}, writer {}, background {}{missing}", list(&plan.shards), plan.writer, list(&plan.background)))
 }
 
@@ -115,42 +112,42 @@ fn describe_access(config: &BrokerConfig) -> String {
     let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let credential_files: Vec<String> =
         [file(&config.auth.policy), file(&config.auth.keys)].into_iter().flatten().collect();
-    let who =
-        if credential_files.is_empty() { "everybody who can connect".to_owned() } else { credential_files.join(", ") };
-    let tls = file(&config.tls.cert).map_or_else(|| "in clear".to_owned(), |cert| format!("TLS with {cert}"));
-    format!("{who}; {tls}")
+    let authentication =
+        if credential_files.is_empty() { "no authentication".to_owned() } else { credential_files.join(", ") };
+    let tls = file(&config.tls.cert).map_or_else(|| "no TLS".to_owned(), |cert| format!("TLS with {cert}"));
+    format!("{authentication}; {tls}")
 }
 
 fn describe_stream(stream: &StreamConfig) -> String {
     let kind = match (stream.durable, stream.durable_unspecified) {
         (true, _) => "durable",
-        (false, true) => "live only, unless the data root has a log of it",
-        (false, false) => "live only",
+        (false, true) => "live-only, unless the data root has the stream",
+        (false, false) => "live-only",
     };
-    let mut describe_stream = vec![kind.to_owned()];
+    let mut facts = vec![kind.to_owned()];
     match &stream.schema {
         Some(schema) => {
             let columns = Schema::compile(schema, stream.durable).map_or(0, |schema| schema.columns().len());
-            describe_stream.push(pluralize(columns as u64, "column"));
+            facts.push(pluralize(columns as u64, "column"));
         }
-        None if stream.durable => describe_stream.push("columns as recorded, or any objects".to_owned()),
-        None => describe_stream.push("any objects".to_owned()),
+        None if stream.durable => facts.push("stored schema, or any JSON object".to_owned()),
+        None => facts.push("any JSON object".to_owned()),
     }
     if stream.exactly_once == Some(true) {
-        describe_stream.push("exactly once".to_owned());
+        facts.push("exactly once".to_owned());
     }
     if !stream.group_commit {
-        describe_stream.push("no group commit".to_owned());
+        facts.push("no group commit".to_owned());
     }
     if !stream.sort_by.is_empty() {
-        describe_stream.push(format!("sorted by {}", stream.sort_by.join(", ")));
+        facts.push(format!("sorted by {}", stream.sort_by.join(", ")));
     }
     if stream.durable {
         let rows = stream.max_replay.map_or_else(|| "unbounded".to_owned(), |rows| format!("at most {rows} rows"));
-        describe_stream.push(format!("replay {rows}"));
+        facts.push(format!("replay {rows}"));
     }
     if stream.slow == SlowSubscriberMode::Replay {
-        describe_stream.push("slow subscribers replay".to_owned());
+        facts.push("slow subscribers replay".to_owned());
     }
-    describe_stream.join(", ")
+    facts.join(", ")
 }

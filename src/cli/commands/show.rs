@@ -3,14 +3,16 @@
 use serde_json::{Value, json};
 use streamcast_lake::{LogReport, StreamReport};
 
-use crate::cli::exit::CliExit;
+use crate::cli::exit::CliResult;
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::{pluralize, print_stdout};
-use crate::cli::time_format::{format_duration, format_timestamp};
+use crate::cli::time_format::{format_retention, format_timestamp};
 use crate::logging::printable;
 
 /// Show a stream's logs, offsets, files and tables
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["show trades --json"]))]
 pub(crate) struct ShowArgs {
     /// Stream name
     name: String,
@@ -22,30 +24,24 @@ pub(crate) struct ShowArgs {
 }
 
 /// Runs `show`.
-pub(crate) fn run(args: ShowArgs) -> CliExit {
-    let root = match args.root.open() {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    match root.report(&args.name) {
-        Ok(report) if args.json => print_stdout(as_json(&report)),
-        Ok(report) => print_stdout(as_text(&report)),
-        Err(error) => lifecycle_failure(&error),
-    }
+pub(crate) fn run(args: ShowArgs) -> CliResult {
+    let root = args.root.open()?;
+    let report = root.report(&args.name).map_err(lifecycle_failure)?;
+    if args.json { print_stdout(as_json(&report)) } else { print_stdout(as_text(&report)) }
 }
 
 fn as_text(report: &StreamReport) -> String {
     let mut text = format!("{}  stream id {}\n", report.name, report.stream_id);
     let state = match report.retired_us {
         Some(at_us) => format!("retired at {}", format_timestamp(at_us)),
-        None => "takes rows".to_owned(),
+        None => "writable".to_owned(),
     };
-    let retention = report.retention_us.map_or("for ever".to_owned(), |us| format!("for {}", format_duration(us)));
+    let retention = format_retention(report.retention_us);
     text += &format!("  {state}; next offset {}; rows are kept {retention}\n", report.end_offset);
     if let Some(floor) = report.pending_floor {
-        text += &format!("  rows below offset {floor} are cut off; their files go an hour later\n");
+        text += &format!("  rows below offset {floor} have expired; their files are dropped an hour later\n");
     }
-    text += &format!("  rows in no file: {}; rows in no table: {}\n", report.unsealed_rows, report.unpublished_rows);
+    text += &format!("  unsealed rows: {}; unpublished rows: {}\n", report.unsealed_rows, report.unpublished_rows);
     for log in &report.logs {
         let end = log.end_offset.map_or("open".to_owned(), |end| end.to_string());
         text += &format!("  log {}  [{}, {end})  {}\n", log.name, log.start_offset, log.table);

@@ -3,43 +3,40 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use streamcast_journal::JournalSettings;
-use streamcast_lake::MetadataStore;
+use streamcast_journal::{JournalSettings, open_journal};
+use streamcast_lake::{LifecycleError, MetadataStore};
 use streamcast_proto::{StreamRecord, json};
 
 use crate::cli::data_root::{DataRootArgs, ensure_data_root_exists};
-use crate::cli::exit::CliExit;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
 
 /// List the durable streams of a data root
 ///
 /// A running broker locks its data root; query its /stats endpoint instead.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["streams --root data"]))]
 pub(crate) struct StreamsArgs {
     /// Show only this stream, with its schema [default: all streams]
     name: Option<String>,
     #[command(flatten)]
-    place: DataRootArgs,
+    location: DataRootArgs,
     /// Print one JSON object per line, with the schema
     #[arg(long)]
     json: bool,
 }
 
 /// Runs `streams`.
-pub(crate) fn run(args: StreamsArgs) -> CliExit {
-    let root = match args.place.root().and_then(|root| ensure_data_root_exists(&root).map(|()| root)) {
-        Ok(root) => root,
-        Err(exit) => return exit,
-    };
-    let journal = match streamcast_journal::open_journal(&root, JournalSettings::default()) {
-        Ok(journal) => journal,
-        Err(error) => return CliExit::File.with_error(error),
-    };
+pub(crate) fn run(args: StreamsArgs) -> CliResult {
+    let root = args.location.root()?;
+    ensure_data_root_exists(&root)?;
+    let journal = open_journal(&root, JournalSettings::default()).or_exit(CliExit::File)?;
     let mut streams = journal.streams();
     if let Some(name) = &args.name {
         streams.retain(|stream| stream.name == *name);
         if streams.is_empty() {
-            return CliExit::Failed.with_error(format_args!("there is no stream `{name}` in {}", root.display()));
+            return Err(CliExit::Failed.report(&LifecycleError::StreamNotFound { stream: name.clone() }));
         }
     }
     let lines = streams.iter().map(|stream| {

@@ -1,5 +1,7 @@
 //! The `subscribe` command: prints the rows of a stream to stdout.
 
+mod row_output;
+
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,13 +11,16 @@ use streamcast_client::{
     ClientError, CursorFile, CursorPosition, Greeting, ResumingSubscriber, RowFrame, StreamAddress, SubscribeOptions,
     SubscriberEvent,
 };
-use streamcast_proto::json;
+use streamcast_proto::{ErrorExt as _, json};
 use tokio::sync::watch;
 
-use crate::cli::exit::{CliExit, EXIT_CODES};
-use crate::cli::options::{ClientTlsArgs, ShutdownSignals, block_on_and_shut_down, runtime, seconds};
+use self::row_output::{OutputBatch, RowOutput, RowOutputError};
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples_and_exit_codes;
+use crate::cli::options::{ClientTlsArgs, parse_seconds};
 use crate::cli::print::print_stderr;
-use crate::cli::row_output::{OutputBatch, RowOutput, RowOutputError};
+use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
 use crate::logging::printable;
 
 /// Size at which a batch of formatted rows is passed to the output thread.
@@ -29,15 +34,19 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each line is [offset, timestamp in microseconds, row]. Reconnects and resumes without gaps or duplicates; --cursor
 /// does the same across runs. Rows beyond the replay limit are fetched over HTTP first.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXIT_CODES)]
+#[command(after_help = examples_and_exit_codes(&[
+    "subscribe ws://127.0.0.1:8765/trades --offset earliest --limit 10",
+    r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
+]))]
 pub(crate) struct SubscribeArgs {
-    /// Stream URL, ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM; STREAMCAST_TOKEN supplies a bearer token
+    /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    #[arg(value_name = "URL")]
     uri: String,
     /// First offset to print, or earliest [default: only new rows]
-    #[arg(long, value_name = "OFFSET", value_parser = offset, allow_hyphen_values = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
     offset: Option<u64>,
     /// Filter: a JSON object that maps columns to a value or an array of values [default: all rows]
-    #[arg(long = "where", value_name = "JSON", value_parser = filter)]
+    #[arg(long = "where", value_name = "JSON", value_parser = parse_filter)]
     filter: Option<String>,
     /// File that records the last printed offset; the next run resumes there and ignores --offset [default: none]
     #[arg(long, value_name = "FILE")]
@@ -49,58 +58,36 @@ pub(crate) struct SubscribeArgs {
     #[arg(long)]
     rows: bool,
     /// Seconds to retry the first connection; 0 tries once
-    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = parse_seconds)]
     wait: Duration,
     /// Seconds to retry after a lost connection [default: unlimited]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     retry: Option<Duration>,
     /// Print only errors
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
-    reach: ClientTlsArgs,
+    tls: ClientTlsArgs,
 }
 
 /// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
-pub(crate) fn run(args: SubscribeArgs) -> CliExit {
-    let mut address = match StreamAddress::parse(&args.uri) {
-        Ok(address) => address.with_token(ClientTlsArgs::token()),
-        Err(error) => return CliExit::client(&error),
-    };
-    let options = match args.reach.options(address.is_secure()) {
-        Ok(options) => options,
-        Err(exit) => return exit,
-    };
-    let uri_offset = address.offset.take().map(|text| offset(&text)).transpose();
-    let uri_filter = address.filter.take().map(|text| filter(&text)).transpose();
-    let (uri_offset, uri_filter) = match (uri_offset, uri_filter) {
-        (Ok(offset), Ok(filter)) => (offset, filter),
-        (Err(error), _) | (_, Err(error)) => return CliExit::Usage.with_error(format_args!("in the address: {error}")),
-    };
-    if args.offset.is_some() && uri_offset.is_some() {
-        return CliExit::Usage.with_error("the address has an offset= already; leave out that or --offset");
-    }
-    if args.filter.is_some() && uri_filter.is_some() {
-        return CliExit::Usage.with_error("the address has a where= already; leave out that or --where");
-    }
+pub(crate) fn run(args: SubscribeArgs) -> CliResult {
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token());
+    let connection = args.tls.options(address.is_secure())?;
+    let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
+    let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
     let cursor = args.cursor.as_deref().map(CursorFile::new);
-    let _lock = match cursor.as_ref().map(CursorFile::lock).transpose() {
-        Ok(lock) => lock,
-        Err(error) => return CliExit::File.with_error(error),
-    };
-    let saved = match cursor.as_ref().map(CursorFile::load).transpose() {
-        Ok(saved) => saved.flatten(),
-        Err(error) => return CliExit::File.with_error(error),
-    };
+    let _lock = cursor.as_ref().map(CursorFile::lock).transpose().or_exit(CliExit::File)?;
+    let saved = cursor.as_ref().map(CursorFile::load).transpose().or_exit(CliExit::File)?.flatten();
     let saved_offset = saved.as_ref().map(|position| position.offset.saturating_add(1));
-    let follow = SubscribeOptions {
+    let options = SubscribeOptions {
         address,
-        offset: saved_offset.or(args.offset).or(uri_offset),
-        filter: args.filter.or(uri_filter),
+        offset: saved_offset.or(offset),
+        filter,
         stream_id: saved.and_then(|position| position.stream_id),
         connect_retry_timeout: args.wait,
         reconnect_timeout: args.retry,
-        connection: options,
+        connection,
     };
     let mut printer = RowPrinter {
         limit: args.limit,
@@ -111,17 +98,14 @@ pub(crate) fn run(args: SubscribeArgs) -> CliExit {
         warned_not_durable: false,
         printed: 0,
     };
-    let started = runtime().and_then(|runtime| Ok((runtime, RowOutput::start(cursor)?)));
-    let (runtime, output) = match started {
-        Ok(started) => started,
-        Err(error) => return CliExit::startup_failed(error),
-    };
+    let runtime = client_runtime()?;
+    let output = RowOutput::start(cursor).map_err(CliExit::startup_failed)?;
     let (result, written) = block_on_and_shut_down(runtime, async {
         let mut signals = ShutdownSignals::listen();
-        let mut follower = ResumingSubscriber::new(follow);
-        let result = printer.run(&mut follower, &output, &mut signals).await;
+        let mut subscriber = ResumingSubscriber::new(options);
+        let result = printer.run(&mut subscriber, &output, &mut signals).await;
         let (mut written, progress) = (None, output.progress());
-        let rest = async { tokio::join!(follower.close(), async { written = Some(output.finish().await) }) };
+        let rest = async { tokio::join!(subscriber.close(), async { written = Some(output.finish().await) }) };
         tokio::select! {
             _ = rest => {}
             () = drain_abandoned(&mut signals, progress, matches!(result, Ok(StopReason::Signal))) => {}
@@ -129,19 +113,30 @@ pub(crate) fn run(args: SubscribeArgs) -> CliExit {
         (result, written)
     });
     match (written, result) {
-        (None, _) => CliExit::Interrupted
-            .with_error("interrupted before the output had taken everything; its last lines are not written"),
-        (Some(Err(RowOutputError::Closed)), _) => CliExit::Done,
-        (Some(Err(error)), _) => CliExit::File.with_error(error),
-        (Some(Ok(())), Err(error)) => CliExit::client(&error),
-        (Some(Ok(())), Ok(StopReason::Signal)) => match args.limit {
-            Some(limit) => {
-                CliExit::Interrupted.with_error(format_args!("interrupted after {} of {limit} rows", printer.printed))
-            }
-            None => CliExit::Done,
-        },
-        (Some(Ok(())), Ok(StopReason::Limit | StopReason::Output)) => CliExit::Done,
+        (None, _) => Err(CliExit::Interrupted.report(&CliError::InterruptedOutput)),
+        (Some(Err(RowOutputError::Closed)), _) => Ok(()),
+        (Some(Err(error)), _) => Err(CliExit::File.report(&error)),
+        (Some(Ok(())), Err(error)) => Err(CliExit::client(error)),
+        (Some(Ok(())), Ok(StopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
+            Err(CliExit::Interrupted.report(&CliError::InterruptedBeforeLimit { printed: printer.printed, limit }))
+        }),
+        (Some(Ok(())), Ok(StopReason::Limit | StopReason::Output)) => Ok(()),
     }
+}
+
+/// Returns the value of a setting that may be given as an option or as the URL parameter `name`, but not as both.
+fn merge_url_parameter<T>(
+    name: &'static str,
+    option: Option<T>,
+    parameter: Option<String>,
+    parse: fn(&str) -> Result<T, String>,
+) -> CliResult<Option<T>> {
+    let Some(parameter) = parameter else { return Ok(option) };
+    let value = parse(&parameter).map_err(CliError::InvalidUrlParameter).or_exit(CliExit::Usage)?;
+    if option.is_some() {
+        return Err(CliExit::Usage.report(&CliError::DuplicateUrlParameter(name)));
+    }
+    Ok(Some(value))
 }
 
 /// Completes when draining stdout should be abandoned: on a second signal, or after [`DRAIN_TIMEOUT`] without progress
@@ -184,7 +179,7 @@ impl RowPrinter {
     /// Prints rows until the row limit, a signal, the end of the output or a non-retryable error.
     async fn run(
         &mut self,
-        follower: &mut ResumingSubscriber,
+        subscriber: &mut ResumingSubscriber,
         output: &RowOutput,
         signals: &mut ShutdownSignals,
     ) -> Result<StopReason, ClientError> {
@@ -196,7 +191,7 @@ impl RowPrinter {
                 () = signals.next() => return Ok(StopReason::Signal),
             }
             let event = tokio::select! {
-                event = follower.next() => event?,
+                event = subscriber.next() => event?,
                 () = &mut output_ended => return Ok(StopReason::Output),
                 () = signals.next() => return Ok(StopReason::Signal),
             };
@@ -214,25 +209,25 @@ impl RowPrinter {
                     Some(SubscriberEvent::Connected(greeting)) => self.connected(&greeting),
                     Some(SubscriberEvent::CatchingUp { from, end }) => {
                         self.note(&format!(
-                            "offset {from} is further back than replays reach; what lies before offset {end} comes over HTTP"
+                            "offset {from} is beyond the replay limit; fetching rows before offset {end} over HTTP"
                         ));
                     }
-                    Some(SubscriberEvent::Retrying { error, delay: pause }) => {
-                        self.note(&format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
+                    Some(SubscriberEvent::Retrying { error, delay }) => {
+                        self.note(&format!("{}; retrying in {:.1} s", error.coded(), delay.as_secs_f64()));
                     }
                     None => break None,
                 }
                 if lines.bytes.len() < MAX_BATCH_BYTES {
-                    match follower.next().now_or_never().transpose() {
+                    match subscriber.next().now_or_never().transpose() {
                         Ok(next) => event = next,
                         Err(error) => break Some(Err(error)),
                     }
                 }
             };
             if self.with_cursor
-                && let Some(offset) = follower.position().and_then(|next| next.checked_sub(1))
+                && let Some(offset) = subscriber.position().and_then(|next| next.checked_sub(1))
             {
-                lines.position = Some(CursorPosition { offset, stream_id: follower.stream_id().map(str::to_owned) });
+                lines.position = Some(CursorPosition { offset, stream_id: subscriber.stream_id().map(str::to_owned) });
             }
             let is_open = output.send(lines).await;
             match ended {
@@ -256,14 +251,14 @@ impl RowPrinter {
 
     fn connected(&mut self, greeting: &Greeting) {
         let from = match (greeting.replay, greeting.end_offset) {
-            (Some((start, end)), _) => format!("offset {start}, live from {end} on"),
+            (Some((start, end)), _) => format!("offset {start}, live from {end}"),
             (None, Some(end)) => format!("offset {end}"),
-            (None, None) => "now; the stream keeps no rows".to_owned(),
+            (None, None) => "now (live-only stream)".to_owned(),
         };
         self.note(&format!("connected to {}, from {from}", greeting.stream));
         if self.with_cursor && greeting.end_offset.is_none() && !self.warned_not_durable {
             self.warned_not_durable = true;
-            print_stderr("warning: the stream has no log, so there is nothing to go on from, and no cursor is kept");
+            print_stderr("warning: the stream is live-only and has no offsets, so no cursor is kept");
         }
     }
 
@@ -274,20 +269,18 @@ impl RowPrinter {
     }
 }
 
-fn offset(text: &str) -> Result<u64, String> {
+fn parse_offset(text: &str) -> Result<u64, String> {
     match text.trim() {
         "earliest" => Ok(0),
-        text => text.parse().map_err(|_| "an offset is a number of 0 or more, or `earliest`".to_owned()),
+        text => text.parse().map_err(|_| "expected a non-negative offset or `earliest`".to_owned()),
     }
 }
 
-fn filter(text: &str) -> Result<String, String> {
+fn parse_filter(text: &str) -> Result<String, String> {
     // Use the broker's JSON parser, which accepts integers of any size.
     match json::parse(text.as_bytes()) {
         Ok(json::JsonValue::Object(_)) => Ok(text.to_owned()),
-        Ok(_) => Err("a filter is a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
-        Err(error) => {
-            Err(format!("not valid JSON ({error}); quote it for the shell, such as '{{\"symbol\": \"ES\"}}'"))
-        }
+        Ok(_) => Err("a filter must be a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
+        Err(error) => Err(format!("invalid JSON ({error}); quote it for the shell, such as '{{\"symbol\": \"ES\"}}'")),
     }
 }

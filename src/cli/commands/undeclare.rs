@@ -2,7 +2,9 @@
 
 use streamcast_api::undeclare_stream;
 
-use crate::cli::exit::CliExit;
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, ensure_not_guarded, open_offline_root};
 use crate::cli::print::print_stdout;
 
@@ -11,6 +13,7 @@ use crate::cli::print::print_stdout;
 /// Use this to abandon an operation that keeps failing. From the next start, the stream is served as if `create` had
 /// made it, even if it was stopped. A migration or retirement is not undone.
 #[derive(Debug, clap::Args)]
+#[command(after_help = examples(&["undeclare orders"]))]
 pub(crate) struct UndeclareArgs {
     /// Stream name
     name: String,
@@ -19,25 +22,21 @@ pub(crate) struct UndeclareArgs {
 }
 
 /// Runs `undeclare`.
-pub(crate) fn run(args: UndeclareArgs) -> CliExit {
-    undeclare(&args).unwrap_or_else(|exit| exit)
-}
-
-fn undeclare(UndeclareArgs { name, root }: &UndeclareArgs) -> Result<CliExit, CliExit> {
+pub(crate) fn run(UndeclareArgs { name, root }: UndeclareArgs) -> CliResult {
     let config = root.load_config()?;
     // Without its declaration, the stream would be served without its history guard being checked.
-    ensure_not_guarded(&config, name)?;
+    ensure_not_guarded(&config, &name)?;
     // Holding the data root's lock keeps a broker from starting while the registry changes.
     let locked_root = open_offline_root(&config)?;
-    if !undeclare_stream(&config.root, name).map_err(|error| CliExit::File.with_error(error))? {
-        return Err(CliExit::Failed.with_error(format_args!("no stream {name:?} is declared over the control API")));
+    if !undeclare_stream(&config.root, &name).or_exit(CliExit::File)? {
+        return Err(CliExit::Failed.report(&CliError::NotDeclared(name)));
     }
-    let effect = match locked_root.journal().record(name) {
+    let effect = match locked_root.journal().record(&name) {
         Some(_) => {
-            "the next start serves it with the usual limits, also if it was stopped, and `remote create --open-existing` \
-             declares it anew"
+            "the next start serves it with default limits, even if it was stopped, and `remote create --open-existing` \
+             declares it again"
         }
         None => "the data root has no such stream, and the name is free",
     };
-    Ok(print_stdout(format_args!("{name} is no longer declared; {effect}")))
+    print_stdout(format_args!("{name} is no longer declared; {effect}"))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use streamcast_proto::is_s3_uri;
+use streamcast_proto::{ErrorExt as _, is_s3_uri};
 use streamcast_sys::block_on;
 use streamcast_table::{ObjectStoreClient, PreconditionSupport, S3Config, StoreConfig, StoreError};
 
@@ -16,10 +16,10 @@ use crate::config::BrokerConfig;
 const NAME: &str = "bucket";
 /// Timeout of one S3 request. Shorter than the broker's, because signals are blocked during the check.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const FIX_ACCESS: &str = "look at [s3], and run this with the broker's keys and environment; the keys need s3:GetObject, \
-                      s3:ListBucket, s3:PutObject and s3:DeleteObject below the prefix";
-const FIX_CONDITIONAL_WRITES: &str = "use a store that has conditional writes; with `conditional_put = false` in [s3], see to it \
-                          yourself that no two data roots of a stream ever run at once";
+const FIX_ACCESS: &str = "check [s3], and run doctor with the broker's credentials and environment; they need \
+                          s3:GetObject, s3:ListBucket, s3:PutObject and s3:DeleteObject below the prefix";
+const FIX_CONDITIONAL_WRITES: &str = "use an object store with conditional writes; with `conditional_put = false` in \
+                                      [s3], you must ensure that two brokers never write the same stream";
 
 pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
     let stream_locations = config.streams.iter().filter_map(|stream| stream.published.as_deref());
@@ -35,27 +35,29 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
     let all =
         join_all(locations.into_iter().map(|location| check_location(&store, location, config.s3.conditional_put)));
     with_signals_blocked(|| block_on(all))
-        .unwrap_or_else(|error| vec![DoctorFinding::warn(NAME, format!("unknown: {error}"), "run this again")])
+        .unwrap_or_else(|error| vec![DoctorFinding::warn(NAME, format!("unknown: {error}"), "run doctor again")])
 }
 
 async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorFinding {
     // The leading dot avoids stream names, and the UUID avoids `doctor` runs on other hosts.
     let uri = format!("{location}/.streamcast-doctor-{}", uuid::Uuid::new_v4().simple());
     if let Err(error) = check_access(store, &uri).await {
-        return DoctorFinding::fail(NAME, error.to_string(), FIX_ACCESS);
+        return DoctorFinding::fail(NAME, error.coded().to_string(), FIX_ACCESS);
     }
     let finding = match store.put(&uri, Bytes::from_static(b"first")).await {
         Ok(()) if is_conditional => conditional_write_finding(location, store.probe_preconditions(&uri).await),
         Ok(()) => DoctorFinding::warn(
             NAME,
-            format!("{location}: written without conditions, as [s3] says"),
+            format!("{location}: conditional writes are disabled in [s3]"),
             FIX_CONDITIONAL_WRITES,
         ),
-        Err(error) => DoctorFinding::fail(NAME, error.to_string(), FIX_ACCESS),
+        Err(error) => DoctorFinding::fail(NAME, error.coded().to_string(), FIX_ACCESS),
     };
     match store.delete(&uri).await {
         Ok(()) => finding,
-        Err(error) => DoctorFinding::fail(NAME, error.to_string(), format!("delete {uri} by hand, and run this again")),
+        Err(error) => {
+            DoctorFinding::fail(NAME, error.coded().to_string(), format!("delete {uri} manually, and run doctor again"))
+        }
     }
 }
 
@@ -70,19 +72,18 @@ async fn check_access(store: &ObjectStoreClient, uri: &str) -> Result<(), StoreE
 fn conditional_write_finding(location: &str, conditions: Result<PreconditionSupport, StoreError>) -> DoctorFinding {
     match conditions {
         Ok(PreconditionSupport { if_none_match: true, if_match: true }) => {
-            DoctorFinding::ok(NAME, format!("{location}: goes by If-None-Match and If-Match"))
+            DoctorFinding::ok(NAME, format!("{location}: supports If-None-Match and If-Match"))
         }
         Ok(PreconditionSupport { if_none_match: true, if_match: false }) => {
-            let found = format!("{location}: does not go by If-Match, so a write that comes late can set a table back");
-            DoctorFinding::warn(NAME, found, "use a store, or a version of it, that has If-Match on a PUT")
+            let found = format!("{location}: ignores If-Match, so a delayed write can roll a table back");
+            DoctorFinding::warn(NAME, found, "use an object store that supports If-Match on PUT")
         }
         Ok(PreconditionSupport { if_none_match: false, .. }) => {
-            let found =
-                format!("{location}: does not go by If-None-Match, so two writers of a table are not kept apart");
+            let found = format!("{location}: ignores If-None-Match, so there is no fencing between writers");
             DoctorFinding::fail(NAME, found, FIX_CONDITIONAL_WRITES)
         }
         Err(error) => {
-            DoctorFinding::fail(NAME, format!("a write with a condition fails: {error}"), FIX_CONDITIONAL_WRITES)
+            DoctorFinding::fail(NAME, format!("conditional write failed: {}", error.coded()), FIX_CONDITIONAL_WRITES)
         }
     }
 }

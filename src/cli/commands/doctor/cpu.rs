@@ -11,8 +11,11 @@ pub(super) fn check(host: &HostFiles, request: &CoreOptions, allowed: &[usize]) 
     let plan = match plan_cores(request, allowed) {
         Ok(plan) => plan,
         Err(error) => {
-            let advice = "name others, or reach isolated ones with taskset -c";
-            return vec![DoctorFinding::fail("cores", error.to_string(), advice)];
+            return vec![DoctorFinding::from_error(
+                "cores",
+                &error,
+                "choose other cores, or allow isolated ones with taskset -c",
+            )];
         }
     };
     let busy = busy(&plan);
@@ -46,7 +49,7 @@ fn cores(plan: &CorePlan, allowed: &[usize]) -> DoctorFinding {
         return DoctorFinding::warn("cores", format!("{found}; {missing} not available"), fix);
     }
     if plan.shards.contains(&plan.writer) {
-        let fix = "give it a second core, so that commits and fan-out do not wait for each other";
+        let fix = "give the broker a second core, so that commits and fan-out run in parallel";
         return DoctorFinding::warn("cores", found, fix);
     }
     DoctorFinding::ok("cores", found)
@@ -55,39 +58,39 @@ fn cores(plan: &CorePlan, allowed: &[usize]) -> DoctorFinding {
 fn siblings(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     for core in busy {
         let file = format!("sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list");
-        let Some(sharing) = host.cores(&file) else { return DoctorFinding::ok("siblings", "not told by this machine") };
+        let Some(sharing) = host.cores(&file) else { return DoctorFinding::ok("siblings", "unknown") };
         let others: Vec<usize> = busy.iter().copied().filter(|other| other > core && sharing.contains(other)).collect();
         if !others.is_empty() {
-            let found = format!("core {core} and {} are threads of one physical core", format_core_list(&others));
-            return DoctorFinding::warn("siblings", found, "name one thread of each physical core with --cores");
+            let found = format!("core {core} and {} are SMT siblings", format_core_list(&others));
+            return DoctorFinding::warn("siblings", found, "pass one thread of each physical core to --cores");
         }
     }
-    DoctorFinding::ok("siblings", "every core is a physical core of its own")
+    DoctorFinding::ok("siblings", "no two cores are SMT siblings")
 }
 
 /// Checks that the shard and writer cores share a last-level cache. A socket send took 1.7 times as long when the
 /// reading core did not share one.
 fn cache(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     let Some((first, others)) = busy.split_first().filter(|(_, others)| !others.is_empty()) else {
-        return DoctorFinding::ok("cache", "there is one busy core");
+        return DoctorFinding::ok("cache", "only one core is used");
     };
     // The last-level cache has the highest index in sysfs.
     let file = |level| format!("sys/devices/system/cpu/cpu{first}/cache/index{level}/shared_cpu_list");
     let Some(sharing) = (0..8).rev().find_map(|level| host.cores(&file(level))) else {
-        return DoctorFinding::ok("cache", "not told by this machine");
+        return DoctorFinding::ok("cache", "unknown");
     };
     let outside: Vec<usize> = others.iter().copied().filter(|core| !sharing.contains(core)).collect();
     if outside.is_empty() {
-        return DoctorFinding::ok("cache", format!("{} have one in common", format_core_list(busy)));
+        return DoctorFinding::ok("cache", format!("cores {} share a cache", format_core_list(busy)));
     }
-    let found = format!("core {first} has none in common with {}", format_core_list(&outside));
+    let found = format!("core {first} shares no cache with {}", format_core_list(&outside));
     if sharing.len() < busy.len() {
-        return DoctorFinding::ok("cache", format!("{found}; no {} cores here have", busy.len()));
+        return DoctorFinding::ok("cache", format!("{found}; no cache is shared by {} cores", busy.len()));
     }
     DoctorFinding::warn(
         "cache",
         found,
-        format!("choose --cores within one of them, such as {}", format_core_list(&sharing)),
+        format!("choose --cores that share a cache, such as {}", format_core_list(&sharing)),
     )
 }
 
@@ -105,16 +108,16 @@ fn isolation(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     let found = if shared.is_empty() {
         format!("cores {} are isolated, and {} have a timer tick", format_core_list(busy), format_core_list(&ticking))
     } else {
-        format!("cores {} are shared with whatever else runs", format_core_list(&shared))
+        format!("cores {} are shared with other processes", format_core_list(&shared))
     };
     let cores = format_core_list(busy);
     if host.cores("sys/devices/system/cpu/online").is_some_and(|online| online.iter().all(|core| busy.contains(core))) {
-        let fix =
-            "for the lowest latency leave a core to everything else: choose fewer with --cores, then isolate those";
+        let fix = "for the lowest latency, leave a core to other processes: pass fewer to --cores, then isolate those";
         return DoctorFinding::warn("isolation", found, fix);
     }
     let fix = format!(
-        "for the lowest latency boot with isolcpus={cores} nohz_full={cores} rcu_nocbs={cores}, and start with taskset -c or CPUAffinity="
+        "for the lowest latency, boot with isolcpus={cores} nohz_full={cores} rcu_nocbs={cores}, and start with \
+         taskset -c or CPUAffinity="
     );
     DoctorFinding::warn("isolation", found, fix)
 }
@@ -126,24 +129,25 @@ fn governor(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     match slow.first() {
         Some((_, name)) => {
             let cores: Vec<usize> = slow.iter().map(|(core, _)| *core).collect();
-            let found = format!("`{name}` on {}: a core that slept takes time to speed up", format_core_list(&cores));
+            let found =
+                format!("`{name}` on {}: idle cores take time to reach full frequency", format_core_list(&cores));
             DoctorFinding::warn("governor", found, "cpupower frequency-set -g performance")
         }
         None if busy.iter().any(|core| read(core).is_some()) => DoctorFinding::ok("governor", "performance"),
-        None => DoctorFinding::ok("governor", "none here, as in most virtual machines"),
+        None => DoctorFinding::ok("governor", "none, as in most virtual machines"),
     }
 }
 
 fn quota(host: &HostFiles) -> DoctorFinding {
     let Some(CgroupCpuQuota { cores, file }) = cgroup_cpu_quota(host.root()) else {
-        return DoctorFinding::ok("quota", "processor time has none");
+        return DoctorFinding::ok("quota", "no CPU quota");
     };
     let found = format!(
-        "{} has a quota, the time of {cores:.2} cores: whoever has used it up stands still until the next period",
+        "{} sets a CPU quota of {cores:.2} cores: the broker is throttled when it exceeds the quota",
         file.display()
     );
-    let fix =
-        "give it cores (cpuset, systemd AllowedCPUs=) and no quota (CPUQuota=, docker --cpus, Kubernetes limits.cpu)";
+    let fix = "assign cores (cpuset, systemd AllowedCPUs=) instead of a quota (CPUQuota=, docker --cpus, Kubernetes \
+               limits.cpu)";
     DoctorFinding::warn("quota", found, fix)
 }
 
@@ -161,12 +165,11 @@ fn stolen(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
         stolen += ticks.get(7).copied().unwrap_or(0);
     }
     let percent = 100.0 * stolen as f64 / (worked + stolen).max(1) as f64;
-    let found = format!("of the time that these cores had work since the start, {percent:.1} % was kept by a host");
+    let found = format!("the hypervisor stole {percent:.1} % of these cores' busy time since boot");
     if percent < STEAL_WARN_PERCENT {
         return DoctorFinding::ok("steal", found);
     }
-    let fix =
-        "ask the host for whole processors, and for more than these need by themselves: its disk and network may count";
+    let fix = "use dedicated vCPUs with headroom; disk and network I/O may count against the VM's CPU budget";
     DoctorFinding::warn("steal", found, fix)
 }
 

@@ -20,7 +20,7 @@ pub(super) fn check(root: &Path) -> Vec<DoctorFinding> {
         Ok(directory) => directory,
         Err(error) => {
             let found = format!("{}: {error}", root.display());
-            return vec![DoctorFinding::fail("data root", found, "name a directory on a local disk with --root")];
+            return vec![DoctorFinding::fail("data root", found, "pass a directory on a local disk to --root")];
         }
     };
     let mut findings = match space(&directory) {
@@ -28,7 +28,7 @@ pub(super) fn check(root: &Path) -> Vec<DoctorFinding> {
             .into_iter()
             .chain(space.free_inodes.and_then(inodes))
             .collect(),
-        Err(error) => vec![DoctorFinding::warn("disk", format!("unknown: {error}"), "look at it with df")],
+        Err(error) => vec![DoctorFinding::warn("disk", format!("unknown: {error}"), "check the disk with df")],
     };
     findings.extend(match with_signals_blocked(|| measure(&directory)) {
         Ok(measured) => {
@@ -38,13 +38,15 @@ pub(super) fn check(root: &Path) -> Vec<DoctorFinding> {
             ]
         }
         Err(error) => {
-            let found = format!("{} cannot be written: {error}", directory.display());
+            let found = format!("cannot write to {}: {error}", directory.display());
             let fix = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    "make room on that disk, in bytes and in inodes (`df`, `df -i`)".to_owned()
+                    "free up space and inodes on that disk (`df`, `df -i`)".to_owned()
                 }
-                io::ErrorKind::ReadOnlyFilesystem => "mount it for writing, or name another with --root".to_owned(),
-                _ => format!("give the broker's user the directory: chown or mkdir -p {}", root.display()),
+                io::ErrorKind::ReadOnlyFilesystem => {
+                    "mount the file system read-write, or pass another directory to --root".to_owned()
+                }
+                _ => format!("make the directory writable for the broker's user: chown or mkdir -p {}", root.display()),
             };
             vec![DoctorFinding::fail("data root", found, fix)]
         }
@@ -76,21 +78,19 @@ fn file_system_finding(space: &FileSystemStats) -> DoctorFinding {
     const NAME: &str = "file system";
     const LOCAL: &str = "put the data root on a local disk, ext4 or xfs";
     match space.magic {
-        0x0102_1994 => DoctorFinding::fail(NAME, "tmpfs: everything is gone with the power", LOCAL),
-        0x8584_58f6 => DoctorFinding::fail(NAME, "ramfs: everything is gone with the power", LOCAL),
+        0x0102_1994 => DoctorFinding::fail(NAME, "tmpfs: data is lost on power failure", LOCAL),
+        0x8584_58f6 => DoctorFinding::fail(NAME, "ramfs: data is lost on power failure", LOCAL),
         0x6969 => DoctorFinding::warn(NAME, "nfs: locks and syncs depend on the server", LOCAL),
         0xff53_4d42 | 0xfe53_4d42 => DoctorFinding::warn(NAME, "smb: locks and syncs depend on the server", LOCAL),
-        0x6573_5546 => DoctorFinding::warn(NAME, "fuse: syncs depend on the program behind it", LOCAL),
+        0x6573_5546 => DoctorFinding::warn(NAME, "fuse: syncs depend on the FUSE driver", LOCAL),
         0x794c_7630 => {
             DoctorFinding::warn(NAME, "overlayfs, as in a container's own layer", "mount a volume for the data root")
         }
         0xef53 => DoctorFinding::ok(NAME, "ext4"),
         0x5846_5342 => DoctorFinding::ok(NAME, "xfs"),
-        0x9123_683e => DoctorFinding::warn(
-            NAME,
-            "btrfs: copying on write makes every commit slower",
-            "chattr +C on the empty data root",
-        ),
+        0x9123_683e => {
+            DoctorFinding::warn(NAME, "btrfs: copy-on-write slows every commit", "chattr +C on the empty data root")
+        }
         0x2fc1_2fc1 => DoctorFinding::ok(NAME, "zfs"),
         0xf2f5_2010 => DoctorFinding::ok(NAME, "f2fs"),
         other => DoctorFinding::ok(NAME, format!("type {other:#x}")),
@@ -100,7 +100,7 @@ fn file_system_finding(space: &FileSystemStats) -> DoctorFinding {
 fn free_space_finding(space: &FileSystemStats) -> DoctorFinding {
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     let found = format!("{:.1} of {:.1} GiB free", gib(space.free_bytes), gib(space.total_bytes));
-    const FIX: &str = "make room, or move the data root; without room commits fail and publishers wait";
+    const FIX: &str = "free up space or move the data root; on a full disk, commits fail and publishers are blocked";
     match space.free_bytes {
         bytes if bytes < 256 << 20 => DoctorFinding::fail("free space", found, FIX),
         bytes if bytes < 4 << 30 || bytes < space.total_bytes / 50 => DoctorFinding::warn("free space", found, FIX),
@@ -110,7 +110,7 @@ fn free_space_finding(space: &FileSystemStats) -> DoctorFinding {
 
 /// Returns a finding only if the file system is low on inodes.
 fn inodes(free_inodes: u64) -> Option<DoctorFinding> {
-    const FIX: &str = "delete files on that disk, however small (`df -i`); without inodes no row gets into a table";
+    const FIX: &str = "delete files on that disk (`df -i`); without free inodes, rows cannot be sealed or published";
     match free_inodes {
         0..100 => Some(DoctorFinding::fail("free inodes", free_inodes.to_string(), FIX)),
         100..10_000 => Some(DoctorFinding::warn("free inodes", free_inodes.to_string(), FIX)),
@@ -156,20 +156,17 @@ fn latency_finding(name: &'static str, times: &[Duration]) -> DoctorFinding {
     };
     let (p50, p99) = (at(0.5), at(0.99));
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let found = format!("p50 {:.3} ms, p99 {:.3} ms, of {}", ms(p50), ms(p99), times.len());
+    let found = format!("p50 {:.3} ms, p99 {:.3} ms, {} samples", ms(p50), ms(p99), times.len());
     if p50 > Duration::from_millis(5) {
         let fix = "every commit waits this long: use a disk with power-loss protection, or a battery-backed cache";
         return DoctorFinding::warn(name, found, fix);
     }
     if p99 > Duration::from_millis(50) {
-        return DoctorFinding::warn(
-            name,
-            found,
-            "something else keeps the disk busy; give the data root one of its own",
-        );
+        return DoctorFinding::warn(name, found, "other I/O competes for the disk; give the data root a dedicated one");
     }
     if p50 < Duration::from_micros(5) {
-        let fix = "check that the disk really flushes; a write cache that lies loses acknowledged rows with the power";
+        let fix =
+            "check that the disk honours flushes; a volatile write cache loses acknowledged rows on power failure";
         return DoctorFinding::warn(name, found, fix);
     }
     DoctorFinding::ok(name, found)

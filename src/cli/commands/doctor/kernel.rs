@@ -1,7 +1,7 @@
 //! Kernel checks: version, io_uring, kernel TLS, clock and transparent huge pages.
 
 use streamcast_session::KernelTls;
-use streamcast_shards::probe_io_uring;
+use streamcast_shards::{IoUringProbeError, probe_io_uring};
 
 use super::host::HostFiles;
 use super::report::DoctorFinding;
@@ -10,13 +10,13 @@ use super::report::DoctorFinding;
 const MIN_KERNEL_VERSION: (u32, u32) = (5, 19);
 
 pub(super) fn check(host: &HostFiles) -> Vec<DoctorFinding> {
-    let probed = probe_io_uring().map_err(|error| error.to_string());
+    let probed = probe_io_uring();
     vec![version(host), io_uring(host, probed), kernel_tls(), clock_source(host), clock_sync(), huge_pages(host)]
 }
 
 fn version(host: &HostFiles) -> DoctorFinding {
     let Some(found) = host.sysctl("kernel.osrelease") else {
-        return DoctorFinding::ok("kernel", "not told by this machine");
+        return DoctorFinding::ok("kernel", "unknown");
     };
     let mut numbers = found.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
@@ -27,7 +27,7 @@ fn version(host: &HostFiles) -> DoctorFinding {
     DoctorFinding::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
 }
 
-fn io_uring(host: &HostFiles, probed: Result<(), String>) -> DoctorFinding {
+fn io_uring(host: &HostFiles, probed: Result<(), IoUringProbeError>) -> DoctorFinding {
     let disabled = host.sysctl("kernel.io_uring_disabled");
     match (probed, disabled.as_deref()) {
         (Ok(()), Some("1")) => DoctorFinding::warn(
@@ -38,13 +38,10 @@ fn io_uring(host: &HostFiles, probed: Result<(), String>) -> DoctorFinding {
         (Ok(()), _) => DoctorFinding::ok("io_uring", "available"),
         (Err(_), Some("2")) => DoctorFinding::fail(
             "io_uring",
-            "switched off, kernel.io_uring_disabled is 2",
-            "sysctl -w kernel.io_uring_disabled=0, and in /etc/sysctl.d to keep it",
+            "disabled, kernel.io_uring_disabled is 2",
+            "sysctl -w kernel.io_uring_disabled=0, and persist it in /etc/sysctl.d",
         ),
-        (Err(error), _) => {
-            let (found, fix) = error.split_once("; ").unwrap_or((&error, "use a kernel with io_uring"));
-            DoctorFinding::fail("io_uring", found, fix)
-        }
+        (Err(error), _) => DoctorFinding::from_error("io_uring", &error, "use a kernel with io_uring"),
     }
 }
 
@@ -52,7 +49,7 @@ fn io_uring(host: &HostFiles, probed: Result<(), String>) -> DoctorFinding {
 fn kernel_tls() -> DoctorFinding {
     match KernelTls::probe() {
         Ok(kernel) => DoctorFinding::ok("kernel tls", format!("{kernel}; used with `tls.kernel = \"auto\"`")),
-        Err(error) => DoctorFinding::ok("kernel tls", format!("not used, shards encrypt: {error}")),
+        Err(error) => DoctorFinding::ok("kernel tls", format!("unavailable, so shards encrypt in user space: {error}")),
     }
 }
 
@@ -77,17 +74,17 @@ fn clock_sync_finding(state: i32) -> DoctorFinding {
     match state {
         libc::TIME_ERROR => DoctorFinding::warn(
             "clock sync",
-            "the clock is not synchronised; rows are stamped by it",
+            "the clock is not synchronised; row timestamps come from it",
             "run chrony or systemd-timesyncd",
         ),
-        state if state < 0 => DoctorFinding::ok("clock sync", "unknown, this process may not ask"),
+        state if state < 0 => DoctorFinding::ok("clock sync", "unknown, adjtimex is not permitted"),
         _ => DoctorFinding::ok("clock sync", "synchronised"),
     }
 }
 
 fn huge_pages(host: &HostFiles) -> DoctorFinding {
     let found = host.read("sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
-    let chosen = found.split(['[', ']']).nth(1).unwrap_or("not told by this machine").to_owned();
+    let chosen = found.split(['[', ']']).nth(1).unwrap_or("unknown").to_owned();
     if chosen == "always" {
         let fix = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
         return DoctorFinding::warn("huge pages", "always: small buffers take 2 MiB of memory each", fix);
@@ -119,11 +116,11 @@ mod tests {
 
     #[test]
     fn io_uring_finding_names_the_restriction() {
-        let forbidden = || Err("io_uring is forbidden; allow it".to_owned());
+        let forbidden = || Err(IoUringProbeError::Forbidden);
         for (setting, probed, level, found) in [
             ("0", Ok(()), FindingSeverity::Ok, "available"),
             ("1", Ok(()), FindingSeverity::Warn, "available to this user only"),
-            ("2", forbidden(), FindingSeverity::Fail, "switched off"),
+            ("2", forbidden(), FindingSeverity::Fail, "disabled"),
             ("0", forbidden(), FindingSeverity::Fail, "io_uring is forbidden"),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/io_uring_disabled", setting)]);

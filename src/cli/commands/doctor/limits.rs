@@ -23,35 +23,35 @@ pub(super) fn check(host: &HostFiles, config: &BrokerConfig, plan: Option<&CoreP
 fn threads(config: &BrokerConfig, plan: &CorePlan) -> DoctorFinding {
     // A running broker may share the thread limit, and the probe could take threads that the broker needs.
     if DataRootLock::is_held(&config.root) {
-        return DoctorFinding::ok("threads", "not tried beside the process that has the data root");
+        return DoctorFinding::ok("threads", "not checked, because another process holds the data root");
     }
     let Err(error) = check_thread_limit(config, plan) else {
-        return DoctorFinding::ok("threads", "there is room for those of a broker");
+        return DoctorFinding::ok("threads", "the limit allows all of the broker's threads");
     };
-    let error = error.to_string();
-    let (found, fix) = error.rsplit_once("; ").unwrap_or((&error, "raise the limit on processes"));
-    DoctorFinding::fail("threads", found, fix)
+    DoctorFinding::from_error("threads", &error, "raise the process limit")
 }
 
 fn memory(configured: &MemoryConfig, cgroup: Option<CgroupMemoryLimit>, shards: usize) -> DoctorFinding {
-    let bounds = configured.within(cgroup.as_ref().map(|cgroup| cgroup.bytes), shards);
-    let Some(bytes) = bounds.max_memory_bytes() else { return DoctorFinding::ok("memory", "no limit is heeded") };
+    let budgets = configured.within(cgroup.as_ref().map(|cgroup| cgroup.bytes), shards);
+    let Some(bytes) = budgets.max_memory_bytes() else { return DoctorFinding::ok("memory", "no limit") };
     let source = cgroup.filter(|_| configured.max_memory_bytes.is_none());
     let source = source.map_or_else(|| "max_memory_bytes".to_owned(), |cgroup| cgroup.file.display().to_string());
-    let found = format!("{source} allows {} MiB, and bounds that are not set are fitted into that", bytes >> 20);
-    if bytes >= bounds.needed_bytes() {
+    let found = format!("{source} allows {} MiB, and default budgets are scaled to fit", bytes >> 20);
+    if bytes >= budgets.needed_bytes() {
         return DoctorFinding::ok("memory", found);
     }
     let fix = format!(
-        "give it {} MiB or more (max_memory_bytes, MemoryMax=, docker --memory, Kubernetes limits.memory), fewer shards, or lower bounds",
-        bounds.needed_bytes().div_ceil(1 << 20)
+        "allow {} MiB or more (max_memory_bytes, MemoryMax=, docker --memory, Kubernetes limits.memory), use fewer \
+         shards, or lower the budgets",
+        budgets.needed_bytes().div_ceil(1 << 20)
     );
     DoctorFinding::warn("memory", found, fix)
 }
 
 fn files(hard: u64) -> DoctorFinding {
-    const FIX: &str = "LimitNOFILE=1048576 in the systemd unit, or ulimit -Hn 1048576 in the shell that starts it";
-    let found = format!("up to {} descriptors, one a connection", format_limit(hard));
+    const FIX: &str =
+        "LimitNOFILE=1048576 in the systemd unit, or ulimit -Hn 1048576 in the shell that starts the broker";
+    let found = format!("up to {} descriptors, one per connection", format_limit(hard));
     match hard {
         0..1_024 => DoctorFinding::fail("nofile", found, FIX),
         1_024..RECOMMENDED_NOFILE => DoctorFinding::warn("nofile", found, FIX),

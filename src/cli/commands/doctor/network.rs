@@ -26,7 +26,7 @@ fn reuse_port() -> DoctorFinding {
         Ok(_) => DoctorFinding::ok("listeners", "several on one port (SO_REUSEPORT)"),
         Err(error) => DoctorFinding::fail(
             "listeners",
-            format!("two on one port are refused: {error}"),
+            format!("cannot bind two listeners to one port: {error}"),
             "allow TCP sockets on 127.0.0.1 with SO_REUSEPORT in this container or sandbox",
         ),
     }
@@ -35,9 +35,10 @@ fn reuse_port() -> DoctorFinding {
 fn backlog(host: &HostFiles) -> DoctorFinding {
     let read = |name: &str| host.sysctl(name).and_then(|text| text.parse::<u64>().ok());
     let (queue, half_open) = (read("net.core.somaxconn"), read("net.ipv4.tcp_max_syn_backlog"));
-    let found = format!("{} connections wait to be accepted, {} half open", known(queue), known(half_open));
+    let found = format!("somaxconn {}, tcp_max_syn_backlog {}", known(queue), known(half_open));
     if queue.is_some_and(|queue| queue < 4_096) || half_open.is_some_and(|half_open| half_open < 1_024) {
-        let fix = "install deploy/90-streamcast-uring.conf, or: sysctl -w net.core.somaxconn=8192 net.ipv4.tcp_max_syn_backlog=16384";
+        let fix = "install deploy/90-streamcast-uring.conf, or: sysctl -w net.core.somaxconn=8192 \
+                   net.ipv4.tcp_max_syn_backlog=16384";
         return DoctorFinding::warn("accept queue", found, fix);
     }
     DoctorFinding::ok("accept queue", found)
@@ -49,14 +50,15 @@ fn send_buffers(host: &HostFiles) -> DoctorFinding {
     let max_bytes = found.split_whitespace().nth(2).and_then(|max_bytes| max_bytes.parse::<u64>().ok()).unwrap_or(0);
     let shown = format!("tcp_wmem {}", found.split_whitespace().collect::<Vec<_>>().join(" "));
     if max_bytes < 1 << 20 {
-        let fix = "sysctl -w net.ipv4.tcp_wmem='4096 16384 4194304', so that a burst fits a slow peer's buffer";
+        let fix =
+            "sysctl -w net.ipv4.tcp_wmem='4096 16384 4194304', so that a burst fits in a slow subscriber's buffer";
         return DoctorFinding::warn(NAME, shown, fix);
     }
     DoctorFinding::ok(NAME, shown)
 }
 
 fn known(value: Option<u64>) -> String {
-    value.map_or_else(|| "an unknown number of".to_owned(), |value| value.to_string())
+    value.map_or_else(|| "unknown".to_owned(), |value| value.to_string())
 }
 
 #[cfg(test)]

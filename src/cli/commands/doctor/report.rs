@@ -1,6 +1,8 @@
 //! Findings of `doctor`, and their text and JSON output.
 
+use miette::Diagnostic;
 use serde_json::{Value, json};
+use streamcast_proto::ErrorExt as _;
 
 /// Severity of a `doctor` finding, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +47,11 @@ impl DoctorFinding {
     /// A warning, with its suggested fix.
     pub(super) fn warn(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { name, level: FindingSeverity::Warn, found: found.into(), fix: fix.into() }
+    }
+
+    /// A check that failed with `error`. The fix is the error's own advice, or `default_fix` if it has none.
+    pub(super) fn from_error(name: &'static str, error: &dyn Diagnostic, default_fix: &str) -> Self {
+        Self::fail(name, error.coded().to_string(), error.help_text().unwrap_or_else(|| default_fix.to_owned()))
     }
 
     /// A failed check, with its suggested fix.

@@ -4,7 +4,6 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +11,8 @@ use serde_json::{Value, json};
 use streamcast_client::{DeadLetterLines, RejectedLine, sync_parent_directory};
 use streamcast_proto::json;
 
-use super::print::{is_shutdown_requested, write_until_shutdown};
+use crate::cli::error::CliError;
+use crate::cli::print::{ends_with_partial_line, is_shutdown_requested, write_until_shutdown};
 use crate::logging::WRITE_TIMEOUT_MS;
 
 /// Offset of the byte-range lock that is held while the dead-letter file is read or written.
@@ -24,7 +24,7 @@ const INPUT_LOCK_BASE: i64 = 1 << 62;
 
 /// Append-only file of the rows that the broker rejected. The default value discards them.
 #[derive(Default)]
-pub(crate) struct DeadLetterFile {
+pub(super) struct DeadLetterFile {
     file: Option<File>,
     /// True for a regular file, false for a device or a pipe.
     is_regular: bool,
@@ -45,19 +45,19 @@ impl DeadLetterFile {
     ///
     /// Recorded lines have no sequence number, so a rerun must skip them. With `continued` the input is new, and
     /// nothing is loaded.
-    pub(crate) fn open(
+    pub(super) fn open(
         path: Option<&Path>,
         stream: &str,
         publisher: Option<&str>,
         continued: bool,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CliError> {
         let Some(path) = path else { return Ok(Self::default()) };
-        let with_path = |error: io::Error| format!("{}: {error}", path.display());
+        let with_path = |source| CliError::DeadLetterIo { path: path.to_owned(), source };
         // A pipe is opened write-only: a process that also holds the read end would never get EPIPE.
-        let is_file = !is_device(path);
-        let mut file = OpenOptions::new().read(is_file).append(true).create(true).open(path).map_err(with_path)?;
-        let (mut before, mut stream_id) = (DeadLetterLines::new(), None);
-        if is_file {
+        let is_regular = !is_device(path);
+        let mut file = OpenOptions::new().read(is_regular).append(true).create(true).open(path).map_err(with_path)?;
+        let (mut rejected_earlier, mut stream_id) = (DeadLetterLines::new(), None);
+        if is_regular {
             // Resolve the path first: the directory of a name like /dev/fd/3 cannot be fsynced.
             path.canonicalize().map_or(Ok(()), |path| sync_parent_directory(&path)).map_err(with_path)?;
             // Two concurrent runs of one input would disagree on which lines have sequence numbers, so only one may
@@ -65,99 +65,100 @@ impl DeadLetterFile {
             if let Some(publisher) = publisher.filter(|_| !continued)
                 && !try_lock_byte(&file, libc::F_WRLCK, input_lock_byte(stream, publisher))
             {
-                return Err(format!("{}: another run under the same id has it; end that one first", path.display()));
+                return Err(CliError::DeadLetterInUse { path: path.to_owned() });
             }
-            let entries = with_io_lock(&mut file, entries).map_err(with_path)?;
-            for (entry, number) in entries.iter().zip(1..) {
+            let records = with_io_lock(&mut file, read_records).map_err(with_path)?;
+            for (record, number) in records.iter().zip(1..) {
                 let Some(publisher) = publisher else { break };
-                let Some(line) = entry.get("line").and_then(Value::as_u64) else {
-                    return Err(format!("{}:{number}: no refused row; name another file", path.display()));
+                let Some(line) = record.get("line").and_then(Value::as_u64) else {
+                    return Err(CliError::InvalidDeadLetterRecord { path: path.to_owned(), line: number });
                 };
-                if belongs_to_input(entry, stream, publisher) && !continued {
-                    let row = entry.get("row").and_then(Value::as_str).unwrap_or_default();
-                    before.entry(line).or_default().push(row.to_owned());
-                    stream_id = entry.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
+                if belongs_to_input(record, stream, publisher) && !continued {
+                    let row = record.get("row").and_then(Value::as_str).unwrap_or_default();
+                    rejected_earlier.entry(line).or_default().push(row.to_owned());
+                    stream_id = record.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
                 }
             }
             // A killed run may not have fsynced its last records, and sequence numbers depend on them.
-            if !before.is_empty() {
+            if !rejected_earlier.is_empty() {
                 file.sync_data().map_err(with_path)?;
             }
         }
         let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
         Ok(Self {
             file: Some(file),
-            is_regular: is_file,
+            is_regular,
             path,
             stream,
             publisher,
             continued,
-            rejected_earlier: before,
+            rejected_earlier,
             stream_id,
             added: 0,
         })
     }
 
     /// Whether rejected rows are written to a file rather than discarded.
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         self.file.is_some()
     }
 
     /// Appends a rejected row. For an exactly-once publisher the record is fsynced before a later row takes its
     /// sequence number.
-    pub(crate) fn add(&mut self, refused: &RejectedLine) -> io::Result<()> {
+    pub(super) fn add(&mut self, rejected: &RejectedLine) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
-        let RejectedLine { line, detail } = refused;
-        let mut entry = json!({ "line": line.number, "detail": detail, "row": line.text, "publisher": self.publisher });
-        entry["stream"] = self.stream.as_str().into();
-        entry["stream_id"] = self.stream_id.as_deref().into();
+        let RejectedLine { line, detail } = rejected;
+        let mut record =
+            json!({ "line": line.number, "detail": detail, "row": line.text, "publisher": self.publisher });
+        record["stream"] = self.stream.as_str().into();
+        record["stream_id"] = self.stream_id.as_deref().into();
         if self.continued {
-            entry["continued"] = Value::Bool(true);
+            record["continued"] = Value::Bool(true);
         }
-        let entry = format!("{entry}\n").into_bytes();
+        let record = format!("{record}\n").into_bytes();
         if !self.is_regular {
-            return write_until_shutdown(file, &entry, WRITE_TIMEOUT_MS);
+            return write_until_shutdown(file, &record, WRITE_TIMEOUT_MS);
         }
         with_io_lock(file, |file| {
             // Another run may have left a partial line since the file was opened.
             if ends_with_partial_line(file)? {
-                entries(file)?;
+                read_records(file)?;
             }
-            file.write_all(&entry)
+            file.write_all(&record)
         })?;
         self.added += 1;
         if self.publisher.is_some() { file.sync_data() } else { Ok(()) }
     }
 
     /// Fsyncs the appended rows, unless each was already fsynced for an exactly-once publisher.
-    pub(crate) fn sync(&self) -> io::Result<()> {
+    pub(super) fn sync(&self) -> io::Result<()> {
         self.file.as_ref().filter(|_| self.publisher.is_none() && self.added > 0).map_or(Ok(()), File::sync_data)
     }
 
     /// Warning that a rerun of the same input needs this dead-letter file, if this run added records that affect
     /// sequence numbers.
-    pub(crate) fn rerun_warning(&self) -> Option<String> {
+    pub(super) fn rerun_warning(&self) -> Option<String> {
         let is_numbered = self.publisher.is_some() && !self.continued;
         (is_numbered && self.added > 0).then(|| {
             let path = self.path.display();
             format!(
-                "lines are set aside in {path}: publish this input again only with --refused {path}, or rows are stored \
-                 twice"
+                "warning: rejected rows were added to {path}; rerun this input only with --refused {path}, or rows \
+                 will be stored twice"
             )
         })
     }
 }
 
 /// Whether `path` is a device, pipe or socket.
-pub(crate) fn is_device(path: &Path) -> bool {
-    path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+pub(super) fn is_device(path: &Path) -> bool {
+    path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
 /// Whether a dead-letter record comes from the input that `publisher` numbers from its first line.
-fn belongs_to_input(entry: &Value, stream: &str, publisher: &str) -> bool {
+fn belongs_to_input(record: &Value, stream: &str, publisher: &str) -> bool {
     // Records of older versions lack these keys and match any stream and publisher.
-    let has = |key: &str, ours: &str| entry.get(key).is_none_or(|value| value == ours);
-    has("stream", stream) && has("publisher", publisher) && entry.get("continued").is_none()
+    let has = |key: &str, ours: &str| record.get(key).is_none_or(|value| value == ours);
+    has("stream", stream) && has("publisher", publisher) && record.get("continued").is_none()
 }
 
 /// Runs `work` under the file's I/O lock. Without the lock, another run could see a record that is being written and
@@ -166,7 +167,7 @@ fn with_io_lock<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T
     while !try_lock_byte(file, libc::F_WRLCK, IO_LOCK_BYTE) {
         // Poll the lock, because a blocking `F_SETLKW` would not return on a termination signal.
         if is_shutdown_requested() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "another process has it, and the command is to end"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "locked by another process during shutdown"));
         }
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -191,19 +192,11 @@ fn try_lock_byte(file: &File, kind: libc::c_int, byte: i64) -> bool {
     outcome == 0 || !matches!(io::Error::last_os_error().raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
-/// Whether the file is non-empty and lacks a final newline.
-pub(crate) fn ends_with_partial_line(file: &File) -> io::Result<bool> {
-    let Some(at) = file.metadata()?.len().checked_sub(1) else { return Ok(false) };
-    let mut last = [0];
-    file.read_exact_at(&mut last, at)?;
-    Ok(last != *b"\n")
-}
-
 /// Parses every line of the dead-letter file as JSON; an invalid line becomes `null`.
 ///
 /// Repairs a missing final newline: a complete record gets one, and a partial record (full disk, killed process) is
 /// truncated. Truncating is safe because no later row was stored.
-fn entries(file: &mut File) -> io::Result<Vec<Value>> {
+fn read_records(file: &mut File) -> io::Result<Vec<Value>> {
     file.rewind()?;
     let mut reader = BufReader::new(&*file);
     let (mut records, mut line, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -212,19 +205,19 @@ fn entries(file: &mut File) -> io::Result<Vec<Value>> {
         if reader.read_until(b'\n', &mut line)? == 0 {
             return Ok(records);
         }
-        let entry = json::deserialize(&line);
+        let record = json::deserialize(&line);
         if !line.ends_with(b"\n") {
             drop(reader);
-            if line.starts_with(b"{") && entry.as_ref().is_err_and(serde_json::Error::is_eof) {
+            if line.starts_with(b"{") && record.as_ref().is_err_and(serde_json::Error::is_eof) {
                 file.set_len(bytes)?;
                 return Ok(records);
             }
             file.write_all(b"\n")?;
-            records.push(entry.unwrap_or_default());
+            records.push(record.unwrap_or_default());
             return Ok(records);
         }
         bytes += line.len() as u64;
-        records.push(entry.unwrap_or_default());
+        records.push(record.unwrap_or_default());
     }
 }
 
@@ -234,7 +227,7 @@ mod tests {
 
     use super::*;
 
-    fn refused(number: u64, text: &str) -> RejectedLine {
+    fn rejected(number: u64, text: &str) -> RejectedLine {
         RejectedLine { line: InputLine { number, text: text.to_owned() }, detail: "bad".to_owned() }
     }
 
@@ -253,7 +246,7 @@ mod tests {
             [(Some("p"), false, 2), (Some("p"), true, 3), (Some("q"), false, 4), (None, false, 5)]
         {
             let mut dead_letters = DeadLetterFile::open(Some(&path), "s", publisher, continued).expect("opened");
-            dead_letters.add(&refused(line, "x")).expect("added");
+            dead_letters.add(&rejected(line, "x")).expect("added");
             assert_eq!(dead_letters.rerun_warning().is_some(), publisher.is_some() && !continued);
         }
         let ours = |line| (line, vec!["x".to_owned()]);
@@ -273,8 +266,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("r");
         let mut dead_letters = DeadLetterFile::open(Some(&path), "s", Some("p"), false).expect("opened");
-        dead_letters.add(&refused(2, "é\n")).expect("added");
-        dead_letters.add(&refused(3, "é\n")).expect("added");
+        dead_letters.add(&rejected(2, "é\n")).expect("added");
+        dead_letters.add(&rejected(3, "é\n")).expect("added");
         let whole = std::fs::read(&path).expect("read");
         let first = whole.len() / 2;
         for length in first..=whole.len() {
@@ -287,9 +280,9 @@ mod tests {
         std::fs::write(&path, "notes\n{\"a\":1}\nmore").expect("written");
         assert!(
             DeadLetterFile::open(Some(&path), "s", Some("p"), false)
-                .is_err_and(|error| error.contains("r:1: no refused row"))
+                .is_err_and(|error| matches!(error, CliError::InvalidDeadLetterRecord { line: 1, .. }))
         );
-        DeadLetterFile::open(Some(&path), "s", None, false).expect("opened").add(&refused(1, "x")).expect("added");
+        DeadLetterFile::open(Some(&path), "s", None, false).expect("opened").add(&rejected(1, "x")).expect("added");
         assert!(std::fs::read_to_string(&path).expect("read").starts_with("notes\n{\"a\":1}\nmore\n{\"line\":1,"));
     }
 }

@@ -11,14 +11,14 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::dead_letter::ends_with_partial_line;
+use crate::cli::print::ends_with_partial_line;
 
 /// Capacity of the queue to the output thread, in batches.
 const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Formatted rows for stdout, with the cursor position to save after writing them.
 #[derive(Debug, Default)]
-pub(crate) struct OutputBatch {
+pub(super) struct OutputBatch {
     /// Complete, newline-terminated lines.
     pub bytes: Vec<u8>,
     /// Position of the last row; `None` if there is no cursor file or the stream has no offsets.
@@ -26,21 +26,24 @@ pub(crate) struct OutputBatch {
 }
 
 /// Reason that the output thread of `subscribe` stopped early.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RowOutputError {
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub(super) enum RowOutputError {
     /// The reader of stdout closed the pipe.
-    #[error("nobody reads the output")]
+    #[error("stdout was closed")]
+    #[diagnostic(code(stdout_io))]
     Closed,
     /// Writing or syncing stdout failed.
-    #[error("the output cannot be written: {0}")]
+    #[error("cannot write to stdout: {0}")]
+    #[diagnostic(code(stdout_io))]
     Write(io::Error),
     /// The cursor file could not be saved.
     #[error(transparent)]
+    #[diagnostic(transparent)]
     Cursor(#[from] CursorError),
 }
 
 /// Handle to the thread that writes subscribed rows to stdout.
-pub(crate) struct RowOutput {
+pub(super) struct RowOutput {
     sender: mpsc::Sender<OutputBatch>,
     finished: oneshot::Receiver<Result<(), RowOutputError>>,
     progress: watch::Receiver<()>,
@@ -51,7 +54,7 @@ impl RowOutput {
     ///
     /// # Errors
     /// Fails if stdout is closed or the thread cannot be spawned.
-    pub(crate) fn start(cursor: Option<CursorFile>) -> io::Result<Self> {
+    pub(super) fn start(cursor: Option<CursorFile>) -> io::Result<Self> {
         let (sender, mut receiver) = mpsc::channel::<OutputBatch>(MAX_QUEUED_BATCHES);
         let (outcome, ended) = oneshot::channel();
         let mut target = OutputFile::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
@@ -78,18 +81,18 @@ impl RowOutput {
     }
 
     /// A channel that is notified after every successful write.
-    pub(crate) fn progress(&self) -> watch::Receiver<()> {
+    pub(super) fn progress(&self) -> watch::Receiver<()> {
         self.progress.clone()
     }
 
     /// Waits for capacity in the queue. Returns false if the output thread has stopped.
-    pub(crate) async fn ready(&self) -> bool {
+    pub(super) async fn ready(&self) -> bool {
         self.sender.reserve().await.is_ok()
     }
 
     /// Waits until the output thread fails or the reader closes the stdout pipe. The pipe is polled because the next
     /// write, which would also detect that, may be hours away.
-    pub(crate) async fn finished(&self) {
+    pub(super) async fn finished(&self) {
         let reader_gone = async {
             // SAFETY: this process never closes or replaces stdout, so the descriptor stays valid.
             let watched = unsafe { AsyncFd::register_with_interest(io::stdout(), Interest::ERROR) };
@@ -104,7 +107,7 @@ impl RowOutput {
     }
 
     /// Queues a batch, waiting while the queue is full. Returns false if the output thread has stopped.
-    pub(crate) async fn send(&self, lines: OutputBatch) -> bool {
+    pub(super) async fn send(&self, lines: OutputBatch) -> bool {
         self.sender.send(lines).await.is_ok()
     }
 
@@ -113,7 +116,7 @@ impl RowOutput {
     ///
     /// # Errors
     /// Returns the error that stopped the output thread.
-    pub(crate) async fn finish(self) -> Result<(), RowOutputError> {
+    pub(super) async fn finish(self) -> Result<(), RowOutputError> {
         drop(self.sender);
         // If the output thread panicked, the panic message is already on stderr.
         self.finished.await.unwrap_or(Err(RowOutputError::Closed))
@@ -273,6 +276,6 @@ mod tests {
             }
         });
         got.retain(|byte| *byte != b'+');
-        assert!(got == lines, "a read has ended in the middle of a line, or something is missing");
+        assert!(got == lines, "a read ended mid-line, or data is missing");
     }
 }

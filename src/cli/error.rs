@@ -1,0 +1,152 @@
+//! Errors that the commands detect themselves, as opposed to those of the libraries that they call.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// A failure detected by a command. The command chooses the exit code when it reports the error.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub(crate) enum CliError {
+    #[error("cannot start the async runtime: {0}")]
+    #[diagnostic(code(cli_runtime), help("Check the limits on open files and memory."))]
+    Runtime(io::Error),
+
+    #[error("cannot write to stdout: {0}")]
+    #[diagnostic(code(stdout_io))]
+    Stdout(io::Error),
+
+    #[error("cannot read {}: {source}", path.display())]
+    #[diagnostic(code(input_unreadable))]
+    Input { path: PathBuf, source: io::Error },
+
+    #[error("interrupted")]
+    #[diagnostic(code(interrupted))]
+    Interrupted,
+
+    #[error("interrupted after {printed} of {limit} rows")]
+    #[diagnostic(code(interrupted))]
+    InterruptedBeforeLimit { printed: u64, limit: u64 },
+
+    #[error("interrupted while stdout was blocked; the last rows were not written")]
+    #[diagnostic(code(interrupted))]
+    InterruptedOutput,
+
+    #[error("aborted by a second signal")]
+    #[diagnostic(code(ingest_aborted), help("Run `show` and compare the next offset to see which rows were loaded."))]
+    IngestAborted,
+
+    #[error("--ca needs a wss:// or https:// URL")]
+    #[diagnostic(code(invalid_option))]
+    CaWithoutTls,
+
+    #[error("both the URL and the command line set `{0}`")]
+    #[diagnostic(code(invalid_option))]
+    DuplicateUrlParameter(&'static str),
+
+    #[error("invalid URL parameter: {0}")]
+    #[diagnostic(code(invalid_option))]
+    InvalidUrlParameter(String),
+
+    #[error("the URL parameters `offset` and `where` are only for subscribers")]
+    #[diagnostic(code(invalid_option))]
+    SubscriberParameter,
+
+    #[error("--continue needs --publisher")]
+    #[diagnostic(code(invalid_option))]
+    ContinueWithoutPublisher,
+
+    #[error("a publisher id must have 1 to 128 bytes")]
+    #[diagnostic(code(invalid_option))]
+    InvalidPublisherId,
+
+    #[error("sort column `{column}` {reason}")]
+    #[diagnostic(code(invalid_option))]
+    InvalidSortColumn { column: String, reason: String },
+
+    #[error("--refused names the input file")]
+    #[diagnostic(code(invalid_option))]
+    DeadLetterIsInput,
+
+    #[error("--refused names a device or pipe")]
+    #[diagnostic(
+        code(dead_letter_not_a_file),
+        help("Name a regular file: with --publisher, the next run reads it back.")
+    )]
+    DeadLetterIsDevice,
+
+    #[error("cannot use the dead-letter file {}: {source}", path.display())]
+    #[diagnostic(code(dead_letter_io))]
+    DeadLetterIo { path: PathBuf, source: io::Error },
+
+    #[error("the dead-letter file {} is in use by another run with the same publisher id", path.display())]
+    #[diagnostic(code(dead_letter_in_use), help("Stop the other run first."))]
+    DeadLetterInUse { path: PathBuf },
+
+    #[error("{}:{line}: not a dead-letter record", path.display())]
+    #[diagnostic(code(dead_letter_invalid), help("Pass another file to --refused."))]
+    InvalidDeadLetterRecord { path: PathBuf, line: u64 },
+
+    #[error("the broker has {0} more rows from this publisher than the input contains")]
+    #[diagnostic(code(publish_input_too_short), help("For a new input, use a new publisher id or --continue."))]
+    InputTooShort(u64),
+
+    #[error("no journal in {}", .0.display())]
+    #[diagnostic(code(data_root_not_found), help("Name the data root with --root."))]
+    DataRootNotFound(PathBuf),
+
+    #[error("stream {stream:?} is declared {source_name} {difference}")]
+    #[diagnostic(
+        code(create_conflicts_with_declaration),
+        help("Create the stream as declared, or under another name.")
+    )]
+    DeclaredDifferently { stream: String, source_name: &'static str, difference: String },
+
+    #[error("stream {0:?} is declared as not durable in the configuration")]
+    #[diagnostic(code(stream_configured_live_only), help("Set `durable = true` for the stream in the configuration."))]
+    ConfiguredLiveOnly(String),
+
+    #[error("stream {0:?} was permanently retired through the control API")]
+    #[diagnostic(
+        code(stream_retired_permanently),
+        help("The broker would retire the stream again. Declare a new one.")
+    )]
+    RetiredPermanently(String),
+
+    #[error("stream {0:?} is managed through the control API")]
+    #[diagnostic(
+        code(stream_managed_remotely),
+        help("Start the broker and use `streamcast-uring remote migrate` or `streamcast-uring remote retire`.")
+    )]
+    ManagedRemotely(String),
+
+    #[error("stream {0:?} is not declared through the control API")]
+    #[diagnostic(code(stream_not_declared))]
+    NotDeclared(String),
+
+    #[error("stream {0:?} has a history guard")]
+    #[diagnostic(
+        code(stream_has_history_guard),
+        help("Remove the stream from [registry.history_guards] in the configuration first.")
+    )]
+    HistoryGuarded(String),
+
+    #[error("refusing to run the demo on {0}, because it has no authentication")]
+    #[diagnostic(code(demo_insecure_listen), help("Listen on 127.0.0.1, or accept the risk with --insecure."))]
+    InsecureDemo(SocketAddr),
+
+    #[error("a principal name must not be empty or contain a colon or control characters")]
+    #[diagnostic(code(invalid_option))]
+    InvalidPrincipalName,
+
+    #[error("the key was not added, because it cannot be written to stdout: {0}")]
+    #[diagnostic(code(stdout_io))]
+    KeyNotPrinted(io::Error),
+
+    #[error("no API key with id {0:?}")]
+    #[diagnostic(code(api_key_not_found), help("`streamcast-uring keys list` shows the ids."))]
+    KeyNotFound(String),
+
+    #[error("no password on stdin")]
+    #[diagnostic(code(password_missing), help("Type or pipe the password as the first line."))]
+    EmptyPassword,
+}
