@@ -40,23 +40,23 @@ fn check(files: &[(&str, &str)], arguments: &[&str], code: i32, out: &str, err: 
 fn invalid_arguments_exit_2() {
     for (arguments, err) in [
         (&["--bogus"][..], "--bogus"),
-        (&["subscribe"], "URI"),
-        (&["serve", "--listen", "8765"], "write ADDRESS:PORT"),
+        (&["subscribe"], "URL"),
+        (&["serve", "--listen", "8765"], "expected ADDRESS:PORT"),
         (&["--cores", "3-1"], "runs backwards"),
-        (&["--log", "loud"], "no log level"),
+        (&["--log", "loud"], "unknown log level"),
         (&["subscribe", "http://127.0.0.1/r"], "[stream_url_scheme]"),
-        (&["subscribe", "ws://127.0.0.1/r", "--ca", "ca.pem"], "--ca is for addresses"),
-        (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], "not valid JSON"),
-        (&["subscribe", "ws://127.0.0.1/r?where=[1]"], "a filter is a JSON object"),
-        (&["subscribe", "ws://127.0.0.1/r", "--where", &"9".repeat(400)], "a filter is a JSON object"),
+        (&["subscribe", "ws://127.0.0.1/r", "--ca", "ca.pem"], "--ca needs a wss:// or https:// URL [invalid_option]"),
+        (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], "invalid JSON"),
+        (&["subscribe", "ws://127.0.0.1/r?where=[1]"], "a filter must be a JSON object"),
+        (&["subscribe", "ws://127.0.0.1/r", "--where", &"9".repeat(400)], "a filter must be a JSON object"),
         (&["subscribe", "ws://127.0.0.1/r", "--offset", "first"], "or `earliest`"),
-        (&["subscribe", "ws://127.0.0.1/r?offset=4", "--offset", "6"], "has an offset= already"),
-        (&["subscribe", "ws://127.0.0.1/r?where={}", "--where", "{}"], "has a where= already"),
+        (&["subscribe", "ws://127.0.0.1/r?offset=4", "--offset", "6"], "set `offset` [invalid_option]"),
+        (&["subscribe", "ws://127.0.0.1/r?where={}", "--where", "{}"], "set `where` [invalid_option]"),
         (&["publish", "ws://127.0.0.1/r", "--publisher", ""], "1 to 128 bytes"),
         (&["publish", "ws://127.0.0.1/r", "--continue"], "--publisher"),
-        (&["publish", "ws://127.0.0.1/r?publisher=a", "--publisher", "b"], "has a publisher= already"),
-        (&["publish", "ws://127.0.0.1/r?offset=7"], "are for subscribers"),
-        (&["publish", "ws://127.0.0.1/r?where={}"], "are for subscribers"),
+        (&["publish", "ws://127.0.0.1/r?publisher=a", "--publisher", "b"], "set `publisher` [invalid_option]"),
+        (&["publish", "ws://127.0.0.1/r?offset=7"], "only for subscribers [invalid_option]"),
+        (&["publish", "ws://127.0.0.1/r?where={}"], "only for subscribers [invalid_option]"),
         (&["demo", "--rate", "0"], "is not between"),
         (&["demo", "--listen", "0.0.0.0:0"], "--insecure"),
     ] {
@@ -79,10 +79,11 @@ fn check_validates_the_configuration() {
     check(&[("c.toml", &good)], &["serve", "--config", "c.toml", "--check", "--listen", "[::1]:0"], 0, "[::1]:0", "");
     check(&[], &["--check"], 0, "no file, defaults", "");
     let unknown = good.replace("schema", "shcema");
-    let position = "streamcast.toml:3:1: unknown key `shcema` in a [[stream]]; did you mean `schema`?";
+    let position = "streamcast.toml:3:1: unknown key `shcema` in [[stream]] [config_unknown_key]\n";
     check(&[("streamcast.toml", &unknown)], &["--check"], 2, "", position);
     check(&[("streamcast.toml", &unknown)], &[], 2, "", "3 | shcema");
-    check(&[], &["--config", "none.toml"], 2, "", "none.toml: cannot be read: No such file");
+    check(&[("streamcast.toml", &unknown)], &[], 2, "", "\n  | ^^^^^^\nhelp: did you mean `schema`?\n");
+    check(&[], &["--config", "none.toml"], 2, "", "none.toml: cannot read the file: No such file");
     check(&[("streamcast.toml", "listen = \"0.0.0.0:0\"\n")], &[], 2, "", "--insecure");
     check(
         &[("streamcast.toml", "listen = \"0.0.0.0:0\"\n")],
@@ -94,10 +95,10 @@ fn check_validates_the_configuration() {
     check(&[("streamcast.toml", "[[stream]]\nname = \"_console\"\n")], &["--check"], 2, "", "is reserved");
     for path in ["/metrics", "/healthz", "/readyz", "/openapi.json", "/v1/streams", "/v1/access", "/control/v1/keys"] {
         let moved = format!("stats = \"{path}\"\n");
-        check(&[("streamcast.toml", &moved)], &["--check"], 2, "", &format!("`stats` is {path}, and something else"));
+        check(&[("streamcast.toml", &moved)], &["--check"], 2, "", &format!("`stats` path {path} is used"));
     }
     check(&[("streamcast.toml", "stats = \"/v1/stats\"\n")], &["--check"], 0, "/v1/stats", "");
-    check(&[("data", "")], &["--check"], 2, "", "data: the data root is no directory");
+    check(&[("data", "")], &["--check"], 2, "", "data: the data root is not a directory");
     check(&[], &["--check", "--cores", "8000"], 2, "", "8000");
 }
 
@@ -124,12 +125,8 @@ fn check_rejects_what_startup_rejects() {
             &secured,
             "the private key does not match the certificate",
         ),
-        (vec![("streamcast.toml", KERNEL)], &[], "give both --tls-cert and --tls-key"),
-        (
-            vec![("streamcast.toml", "[tls]\nclient_ca = \"ca.pem\""), ("ca.pem", CERT)],
-            &[],
-            "give both --tls-cert and --tls-key",
-        ),
+        (vec![("streamcast.toml", KERNEL)], &[], "[config_incomplete_tls]"),
+        (vec![("streamcast.toml", "[tls]\nclient_ca = \"ca.pem\""), ("ca.pem", CERT)], &[], "[config_incomplete_tls]"),
         (vec![], &["--policy", "none.toml"], "none.toml"),
         (vec![("streamcast.toml", &*plain)], &["--root", "a%20b"], "contains a percent sign"),
         (vec![("streamcast.toml", &*nested)], &[], "nested more than 36 levels deep"),
@@ -139,7 +136,7 @@ fn check_rejects_what_startup_rejects() {
         }
     }
     // Only a warning, because a pre-start `--check` does not see the sockets that systemd passes to the broker.
-    let err = "warning: `control_listen` is 127.0.0.1:8765";
+    let err = "warning: `control_listen` 127.0.0.1:8765 overlaps";
     check(&[], &["--control-listen", "127.0.0.1:8765", "--check"], 0, "no file, defaults", err);
     check(&[("cert.pem", CERT), ("key.pem", KEY)], &[&secured[..], &["--check"]].concat(), 0, "TLS with cert.pem", "");
 }
@@ -153,25 +150,25 @@ fn check_warns_of_conditions_that_may_change_before_startup() {
     std::fs::create_dir_all(dir.path().join("tables/r")).expect("a directory");
     std::fs::write(dir.path().join("tables/r/.claim"), r#"{"stream_id":"x","host":"h","data_root":"/d"}"#)
         .expect("a claim");
-    let stderr = |config: &str| {
+    let warnings = |config: &str| {
         std::fs::write(dir.path().join("streamcast.toml"), config).expect("a file");
         let output = run(dir.path(), &["--check", "--insecure"]);
         assert_eq!(output.status.code(), Some(0), "{config}: {output:?}");
         text(&output.stderr)
     };
-    let profile = |position: &str| format!("[registry.profiles.far]\nrevision = '1'\npublished = '{position}'\n");
+    let profile = |location: &str| format!("[registry.profiles.far]\nrevision = '1'\npublished = '{location}'\n");
     for (config, position, expected) in [
         // 192.0.2.1 is reserved for documentation (RFC 5737), so no host has it.
         ("listen = '192.0.2.1:80'".to_owned(), "1:10", "cannot listen on 192.0.2.1"),
         ("control_listen = '192.0.2.1:80'".to_owned(), "1:18", "cannot listen on 192.0.2.1"),
-        ("root = 'link/data'".to_owned(), "1:8", "link is a link to nothing"),
+        ("root = 'link/data'".to_owned(), "1:8", "link is a dangling symlink"),
         (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "uses http:// to a remote host"),
         (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "lacks aws_access_key_id"),
         (stream(&tables), "4:13", ".claim"),
-        (profile("file:///dev/null/tables"), "3:13", "cannot keep tables there"),
+        (profile("file:///dev/null/tables"), "3:13", "/dev/null/tables"),
         (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "uses http:// to a remote host"),
     ] {
-        let stderr = stderr(&config);
+        let stderr = warnings(&config);
         assert!(
             stderr.starts_with(&format!("warning: streamcast.toml:{position}: ")) && stderr.contains(expected),
             "{stderr}"
@@ -180,8 +177,8 @@ fn check_warns_of_conditions_that_may_change_before_startup() {
     // The port and the claim file of a running broker do not cause warnings about its own restart.
     let running = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     std::fs::create_dir_all(dir.path().join("data/r")).expect("a directory");
-    assert_eq!(stderr(&format!("listen = '{}'\n{}", running.local_addr().expect("an address"), stream(&tables))), "");
-    assert_eq!(stderr(&format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'\nallow_http = true")), "");
+    assert_eq!(warnings(&format!("listen = '{}'\n{}", running.local_addr().expect("an address"), stream(&tables))), "");
+    assert_eq!(warnings(&format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'\nallow_http = true")), "");
 }
 
 #[test]
@@ -205,7 +202,7 @@ fn failed_restore_leaves_no_data_root() {
     let shown = text(&output.stderr);
     assert_eq!(output.status.code(), Some(4), "{shown}");
     assert!(shown.contains("[restore_metadata_not_found]"), "{shown}");
-    assert!(!directory.path().join("data").exists(), "a data root was made");
+    assert!(!directory.path().join("data").exists(), "a data root was created");
 }
 
 #[test]
@@ -216,22 +213,22 @@ fn streams_are_created_and_listed() {
         let output = run(directory.path(), &line.split(' ').collect::<Vec<_>>());
         (output.status.code().unwrap_or(-1), text(&output.stdout), text(&output.stderr))
     };
-    assert_eq!(run("streams").0, 4, "nothing is there and nothing is made");
+    assert_eq!(run("streams").0, 4, "a missing data root is not created");
     assert!(!directory.path().join("data").exists());
     let (code, out, err) = run("create a --schema s.json --exactly-once --sort-by note,id");
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.starts_with("a created: stream id "), "{out}");
     let (code, again, _) = run("create a --schema s.json --exactly-once --sort-by note,id");
     assert_eq!(code, 0);
-    assert!(again.contains("is there already") && again.contains(out.split(' ').nth(4).unwrap_or("?")), "{again}");
+    assert!(again.contains("already exists") && again.contains(out.split(' ').nth(4).unwrap_or("?")), "{again}");
     assert_eq!(run("create b --schema s.json").0, 0);
     for (line, code, err) in [
         ("create a --schema s.json", 2, "sort_by"),
         ("create c --schema s.json --sort-by nope", 2, "not a column"),
         ("create c --schema s.json --sort-by id,id", 2, "listed twice"),
         ("create a/b --schema s.json", 2, "invalid character '/'"),
-        ("create c --schema none.json", 2, "cannot be read"),
-        ("streams nope", 1, "no stream `nope`"),
+        ("create c --schema none.json", 2, "[config_unreadable]"),
+        ("streams nope", 1, "\"nope\" does not exist in the data root [stream_not_in_data_root]"),
     ] {
         let (found, _, stderr) = run(line);
         assert_eq!(found, code, "{line}: {stderr}");
@@ -256,7 +253,7 @@ fn interrupted_ingest_reports_loaded_rows() {
     assert!(run(directory.path(), &["create", "a", "--schema", "s.json"]).status.success());
     let mut load = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
     load.current_dir(directory.path()).args(["ingest", "a", "rows.ndjson"]).stdin(Stdio::null());
-    let mut load = load.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut load = load.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program runs");
     // The load is under way once its first Parquet file appears.
     while !has_ingested_file(&directory.path().join("data/a")) && load.try_wait().expect("waited").is_none() {
         std::thread::sleep(std::time::Duration::from_millis(2));
@@ -266,7 +263,7 @@ fn interrupted_ingest_reports_loaded_rows() {
         // SAFETY: `kill` takes no pointers, and the child has not been reaped, so the pid is still the child's.
         assert_eq!(unsafe { libc::kill(load.id().cast_signed(), libc::SIGINT) }, 0);
     }
-    let output = load.wait_with_output().expect("it ends");
+    let output = load.wait_with_output().expect("the program exits");
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     let shown: Value = serde_json::from_slice(&run(directory.path(), &["show", "a", "--json"]).stdout).expect("JSON");
     match output.status.code() {
@@ -317,7 +314,7 @@ fn schema_prints_the_canonical_form() {
     check(&[("s.json", &list)], &["schema", "--source", "s.json"], 0, &format!("[{canonical},null,null]"), "");
     check(&[("s.json", "{}")], &["schema", "--source", "s.json"], 1, "", "s.json: ");
     let twice = r#"{"properties": {"a": {"type": "string"}, "a": {"type": "integer"}}}"#;
-    check(&[("s.json", twice)], &["schema", "--source", "s.json"], 2, "", "s.json:1:44: not valid JSON");
+    check(&[("s.json", twice)], &["schema", "--source", "s.json"], 2, "", "s.json:1:44: invalid JSON");
 }
 
 #[test]
@@ -376,16 +373,16 @@ fn full_stdout_exits_4_and_closed_stdout_exits_0() {
         "--check",
         "--print-config",
     ] {
-        let output = program(line).stdout(full()).output().expect("it runs");
+        let output = program(line).stdout(full()).output().expect("the program runs");
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(4), "{line}: {stderr}");
-        assert!(stderr.contains("the output cannot be written: No space left"), "{line}: {stderr}");
+        assert!(stderr.contains("cannot write to stdout: No space left"), "{line}: {stderr}");
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let output = program(line).stdout(writer).output().expect("it runs");
+        let output = program(line).stdout(writer).output().expect("the program runs");
         assert_eq!((output.status.code(), text(&output.stderr).as_str()), (Some(0), ""), "{line}");
     }
-    let wrong = program("--config none.toml").stderr(full()).status().expect("it runs");
+    let wrong = program("--config none.toml").stderr(full()).status().expect("the program runs");
     assert_eq!(wrong.code(), Some(2));
 }
 
@@ -394,10 +391,11 @@ fn low_memlock_limit_fails_before_announcing_readiness() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut command = Command::new("sh");
     command.args(["-c", r#"ulimit -l 64; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
-    let output = command.args(["--listen", "127.0.0.1:0"]).current_dir(directory.path()).output().expect("it runs");
+    let output =
+        command.args(["--listen", "127.0.0.1:0"]).current_dir(directory.path()).output().expect("the program runs");
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!((output.status.code(), out.as_str()), (Some(1), ""), "{err}");
-    assert!(err.contains("may lock 65536 bytes") && err.contains("LimitMEMLOCK"), "{err}");
+    assert!(err.contains("limited to 65536 bytes") && err.contains("LimitMEMLOCK"), "{err}");
     assert!(!directory.path().join("data").exists());
 }
 
@@ -408,9 +406,9 @@ fn unreachable_broker_exits_3() {
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
     let uri = format!("ws://127.0.0.1:{port}/r");
     check(&[], &["subscribe", &uri], 3, "", "[broker_unreachable]");
-    check(&[], &["subscribe", "ws://[::1]:1/r"], 3, "", "cannot connect to [::1]:1:  ");
+    check(&[], &["subscribe", "ws://[::1]:1/r"], 3, "", "cannot connect to [::1]:1: ");
     check(&[("rows", "{}\n")], &["publish", &uri, "rows"], 3, "", "[broker_unreachable]");
-    check(&[], &["subscribe", &uri, "--wait", "0.3"], 3, "", "trying again");
+    check(&[], &["subscribe", &uri, "--wait", "0.3"], 3, "", "retrying in");
 }
 
 #[test]
@@ -421,22 +419,22 @@ fn unusable_value_is_reported_with_its_line() {
         ("[auth]\nkeys = 'none'\n", "2:8: none: key file does not exist"),
         ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
         ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: no certificate found"),
-        ("\nroot = 'file'\n", "2:8: file: the data root is no directory"),
-        ("root = 'file/a/b'\n", "1:8: file/a/b: the data root lies below something that is no directory"),
-        ("root = '/proc/a/b'\n", "1:8: /proc/a/b: the data root lies in a file system of the kernel"),
-        ("root = 'a%b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: the data root"),
+        ("\nroot = 'file'\n", "2:8: file: the data root is not a directory"),
+        ("root = 'file/a/b'\n", "1:8: file/a/b: a parent of the data root is not a directory"),
+        ("root = '/proc/a/b'\n", "1:8: /proc/a/b: the data root is on procfs or sysfs"),
+        ("root = 'a%b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: data root path"),
         ("root = 'a#b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: published location"),
-        ("stats = '/metrics'\n", "1:9: `stats` is /metrics"),
-        ("\ncontrol_listen = '0.0.0.0:0'\n", "2:18: not listening on 0.0.0.0:0"),
+        ("stats = '/metrics'\n", "1:9: `stats` path /metrics is used"),
+        ("\ncontrol_listen = '0.0.0.0:0'\n", "2:18: refusing to listen on 0.0.0.0:0"),
         ("writer_core = 8001\ncores = '8000'\n", "2:9: none of the cores 8000 "),
         ("cores = 'all'\nwriter_core = 8001\n", "2:15: none of the cores 8001 "),
         ("cores = 'all'\nbackground_cores = '8000-8001'\n", "2:20: none of the cores 8000-8001 "),
-        ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: stream \"_console\": the name is"),
-        (&format!("root = '.'\n{}", second("name = 'file'")), "6:8: ./file: the place of the stream's documents is no"),
+        ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: stream name \"_console\" is reserved"),
+        (&format!("root = '.'\n{}", second("name = 'file'")), "6:8: ./file: the stream's directory is not a directory"),
         (&second("name = 'a#b'"), "5:8: published location"),
         (
             &second("name = 'b'\npublished = 'file:///dev/null/t'"),
-            "6:13: /dev/null/t: the directory for tables lies below",
+            "6:13: /dev/null/t: a parent of the table directory is not a directory",
         ),
     ] {
         for how in [&["--check"][..], &["--listen", "127.0.0.1:0"]] {
@@ -449,7 +447,13 @@ fn unusable_value_is_reported_with_its_line() {
             );
         }
     }
-    check(&[("streamcast.toml", "listen = '[::]:0'")], &[], 2, "", "streamcast.toml:1:10: not listening on [::]:0");
+    check(
+        &[("streamcast.toml", "listen = '[::]:0'")],
+        &[],
+        2,
+        "",
+        "streamcast.toml:1:10: refusing to listen on [::]:0",
+    );
     // 192.0.2.1 is reserved for documentation (RFC 5737), so no host has it.
     let unassigned = [("streamcast.toml", "listen = '192.0.2.1:0'")];
     check(&unassigned, &["--insecure"], 1, "", "streamcast.toml:1:10: cannot listen on 192.0.2.1:0");
@@ -460,8 +464,8 @@ fn error_in_an_overriding_option_has_no_file_position() {
     for (text, option, value, expected) in [
         ("[auth]\npolicy = 'file'\n", "--policy", "none", "error: none: No such file"),
         ("cores = 'all'\n", "--cores", "8000", "error: none of the cores 8000 "),
-        ("root = 'data'\n", "--root", "file", "error: file: the data root is no directory"),
-        ("listen = '127.0.0.1:0'\n", "--listen", "0.0.0.0:0", "error: not listening on"),
+        ("root = 'data'\n", "--root", "file", "error: file: the data root is not a directory"),
+        ("listen = '127.0.0.1:0'\n", "--listen", "0.0.0.0:0", "error: refusing to listen on"),
     ] {
         check(&[("streamcast.toml", text), ("file", "")], &["--check", option, value], 2, "", expected);
     }
@@ -503,12 +507,12 @@ fn check_warns_of_an_unwritable_data_root() {
         allow(&locked, mode);
         let mut command = Command::new("/proc/self/fd/0");
         command.stdin(program.try_clone().expect("a descriptor")).current_dir(directory.path()).arg("--check");
-        if locked.metadata().expect("it is there").uid() == 0 {
+        if locked.metadata().expect("metadata").uid() == 0 {
             command.uid(65_534).gid(65_534);
         }
         let output = command.output().expect("the program runs");
         let stderr = text(&output.stderr);
-        let warning = "warning: streamcast.toml:1:8: locked/data: this user cannot write the data root";
+        let warning = "warning: streamcast.toml:1:8: locked/data: this user cannot write to the data root";
         assert_eq!((output.status.code(), stderr.contains(warning)), (Some(0), warns), "{stderr}");
     }
 }
@@ -517,8 +521,14 @@ fn check_warns_of_an_unwritable_data_root() {
 fn file_errors_exit_4() {
     let uri = "ws://127.0.0.1:9/r";
     check(&[], &["publish", uri, "none"], 4, "", "none: No such file");
-    check(&[("rows", "{}\n")], &["publish", uri, "rows", "--refused", "./rows"], 2, "", "names the input");
-    check(&[], &["publish", uri, "--publisher", "p", "--refused", "/dev/null"], 2, "", "so name a file");
+    check(
+        &[("rows", "{}\n")],
+        &["publish", uri, "rows", "--refused", "./rows"],
+        2,
+        "",
+        "names the input file [invalid_option]",
+    );
+    check(&[], &["publish", uri, "--publisher", "p", "--refused", "/dev/null"], 2, "", "[dead_letter_not_a_file]");
     check(&[("c", "no cursor")], &["subscribe", uri, "--cursor", "c"], 4, "", "c is not a cursor file");
     check(
         &[("f", "?\n"), ("rows", "{}\n")],
@@ -558,7 +568,13 @@ fn misplaced_secret_is_redacted() {
 fn revoke_accepts_a_whole_key_and_prints_only_its_id() {
     let file = format!(r#"{{"keys":[{{"id":"1","name":"a","sha256":"{}","created":0}}]}}"#, "0".repeat(64));
     check(&[("keys.json", &file)], &["keys", "revoke", "sck_1_secret"], 0, "revoked 1\n", "");
-    check(&[("keys.json", &file)], &["keys", "revoke", "sck_2_secret"], 1, "", r#"there is no key "2";"#);
+    check(
+        &[("keys.json", &file)],
+        &["keys", "revoke", "sck_2_secret"],
+        1,
+        "",
+        r#"no API key with id "2" [api_key_not_found]"#,
+    );
 }
 
 #[test]
@@ -566,24 +582,30 @@ fn revoke_rejects_a_symlinked_key_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let key = text(&run(directory.path(), &["keys", "add", "leaked", "--file", "real.json"]).stdout);
     std::os::unix::fs::symlink("real.json", directory.path().join("keys.json")).expect("a link");
-    let refused = run(directory.path(), &["keys", "revoke", key.split('_').nth(1).expect("an id")]);
-    assert_eq!(refused.status.code(), Some(4));
-    assert!(text(&refused.stderr).contains("--file real.json"), "{}", text(&refused.stderr));
+    let failed = run(directory.path(), &["keys", "revoke", key.split('_').nth(1).expect("an id")]);
+    assert_eq!(failed.status.code(), Some(4));
+    assert!(text(&failed.stderr).contains("real.json [key_file_is_symlink]"), "{}", text(&failed.stderr));
     assert!(text(&run(directory.path(), &["keys", "list"]).stdout).contains("leaked"));
 }
 
 #[test]
 fn data_root_paths_that_break_iceberg_readers_are_rejected() {
     for root in ["a#b", "a\"b", "a\tb"] {
-        check(&[("s.json", SCHEMA)], &["create", "t", "--schema", "s.json", "--root", root], 4, "", "readers");
+        check(
+            &[("s.json", SCHEMA)],
+            &["create", "t", "--schema", "s.json", "--root", root],
+            4,
+            "",
+            "[invalid_published_location]",
+        );
         for has_metadata in [false, true] {
             let directory = tempfile::tempdir().expect("a directory");
             std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");
             assert!(run(directory.path(), &["create", "t", "--schema", "s.json"]).status.success());
             assert!(!has_metadata || run(directory.path(), &["retain", "t", "--max-age", "1d"]).status.success());
             std::fs::rename(directory.path().join("data"), directory.path().join(root)).expect("moved");
-            let refused = text(&run(directory.path(), &["flush", "t", "--root", root]).stderr);
-            assert!(refused.contains("readers"), "{root:?} {has_metadata}: {refused}");
+            let failed = text(&run(directory.path(), &["flush", "t", "--root", root]).stderr);
+            assert!(failed.contains("[invalid_data_root_path]"), "{root:?} {has_metadata}: {failed}");
         }
     }
 }

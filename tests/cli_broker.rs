@@ -89,12 +89,13 @@ impl BrokerProcess {
         // The write fails if the publisher has already exited.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
-        let output = child.wait_with_output().expect("it ends");
+        let output = child.wait_with_output().expect("the program exits");
         (output.status.code().unwrap_or(-1), text(&output.stderr))
     }
 
     fn subscribe(&self, stream: &str, options: &[&str]) -> (i32, Vec<String>, String) {
-        let Output { status, stdout, stderr } = self.command("subscribe", stream, options).output().expect("it runs");
+        let Output { status, stdout, stderr } =
+            self.command("subscribe", stream, options).output().expect("the program runs");
         (status.code().unwrap_or(-1), text(&stdout).lines().map(str::to_owned).collect(), text(&stderr))
     }
 
@@ -156,7 +157,7 @@ fn wait_for_exit(child: &mut Child) -> ExitStatus {
         if let Some(status) = child.try_wait().expect("waited") {
             return status;
         }
-        assert!(started.elapsed() < TIMEOUT, "it does not end");
+        assert!(started.elapsed() < TIMEOUT, "the process did not exit");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -187,10 +188,12 @@ fn rejected_rows_are_reported_by_line_and_the_rest_is_stored() {
     let input = "{\"id\":1}\n\n{\"id\":\"x\"}\n{\"id\":2},{\"id\":3}\nnonsense\n{\"id\":4,\"note\":\"é\"}\n{\"id\":5,\"z\":1}\n";
     let (code, stderr) = broker.publish("r", &["--refused", "aside"], input);
     assert_eq!(code, 1, "{stderr}");
-    for line in ["line 3: refused: ", "line 4: refused: ", "line 5: refused: ", "line 7: refused: ", "2 rows stored"] {
+    for line in
+        ["line 3: rejected: ", "line 4: rejected: ", "line 5: rejected: ", "line 7: rejected: ", "2 rows stored"]
+    {
         assert!(stderr.contains(line), "{stderr}");
     }
-    assert!(stderr.contains("4 refused"), "{stderr}");
+    assert!(stderr.contains("4 rejected"), "{stderr}");
     assert_eq!(broker.ids("r", 2), [1, 4]);
     let dead_letters = std::fs::read_to_string(broker.directory.path().join("aside")).expect("the file");
     let mut lines: Vec<u64> =
@@ -205,7 +208,7 @@ fn oversized_rows_are_rejected_and_batches_split() {
     let large = format!("{{\"id\":51,\"note\":\"{}\"}}\n", "x".repeat(400));
     let (code, stderr) = broker.publish("small", &[], &(rows(1..=50) + &large + &rows(52..=60)));
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 51: refused: a row of 419 bytes"), "{stderr}");
+    assert!(stderr.contains("line 51: rejected: a row of 419 bytes"), "{stderr}");
     let mut ids = broker.ids("small", 59);
     ids.sort_unstable();
     assert_eq!(ids, (1..=50).chain(52..=60).collect::<Vec<_>>());
@@ -218,7 +221,7 @@ fn exactly_once_reruns_store_no_duplicates() {
     assert_eq!(code, 0, "{stderr}");
     let (code, stderr) = broker.publish("once", &["--publisher", "p"], &rows(1..=350));
     assert_eq!(code, 0, "{stderr}");
-    assert!(stderr.contains("300 rows of this publisher already"), "{stderr}");
+    assert!(stderr.contains("already has 300 rows from this publisher"), "{stderr}");
     let (code, stderr) = broker.publish("once", &["--publisher", "p"], &rows(1..=5));
     assert_eq!(code, 1, "another input: {stderr}");
     let (code, stderr) = broker.publish("once", &["--publisher", "p", "--continue"], &rows(351..=355));
@@ -237,15 +240,15 @@ fn exactly_once_run_stops_at_a_rejected_row_without_a_dead_letter_file() {
     let input = rows(1..=150) + "{\"id\":\"bad\"}\n" + &rows(151..=250) + "junk\n" + &rows(251..=300);
     let (code, stderr) = broker.publish("once", &["--publisher", "p"], &input);
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 151: refused: ") && stderr.contains("stopped at the rejected row"), "{stderr}");
+    assert!(stderr.contains("line 151: rejected: ") && stderr.contains("stopped at the rejected row"), "{stderr}");
     let dead_letters = ["--publisher", "p", "--refused", "aside"];
     let (code, stderr) = broker.publish("once", &dead_letters, &input);
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("2 refused"), "{stderr}");
+    assert!(stderr.contains("2 rejected"), "{stderr}");
     // Rerun the same input: dead-lettered rows have no sequence numbers, so every other row is skipped as stored.
     let (code, stderr) = broker.publish("once", &dead_letters, &input);
     assert_eq!(code, 0, "{stderr}");
-    assert!(stderr.contains("0 rows stored") && stderr.contains("300 known before"), "{stderr}");
+    assert!(stderr.contains("0 rows stored") && stderr.contains("300 skipped as already stored"), "{stderr}");
     assert_eq!(broker.ids("once", 300), (1..=300).collect::<Vec<_>>());
 }
 
@@ -262,7 +265,7 @@ fn cursor_resumes_after_the_last_printed_row() {
     }
     assert_eq!(seen, (1..=30).collect::<Vec<_>>());
     // Without `--offset`, the cursor is saved even before the first row arrives.
-    let mut waiting = broker.command("subscribe", "r", &["--cursor", "now"]).spawn().expect("it runs");
+    let mut waiting = broker.command("subscribe", "r", &["--cursor", "now"]).spawn().expect("the program runs");
     let cursor = broker.directory.path().join("now");
     let started = Instant::now();
     while !cursor.exists() {
@@ -283,14 +286,15 @@ fn cursor_resumes_after_the_last_printed_row() {
 fn publisher_and_subscriber_survive_broker_kills() {
     let mut broker = BrokerProcess::start();
     let mut publisher =
-        broker.command("publish", "once", &["--publisher", "p", "--linger", "1"]).spawn().expect("it runs");
-    let mut subscriber = broker.command("subscribe", "once", &["--offset", "earliest"]).spawn().expect("it runs");
+        broker.command("publish", "once", &["--publisher", "p", "--linger", "1"]).spawn().expect("the program runs");
+    let mut subscriber =
+        broker.command("subscribe", "once", &["--offset", "earliest"]).spawn().expect("the program runs");
     let mut input = publisher.stdin.take().expect("an input");
     let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
     let mut seen = Vec::new();
     for part in 0..4_i64 {
         let ids = part * 100 + 1..=part * 100 + 100;
-        input.write_all(rows(ids.clone()).as_bytes()).expect("taken");
+        input.write_all(rows(ids.clone()).as_bytes()).expect("written");
         if part > 0 {
             // Some of the rows just written may be in flight during the restart.
             broker.restart();
@@ -306,7 +310,7 @@ fn publisher_and_subscriber_survive_broker_kills() {
     assert_eq!(wait_for_exit(&mut subscriber).code(), Some(0));
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("read");
-    assert_eq!(rest, "", "nothing comes twice");
+    assert_eq!(rest, "", "no row is delivered twice");
 }
 
 #[test]
@@ -316,7 +320,7 @@ fn closed_stdout_exits_0() {
     // Close stdout once while rows remain to be written, and once when none do.
     for first in [1, 20_000] {
         let mut subscriber =
-            broker.command("subscribe", "r", &["--offset", &first.to_string()]).spawn().expect("it runs");
+            broker.command("subscribe", "r", &["--offset", &first.to_string()]).spawn().expect("the program runs");
         let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
         assert_eq!(id(&next_line(&mut out)), first);
         drop(out);
@@ -347,15 +351,16 @@ fn broker_rejections_exit_3() {
 #[test]
 fn live_streams_carry_any_objects() {
     let broker = BrokerProcess::start();
-    let mut subscriber = broker.command("subscribe", "live", &["--limit", "2", "--rows"]).spawn().expect("it runs");
+    let mut subscriber =
+        broker.command("subscribe", "live", &["--limit", "2", "--rows"]).spawn().expect("the program runs");
     let mut notes = BufReader::new(subscriber.stderr.take().expect("notes"));
     let mut note = String::new();
     notes.read_line(&mut note).expect("a note");
     assert!(note.contains("connected to live"), "{note}");
     let (code, stderr) = broker.publish("live", &[], "{\"b\":1,\"a\":[true]}\n{ \"x\" : 1e400 }\n{\"c\":{}}\n");
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 2: refused: "), "{stderr}");
-    let output = subscriber.wait_with_output().expect("it ends");
+    assert!(stderr.contains("line 2: rejected: "), "{stderr}");
+    let output = subscriber.wait_with_output().expect("the program exits");
     assert_eq!(text(&output.stdout), "{\"b\":1,\"a\":[true]}\n{\"c\":{}}\n");
 }
 
@@ -365,12 +370,12 @@ fn serve_exits_0_on_sigterm_and_1_if_startup_fails() {
     let port = format!("127.0.0.1:{}", broker.port);
     let mut second = program();
     second.current_dir(broker.directory.path()).args(["--cores", "0", "--listen", "127.0.0.1:0"]);
-    let output = second.output().expect("it runs");
+    let output = second.output().expect("the program runs");
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("is in use by process"), "{}", text(&output.stderr));
     let mut third = program();
     third.current_dir(broker.directory.path()).args(["--root", "other", "--cores", "0", "--listen", &port]);
-    let output = third.output().expect("it runs");
+    let output = third.output().expect("the program runs");
     assert_eq!(output.status.code(), Some(1), "{}", text(&output.stderr));
     signal(&broker.child, libc::SIGTERM);
     assert_eq!(wait_for_exit(&mut broker.child).code(), Some(0));
@@ -382,7 +387,7 @@ fn broker_exits_if_its_data_root_is_moved() {
     let (root, moved) = (broker.directory.path().join("data"), broker.directory.path().join("moved"));
     std::fs::rename(&root, &moved).expect("moved");
     assert_eq!(wait_for_exit(&mut broker.child).code(), Some(1));
-    assert!(!root.exists(), "it has made another one");
+    assert!(!root.exists(), "the broker recreated the data root");
 }
 
 /// The name and the CPU affinity list of each thread of a process.
@@ -453,10 +458,10 @@ fn remote_declares_serves_and_stops_streams() {
     let (code, output) = broker.publish("orders", &["-"], "{\"id\":1}\n");
     assert_eq!(code, 0, "{output}");
     let (code, output) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
-    assert!(code == 3 && output.contains("there is such a stream already"), "{code} {output}");
+    assert!(code == 3 && output.contains("The stream already exists"), "{code} {output}");
     let (code, output) = remote(&broker, &["streams"]);
     assert!(
-        code == 0 && output.starts_with("orders ") && output.contains("serving, wanted serving, revision 2"),
+        code == 0 && output.starts_with("orders ") && output.contains("serving, desired serving, revision 2"),
         "{output}"
     );
     assert_eq!(remote(&broker, &["stop", "orders"]), (0, "stopped, revision 3\n".to_owned()));
@@ -478,7 +483,10 @@ fn remote_explains_a_missing_registry() {
     let broker = BrokerProcess::start();
     for arguments in [&["streams"][..], &["stop", "r"]] {
         let (code, output) = remote(&broker, arguments);
-        assert!(code == 3 && output.contains("403 forbidden; ") && output.contains("[registry]"), "{code} {output}");
+        assert!(
+            code == 3 && output.contains("403 forbidden [remote_rejected]") && output.contains("[registry]"),
+            "{code} {output}"
+        );
     }
 }
 
@@ -486,7 +494,7 @@ fn remote_explains_a_missing_registry() {
 fn remote_on_the_data_port_points_to_control_listen() {
     let broker = BrokerProcess::with("control_listen = \"127.0.0.1:0\"\n[registry]\n");
     let (code, output) = remote(&broker, &["streams"]);
-    assert!(code == 3 && output.contains("`control_listen`, give that as --broker"), "{code} {output}");
+    assert!(code == 3 && output.contains("[remote_no_control_api]"), "{code} {output}");
 }
 
 #[test]
@@ -553,10 +561,11 @@ fn migration_without_sort_by_keeps_the_sort_order() {
     }
     broker.child.kill().expect("killed");
     broker.child.wait().expect("ended");
-    let output = program().current_dir(broker.directory.path()).args(["streams", "--json"]).output().expect("it runs");
+    let output =
+        program().current_dir(broker.directory.path()).args(["streams", "--json"]).output().expect("the program runs");
     let known: Vec<Value> =
         text(&output.stdout).lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let declared = known.iter().find(|stream| stream["name"] == "declared").expect("it is there");
+    let declared = known.iter().find(|stream| stream["name"] == "declared").expect("the stream is listed");
     assert_eq!(declared["sort_by"], serde_json::json!(["id"]));
     assert!(declared["schema"]["properties"]["more"].is_object(), "{declared}");
 }

@@ -108,7 +108,7 @@ fn sigterm_ends_a_startup_that_waits_for_s3() {
         if let Ok(connection) = bucket.accept() {
             break connection;
         }
-        assert!(service.broker.try_wait().unwrap().is_none(), "it ended and asked nobody");
+        assert!(service.broker.try_wait().unwrap().is_none(), "the broker exited without contacting the bucket");
         std::thread::sleep(Duration::from_millis(10));
     };
     // SAFETY: the child has not been reaped, so the pid is still the child's.
@@ -198,7 +198,7 @@ fn full_output_pipes_block_neither_notifications_nor_exit() {
     assert_eq!(service.next_notification(), "STOPPING=1");
     let started = std::time::Instant::now();
     while service.broker.try_wait().unwrap().is_none() {
-        assert!(started.elapsed() < TIMEOUT, "it goes on without its data root");
+        assert!(started.elapsed() < TIMEOUT, "the broker keeps running without its data root");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -223,10 +223,10 @@ fn tune_script_validates_cores_and_interfaces() {
         Command::new(script).arg("--dry-run").args(arguments).output().unwrap()
     };
     for (arguments, message) in [
-        (&["--cores", "0,x"][..], "not a list of cores"),
-        (&["--cores", "0,3-1"], "the lower one comes first"),
-        (&["--cores", "0,9999"], "no core 9999"),
-        (&["--cores", "0", "--nic", "nope"], "no interface nope"),
+        (&["--cores", "0,x"][..], "invalid core list"),
+        (&["--cores", "0,3-1"], "start is greater than end"),
+        (&["--cores", "0,9999"], "core 9999 is not online"),
+        (&["--cores", "0", "--nic", "nope"], "unknown network interface nope"),
     ] {
         let output = tune(arguments);
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{output:?}");

@@ -154,7 +154,7 @@ class DeclaredStreamTests(ApiCase):
             self.assertEqual(self.api.call("PUT", RETENTION.format("g"), {"maxAgeS": 1}, {}).code, refused)
         self.api.close()
         await self.broker.stop()
-        with self.assertRaisesRegex(AssertionError, "is guarded"):
+        with self.assertRaisesRegex(AssertionError, "stream_has_history_guard"):
             self.broker.tool("retain", "g", "--max-age", "1s", "--config", str(self.broker.home / "streamcast.toml"))
 
     async def test_insert_spanning_stream_restart_is_rejected(self):

@@ -91,7 +91,7 @@ class OperationsMixin(PowerLossFixture):
         key_id = self.command("keys", "add", "somebody", *keys).split("_")[1]
         self.assertIn(key_id, self.command("keys", "list", *keys))
         self.command("keys", "revoke", key_id, *keys)
-        self.assertNotIn("no end", self.command("keys", "list", *keys))
+        self.assertNotIn("no expiry", self.command("keys", "list", *keys))
 
 
 class Ext4(OperationsMixin, unittest.TestCase):

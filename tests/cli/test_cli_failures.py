@@ -79,13 +79,13 @@ class PublishCommand(CliTestCase):
             # Use a window of 1: further in-flight frames would be stored once the broker recovers.
             said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
         self.assertIn("error: the broker failed to commit rows", said)
-        self.assertIn("given up; rows that were on their way may be stored as well", said)
+        self.assertIn("note: rows in flight may have been stored", said)
         self.assertEqual(await ids(self.broker), [])
 
     async def test_rerun_after_a_retry_timeout_completes_the_input(self):
         command = self.input, "--publisher", "p", "--batch", 10, "--retry", 0
         async with proxy(self.broker, lambda data, is_answer: None if is_answer and b'{"ok"' in data else data) as uri:
-            self.assertIn("given up; run the same input again", await self.command("publish", uri, *command, code=3))
+            self.assertIn("note: run the same input again", await self.command("publish", uri, *command, code=3))
         await self.command("publish", self.broker.uri("r"), *command)
         self.assertEqual(await ids(self.broker), list(range(1000)))
 
@@ -118,18 +118,18 @@ class PublishCommand(CliTestCase):
             is_greeted = is_over = False
             async with proxy(self.broker, meddle) as uri:
                 process = await self.begin("publish", uri, self.input, *how)
-                await wait_for_stderr(process, "trying again")
+                await wait_for_stderr(process, "retrying in")
                 await self.command("publish", self.broker.uri("r"), *how, given=lines(count))
                 await self.broker.restart(kill=True)
                 is_over = True
-                self.assertRegex(await self.end(process, 3), f"{why}.*after 0 rows of this input")
+                self.assertRegex(await self.end(process, 3), f"(?s){re.escape(why)}.*after 0 rows of this input")
         # A run that starts at the first row is fenced too, unless the other run also started there.
         header = b"streamcast-run:"
         for how, more, code in (("--publisher", "q"), ("--continue",), 3), (("--publisher", "s"), (), 0):
             is_greeted = is_over = False
             async with proxy(self.broker, meddle) as uri:
                 process = await self.begin("publish", uri, self.input, *how, "--linger", 60_000)
-                await wait_for_stderr(process, "trying again")
+                await wait_for_stderr(process, "retrying in")
                 await self.command("publish", self.broker.uri("r"), *how, *more, given=lines(3))
                 is_over = True
                 self.assertEqual("[publisher_superseded]" in await self.end(process, code), code == 3)
@@ -201,7 +201,7 @@ class PublishCommand(CliTestCase):
         shown = b""
         while not shown.endswith(b"\n"):
             shown += os.read(screen, 1 << 16)
-        self.assertRegex(shown, rb"^(\r\x1b\[K\d+ rows? stored[^\r\n]*)+\r\x1b\[K1000 rows stored[^\r\n]*\r\n$")
+        self.assertRegex(shown, rb"^(\d+ rows? stored[^\r\n]*\r\x1b\[2K)+1000 rows stored[^\r\n]*\r\n$")
 
 
 class SubscribeCommand(CliTestCase):
@@ -264,7 +264,7 @@ class SubscribeCommand(CliTestCase):
             broker.root = broker.home / "new"
             await broker.restart()
             await broker.publish("r", rows(0, 5))
-            self.assertIn("another stream", await self.command(*command, code=3))
+            self.assertIn("[subscriber_stream_mismatch]", await self.command(*command, code=3))
             self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
@@ -275,7 +275,7 @@ class RemoteCommand(CliTestCase):
             publish = "publish", broker.uri("r"), "--publisher", "p"
             (broker.home / "schema").write_text(json.dumps(A))
             create = *remote, "create", "r", "--schema", broker.home / "schema"
-            self.assertIn("`no`, which is not a column", await self.command(*create, "--sort-by", "no", code=3))
+            self.assertIn("sort column `no` is not a column", await self.command(*create, "--sort-by", "no", code=3))
             await self.command(*create)
             self.assertIn("[exactly_once_unavailable]", await self.command(*publish, code=3))
             await self.command(*remote, "stop", "r")

@@ -59,7 +59,7 @@ class SignalsAndBlockedOutput(CliTestCase):
                     await asyncio.to_thread(reader.read, 1)
                     if has_left:
                         reader.close()
-                        self.assertIn("refused rows cannot be written", await self.end(publisher, 4))
+                        self.assertIn("[dead_letter_io]", await self.end(publisher, 4))
                     else:
                         await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe is full")
                         publisher.terminate()

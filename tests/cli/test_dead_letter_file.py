@@ -52,7 +52,7 @@ class SharedDeadLetterFile(CliTestCase):
             process.stdin.write(b"nor this\n")
             await eventually(lambda: waits(process), "it does not wait for the file")
             process.terminate()
-            self.assertIn("the command is to end", await self.end(process, 4))
+            self.assertIn("during shutdown [dead_letter_io]", await self.end(process, 4))
 
     async def test_partial_line_left_by_another_run_does_not_corrupt_the_next_entry(self):
         process = await self.begin(*self.words)
@@ -101,10 +101,10 @@ class SharedDeadLetterFile(CliTestCase):
             await first.wait()
         await self.command(*self.words, given=given + f"{row(3)}\n{row(4)}\n".encode())
         self.assertEqual((await ids(self.broker))[-3:], [2, 3, 4])
-        self.assertEqual((second.returncode, b"another run" in said), (4, True), said)
+        self.assertEqual((second.returncode, b"[dead_letter_in_use]" in said), (4, True), said)
 
     async def test_run_waiting_for_the_broker_locks_out_only_its_own_publisher_id(self):
         async with proxy(self.broker, lambda *_: None) as uri:
-            await wait_for_stderr(await self.begin("publish", uri, *self.words[2:], "--wait", TIMEOUT_S), "trying again")
-            self.assertIn("another run", await self.command(*self.words, code=4))
+            await wait_for_stderr(await self.begin("publish", uri, *self.words[2:], "--wait", TIMEOUT_S), "retrying in")
+            self.assertIn("[dead_letter_in_use]", await self.command(*self.words, code=4))
             await self.command("publish", self.broker.uri("r"), "--publisher", "q", "--refused", self.file, given=lines(1))

@@ -48,8 +48,8 @@ class MisbehavingServer(CliTestCase):
         async with await asyncio.start_server(agree, "127.0.0.1") as listener:
             url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
             for page, words, why in ((b"{}", ["streams"], "no list of streams"),
-                                     (b"{}", ["stop", "r", "--wait", 0], "names no operation"),
-                                     (b'{"streams":[],"next_cursor":"a"}', ["streams"], "leads to itself")):
+                                     (b"{}", ["stop", "r", "--wait", 0], "no operation id"),
+                                     (b'{"streams":[],"next_cursor":"a"}', ["streams"], "links to itself")):
                 with self.subTest(why):
                     self.assertIn(why, await self.command("remote", "--broker", url, *words, code=3))
 

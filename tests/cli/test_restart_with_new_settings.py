@@ -15,7 +15,7 @@ class RestartWithNewSettings(CliTestCase):
             subscriber.close()
             broker.config["streams"] = [stream("r", A, max_message_bytes=2000)]
             await broker.restart()
-            await wait_for_stderr(process, "trying again")
+            await wait_for_stderr(process, "retrying in")
             await self.end(process, 1, f"{row(2, 'x' * 300)}\n".encode())
             self.assertEqual(await ids(broker), [1, 2])
 

@@ -13,7 +13,7 @@ fn wait_for(notes: &mut BufReader<ChildStderr>, text: &str) {
     let mut line = String::new();
     while !line.contains(text) {
         line.clear();
-        assert_ne!(notes.read_line(&mut line).expect("a note"), 0, "it ended without {text:?}");
+        assert_ne!(notes.read_line(&mut line).expect("a note"), 0, "the process exited without printing {text:?}");
     }
 }
 
@@ -40,7 +40,7 @@ fn dead_lettered_line_is_skipped_only_in_its_own_input() {
     let corrected = with("{\"id\":2}");
     let (code, stderr) = broker.publish("once", &dead_letters("q"), &corrected);
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("line 2: refused: this line has changed"), "{stderr}");
+    assert!(stderr.contains("line 2: rejected: this line has changed"), "{stderr}");
     let (code, stderr) = broker.publish("once", &dead_letters("q"), &corrected);
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(broker.ids("once", 7), [1, 3, 11, 12, 13, 1, 3]);
@@ -56,7 +56,7 @@ fn dead_letter_file_of_another_stream_id_is_rejected() {
     let input = "{\"id\":1}\n{\"id\":2.5}\n{\"id\":3}\n";
     assert_eq!(first.publish("once", &options, input).0, 1);
     let (code, stderr) = second.publish("once", &options, input);
-    assert!(code == 3 && stderr.contains("another stream"), "{code} {stderr}");
+    assert!(code == 3 && stderr.contains("[publisher_stream_mismatch]"), "{code} {stderr}");
     let (code, stderr) = second.publish("once", &["--publisher", "p", "--refused", "other"], input);
     assert!(code == 0 && stderr.contains("3 rows stored"), "{code} {stderr}");
 }
@@ -72,13 +72,13 @@ fn output_file_has_each_row_once_after_a_failed_write() {
     let mut limited = Command::new("sh");
     limited.args(["-c", r#"ulimit -f 4; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
     limited.current_dir(broker.directory.path()).args(["subscribe", &broker.uri("r"), "--offset", "earliest"]);
-    let ended = limited.args(["--cursor", "c"]).stdout(append()).output().expect("it runs");
+    let ended = limited.args(["--cursor", "c"]).stdout(append()).output().expect("the program runs");
     assert_eq!(ended.status.code(), Some(4), "{}", text(&ended.stderr));
     let kept = fs::read_to_string(&out).expect("read");
     assert!(kept.starts_with("half a li\n") && kept.ends_with('\n'), "{kept}");
     let missing = 500 - (kept.lines().count() - 1);
     let mut again = broker.command("subscribe", "r", &["--offset", "earliest", "--cursor", "c"]);
-    let ended = again.args(["--limit", &missing.to_string()]).stdout(append()).output().expect("it runs");
+    let ended = again.args(["--limit", &missing.to_string()]).stdout(append()).output().expect("the program runs");
     assert!(ended.status.success(), "{}", text(&ended.stderr));
     let lines: Vec<String> = fs::read_to_string(&out).expect("read").lines().skip(1).map(str::to_owned).collect();
     assert_eq!(ids_of(&lines), (1..=500).collect::<Vec<_>>());
@@ -90,7 +90,7 @@ fn stalled_stdout_does_not_block_shutdown() {
     // The row exceeds the pipe's capacity, so the write is blocked once its first byte has been read.
     let long = format!("{{\"id\":1,\"note\":\"{}\"}}\n", "x".repeat(512 << 10));
     assert_eq!(broker.publish("r", &[], &long).0, 0);
-    let mut subscriber = broker.command("subscribe", "r", &["--offset", "0"]).spawn().expect("it runs");
+    let mut subscriber = broker.command("subscribe", "r", &["--offset", "0"]).spawn().expect("the program runs");
     let mut out = subscriber.stdout.take().expect("an output");
     out.read_exact(&mut [0]).expect("a byte");
     signal(&subscriber, libc::SIGTERM);
@@ -102,7 +102,7 @@ fn slow_stdout_is_drained_on_shutdown() {
     let broker = BrokerProcess::start();
     assert_eq!(broker.publish("r", &[], &rows(1..=20_000)).0, 0);
     let options = ["--offset", "0", "--cursor", "c"];
-    let mut subscriber = broker.command("subscribe", "r", &options).spawn().expect("it runs");
+    let mut subscriber = broker.command("subscribe", "r", &options).spawn().expect("the program runs");
     let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
     assert_eq!(id(&next_line(&mut out)), 1);
     // Wait for the subscriber's output queue to fill.
@@ -125,7 +125,7 @@ fn slow_stdout_is_drained_on_shutdown() {
 fn cursor_file_is_locked_by_one_client() {
     let broker = BrokerProcess::start();
     let options = ["--cursor", "c", "--limit", "1"];
-    let mut first = broker.command("subscribe", "r", &options).spawn().expect("it runs");
+    let mut first = broker.command("subscribe", "r", &options).spawn().expect("the program runs");
     let mut messages = notes(&mut first);
     wait_for(&mut messages, "connected to r");
     let (code, _, err) = broker.subscribe("r", &options);
@@ -139,7 +139,7 @@ fn cursor_file_is_locked_by_one_client() {
     let (code, lines, err) = broker.subscribe("r", &options);
     assert_eq!((code, ids_of(&lines)), (0, vec![1]), "{err}");
     // A live-only stream has no offsets to save in a cursor.
-    let mut live = broker.command("subscribe", "live", &["--cursor", "none", "-q"]).spawn().expect("it runs");
+    let mut live = broker.command("subscribe", "live", &["--cursor", "none", "-q"]).spawn().expect("the program runs");
     wait_for(&mut notes(&mut live), "no cursor is kept");
     signal(&live, libc::SIGTERM);
     assert_eq!(wait_for_exit(&mut live).code(), Some(0));
@@ -172,7 +172,7 @@ fn rows_beyond_the_replay_limit_are_fetched_over_http() {
     let rare = |id: i64| format!("{{\"id\":{id}}}");
     let options = ["--offset", "earliest", "--cursor", "c", "--where"];
     let mut waiting =
-        broker.command("subscribe", "short", &[&options[..], &[&rare(50)]].concat()).spawn().expect("it runs");
+        broker.command("subscribe", "short", &[&options[..], &[&rare(50)]].concat()).spawn().expect("the program runs");
     wait_for(&mut notes(&mut waiting), "connected to short");
     signal(&waiting, libc::SIGTERM);
     assert_eq!(wait_for_exit(&mut waiting).code(), Some(0));
@@ -188,16 +188,16 @@ fn clients_wait_for_a_stopped_stream() {
     let schema = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
     fs::write(broker.directory.path().join("schema.json"), schema).expect("a file");
     assert_eq!(remote(&broker, &["create", "orders", "--schema", "schema.json"]).0, 0);
-    let mut subscriber = broker.command("subscribe", "orders", &["--limit", "2"]).spawn().expect("it runs");
-    let mut publisher = broker.command("publish", "orders", &["--linger", "0"]).spawn().expect("it runs");
+    let mut subscriber = broker.command("subscribe", "orders", &["--limit", "2"]).spawn().expect("the program runs");
+    let mut publisher = broker.command("publish", "orders", &["--linger", "0"]).spawn().expect("the program runs");
     let (mut subscriber_messages, mut messages) = (notes(&mut subscriber), notes(&mut publisher));
     let mut input = publisher.stdin.take().expect("an input");
     let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
     wait_for(&mut subscriber_messages, "connected to orders");
-    input.write_all(rows(1..=1).as_bytes()).expect("taken");
+    input.write_all(rows(1..=1).as_bytes()).expect("written");
     assert_eq!(id(&next_line(&mut out)), 1);
     assert_eq!(remote(&broker, &["stop", "orders"]).0, 0);
-    input.write_all(rows(2..=2).as_bytes()).expect("taken");
+    input.write_all(rows(2..=2).as_bytes()).expect("written");
     wait_for(&mut subscriber_messages, "no such stream");
     wait_for(&mut messages, "no such stream");
     assert_eq!(remote(&broker, &["serve", "orders"]).0, 0);
@@ -212,13 +212,13 @@ fn clients_wait_for_a_stopped_stream() {
 #[test]
 fn publisher_without_pending_rows_exits_while_disconnected() {
     let mut broker = BrokerProcess::start();
-    let mut publisher = broker.command("publish", "r", &[]).spawn().expect("it runs");
+    let mut publisher = broker.command("publish", "r", &[]).spawn().expect("the program runs");
     let (mut messages, mut input) = (notes(&mut publisher), publisher.stdin.take().expect("an input"));
     // The rejection of the second row shows that the first was acknowledged.
-    input.write_all(format!("{}{{\"id\":\"x\"}}\n", rows(1..=1)).as_bytes()).expect("taken");
-    wait_for(&mut messages, "line 2: refused");
+    input.write_all(format!("{}{{\"id\":\"x\"}}\n", rows(1..=1)).as_bytes()).expect("written");
+    wait_for(&mut messages, "line 2: rejected");
     broker.child.kill().expect("killed");
-    wait_for(&mut messages, "trying again");
+    wait_for(&mut messages, "retrying in");
     drop(input);
     assert_eq!(wait_for_exit(&mut publisher).code(), Some(1));
 }

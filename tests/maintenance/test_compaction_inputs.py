@@ -47,7 +47,7 @@ class CompactionInputTests(AsyncCase):
             execute(catalog, "UPDATE trash SET due_us = 1")
             execute(catalog, "INSERT INTO trash (uri, log, due_us) SELECT ?, log, 2 FROM trash LIMIT 1", f"file://{other}")
             dry = command(broker, "maintain", "--dry-run")
-            self.assertEqual((dry.returncode, dry.stdout), (0, f"file://{other} is read no more and would be deleted\n"), dry.stderr)
+            self.assertEqual((dry.returncode, dry.stdout), (0, f"file://{other} is unreferenced and would be deleted\n"), dry.stderr)
             broker.start()
             until(lambda: not other.exists(), "the trash is not emptied")
             broker.stop()

@@ -55,7 +55,7 @@ class LakeSettingsTests(AsyncCase):
             self.assertIn("declared", restore().stderr)
             broker.config.unlink()
             broker.config.symlink_to("unmounted/streamcast.toml")
-            self.assertIn("cannot be read", restore().stderr)
+            self.assertIn("[config_unreadable]", restore().stderr)
             broker.config.unlink()
             broker.config.write_text(declared)
             buffer = broker.root / "t/t/buffer.db"

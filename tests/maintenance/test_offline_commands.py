@@ -97,7 +97,7 @@ class OfflineCommandTests(unittest.TestCase):
             self.assertIsNone(show()["retention_us"])
             call("retain", "t", "--max-age", "1ms", "--root", root)
             call("maintain", "--root", root)
-            self.assertIn("rows below offset 2001 are cut off already", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
+            self.assertIn("rows below offset 2001 have already expired", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
 
     def test_single_maintain_run_completes_all_due_work(self):
         with LakeBroker("maintain = false") as broker:
@@ -181,7 +181,7 @@ class OfflineCommandTests(unittest.TestCase):
                 for path, in_s in (due, -1), (read, 500):
                     path.touch()
                     catalog.execute("INSERT INTO trash VALUES (?, 1, ?)", (path.as_uri(), int((time.time() + in_s) * 1e6)))
-            self.assertEqual(maintain("--dry-run"), f"{due.as_uri()} is read no more and would be deleted\n")
+            self.assertEqual(maintain("--dry-run"), f"{due.as_uri()} is unreferenced and would be deleted\n")
             self.assertTrue(due.exists())
             maintain()
             self.assertEqual((due.exists(), read.exists()), (False, True))
@@ -245,7 +245,7 @@ class OfflineCommandTests(unittest.TestCase):
             self.assertIn(f"row 998 of {files[1]}", told.stderr)
             loaded = json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"] - 1
             self.assertIn(f"{loaded} rows are loaded, offsets 1 to {loaded}", told.stderr)
-            self.assertIn(f"to go on, load {files[1]} with --skip-rows {loaded - 2}, and the files behind it", told.stderr)
+            self.assertIn(f"to resume, load {files[1]} with --skip-rows {loaded - 2}, followed by the remaining files", told.stderr)
             write(1, list(range(2, 1_000)))
             call("ingest", "t", *files[1:], "--skip-rows", str(loaded - 2), "--config", broker.config)
             rows = StaticTable.from_metadata(str(broker.table())).scan(selected_fields=("litelink_offset", "id")).to_arrow()

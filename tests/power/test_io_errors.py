@@ -61,7 +61,7 @@ class IoErrorTests(unittest.TestCase):
             (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
             migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
             done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=TIMEOUT_S)
-            self.assertIn("is declared over the control API", done.stderr)
+            self.assertIn("[stream_managed_remotely]", done.stderr)
             for file in broker.root.glob("registry.db*"):
                 file.unlink()
             undeclare = BINARY, "undeclare", "s", "--root", broker.root

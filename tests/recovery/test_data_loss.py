@@ -108,8 +108,8 @@ class DataLoss(AsyncTestCase):
                 await broker.start()
             # Not even the format upgrade may commit: its WAL would be applied to the correct database if that were restored.
             self.assertEqual([log.name for log in broker.root.glob("journal.db-wal") if log.stat().st_size], [])
-            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are given up; the next row gets {10 + FENCE}\n")
-            self.assertEqual(broker.tool("accept-loss"), "no stream that the journal knows has lost rows\n")
+            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are lost; next offset {10 + FENCE}\n")
+            self.assertEqual(broker.tool("accept-loss"), "no stream in the journal has lost rows\n")
 
             await broker.start()
             self.assertEqual((await broker.metrics())['streamcast_stream_unpublished_rows{stream="r"}'], 0)
@@ -326,7 +326,7 @@ class DataLoss(AsyncTestCase):
             broker.kill()
             (broker.root / "journal.db-wal").unlink()
             shutil.copy(earlier, broker.root)
-            self.assertIn(f"the next row gets {5 + FENCE}", broker.tool("accept-loss"))
+            self.assertIn(f"next offset {5 + FENCE}", broker.tool("accept-loss"))
             shutil.rmtree(broker.root)
             broker.tool("restore", "r", "--published", tables, "--table-only")
             await broker.start()
@@ -355,7 +355,7 @@ class DataLoss(AsyncTestCase):
             await flushed(broker)
             shutil.copy(earlier, broker.root)
 
-            self.assertEqual(broker.tool("accept-loss"), "r: files and documents account for its offsets; the next row gets 7\n")
+            self.assertEqual(broker.tool("accept-loss"), "r: files and stream metadata account for all offsets; next offset 7\n")
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (3, 3), (5, 5), (6, 6)])
 
@@ -388,7 +388,7 @@ class DataLoss(AsyncTestCase):
                 shutil.copy(file, broker.root)
             with self.assertRaisesRegex(StartFailed, r"\[catalog_ahead_of_journal\]"):
                 await broker.start()
-            self.assertIn(f"the next row gets {6 + FENCE}", broker.tool("accept-loss"))
+            self.assertIn(f"next offset {6 + FENCE}", broker.tool("accept-loss"))
             await broker.start()
 
     async def test_accept_loss_reports_rows_lost_before_an_erasure(self):
@@ -401,7 +401,7 @@ class DataLoss(AsyncTestCase):
             await erase(broker, 2)
             await broker.stop()
             shutil.copy(earlier, broker.root)
-            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 4 to 6 are given up; the next row gets {8 + FENCE}\n")
+            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 4 to 6 are lost; next offset {8 + FENCE}\n")
 
     async def test_accept_loss_refuses_to_discard_rows_that_are_in_the_table(self):
         async with Broker(stream("r", A)) as broker:

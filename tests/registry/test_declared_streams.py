@@ -148,7 +148,7 @@ class DeclaredStreams(CliTestCase):
         async with Broker(stream("live", A, durable=False), registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
             await broker.stop()
-            for name, schema, why in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "without a log"):
+            for name, schema, why in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "[stream_configured_live_only]"):
                 self.assertIn(why, await self.offline(broker, "create", name, "--schema", schema_file(broker, schema), code=2))
             await broker.start()
             await self.remote(broker, "serve", "r")
@@ -160,7 +160,7 @@ class DeclaredStreams(CliTestCase):
             guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
             (broker.home / "streamcast.toml").write_text(guard)
             for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
-                self.assertIn("is guarded", await self.offline(broker, *words, code=2))
+                self.assertIn("[stream_has_history_guard]", await self.offline(broker, *words, code=2))
 
     async def test_remote_create_can_declare_the_settings_a_history_guard_requires(self):
         async with Broker(registry={}) as broker:
@@ -237,7 +237,7 @@ class DeclaredStreams(CliTestCase):
             self.assertEqual((answer.code, "history_is_guarded" in answer.text), (409, True))
             await broker.stop()
             self.assertEqual(broker.log_path.read_text().count("history guard has no effect"), 2)
-            self.assertIn("is guarded", await self.offline(broker, "create", "g", "--schema", schema_file(broker, A), code=2))
+            self.assertIn("[stream_has_history_guard]", await self.offline(broker, "create", "g", "--schema", schema_file(broker, A), code=2))
             config = broker.home / "streamcast.toml"
             before = config.read_text()
             wider = f"schema = {json.dumps(json.dumps(WIDER))}\nmigrate = true"
@@ -250,11 +250,11 @@ class DeclaredStreams(CliTestCase):
             config = broker.home / "streamcast.toml"
             before = config.read_text()
             migrate = "migrate", "r", "--schema", schema_file(broker, WIDER)
-            self.assertRegex(await self.offline(broker, *migrate), "still declared .* with other columns; .* is refused")
+            self.assertRegex(await self.offline(broker, *migrate), "still declares .* with other columns; .* the next start fails")
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", r"\g<0>\nmigrate = true", before))
             self.assertIn("the next start migrates it", await self.offline(broker, *migrate))
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", 'schema_file = "schema.json"', before))
-            self.assertNotIn("still declared", await self.offline(broker, *migrate))
+            self.assertNotIn("still declares", await self.offline(broker, *migrate))
 
     async def test_retention_set_before_a_history_guard_deletes_nothing_and_can_be_unset(self):
         async with Broker(registry={}) as broker:
@@ -426,7 +426,7 @@ class DeclaredStreams(CliTestCase):
             await old.stop()
             config, tables = old.home / "other.toml", f"file://{old.home}/tables"
             place = "--config", config, "--root", old.home / "new"
-            for keys, code, why in ((f"schema = {json.dumps(json.dumps(WIDER))}", 2, "with other columns"), ("durable = false", 2, "without a log"),
+            for keys, code, why in ((f"schema = {json.dumps(json.dumps(WIDER))}", 2, "with other columns"), ("durable = false", 2, "[stream_configured_live_only]"),
                                     (f'durable = true\npublished = "{tables}-2"', 4, "tables-2")):
                 config.write_text(f'[[stream]]\nname = "r"\n{keys}\n')
                 self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
@@ -454,7 +454,7 @@ class DeclaredStreams(CliTestCase):
             broker.root.mkdir()
             for file in old.glob("registry.db*"):
                 shutil.copy(file, broker.root)
-            self.assertIn("for ever", await self.offline(broker, "restore", "r", "--published", f"file://{old}", "--revive", code=2))
+            self.assertIn("[stream_retired_permanently]", await self.offline(broker, "restore", "r", "--published", f"file://{old}", "--revive", code=2))
 
     async def test_schema_with_a_duplicate_column_name_is_rejected(self):
         async with Broker() as broker:

@@ -21,7 +21,7 @@ ALLOWED = sorted(os.sched_getaffinity(0))
 class CpuAffinityAndShardMetrics(CliTestCase):
     async def test_unavailable_core_is_reported_and_the_others_are_used(self):
         core = ALLOWED[0]
-        self.assertIn("not there: 8000", await self.command("--check", "--cores", f"{core},8000"))
+        self.assertIn("unavailable: 8000", await self.command("--check", "--cores", f"{core},8000"))
         async with Broker(stream("r", A), args=["--cores", f"{core},8000"]) as broker:
             told = [json.loads(line) for line in broker.log_path.read_text().splitlines() if line.startswith("{")]
             self.assertEqual([line["unavailable"] for line in told if "unavailable" in line], ["8000"])

@@ -110,7 +110,7 @@ class ThreadLimit(AsyncTestCase):
             with self.subTest(words[0]):
                 line = ["prlimit", f"--nproc={most}", *ALONE, ADAPTER.program(), *words]
                 ended = subprocess.run(line, input="", capture_output=True, text=True, timeout=TIMEOUT_S)
-                self.assertRegex(ended.stderr, r"\Aerror: a thread cannot start: .*raise the limit on processes.*\n\Z")
+                self.assertRegex(ended.stderr, r"\Aerror: cannot spawn a thread: .*\[thread_limit\]\nhelp: Raise the process limit.*\n\Z")
                 self.assertEqual(ended.returncode, 1)
 
     async def test_request_rejected_for_lack_of_a_thread_has_no_effect_and_blocks_nothing(self):

@@ -185,7 +185,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assertEqual(command(self.former, "revive", "t").returncode, 4)
         self.former.root.rename(self.former.home / "lost")
         done = command(self.new_owner, *self.restore, "--revive")
-        self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
+        self.assertIn(f"next offset {4 + 2**40}\n", done.stdout, done)
 
     def migrate_locally_only(self) -> None:
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")

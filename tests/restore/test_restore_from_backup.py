@@ -239,7 +239,7 @@ class DiskBackupTests(CommandCase):
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             broker.stop()
             done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-            self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
+            self.assertIn(f"next offset {4 + 2**40}\n", done.stdout, done)
 
     async def test_erasure_is_not_purged_while_row_is_in_file_unknown_to_catalog(self):
         # Use a long flush interval: a periodic flush would seal the rows into a file that the catalog knows.

@@ -260,7 +260,7 @@ class LostWalTests(AsyncCase):
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
             later.rename(broker.home / later.name)
-            self.assertIn(f"the next row gets {5 + 2**40}", command(broker, "accept-loss").stdout)
+            self.assertIn(f"next offset {5 + 2**40}", command(broker, "accept-loss").stdout)
 
 
 class InterruptedIngestTests(AsyncCase):

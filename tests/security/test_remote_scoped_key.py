@@ -71,7 +71,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent", "--wait", "4"
         done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * TIMEOUT_S)
         self.assertEqual((await self.get(f"/control/v1/operations/{(await self.get(STREAM))['pending']}"))["status"], "accepted")
-        self.assertIn(b"still under way", done.stderr)
+        self.assertIn(b"[remote_operation_pending]", done.stderr)
 
     async def test_schema_with_a_huge_number_hides_neither_streams_nor_failures(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
