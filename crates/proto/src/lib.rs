@@ -74,7 +74,6 @@ pub use schema::{
     BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema,
     SchemaError,
 };
-pub use stream::calendar::Civil;
 pub use stream::holes::{ErasureRecord, OffsetHole};
 pub use stream::marks::{DedupDecision, MarkCache, SequenceMark};
 pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};

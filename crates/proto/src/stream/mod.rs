@@ -1,6 +1,5 @@
 //! Stream state without I/O: offsets, exactly-once marks, replay resolution, name rules and stored records.
 
-pub(crate) mod calendar;
 pub(crate) mod holes;
 pub(crate) mod marks;
 pub(crate) mod name;
