@@ -3,12 +3,12 @@
 //! | Task | With reconnects | Single connection |
 //! |---|---|---|
 //! | Subscribe | [`ResumingSubscriber`] | [`SubscriberConnection`] |
-//! | Publish | [`feed`], over an [`InputBatcher`] | [`PublisherConnection`] |
+//! | Publish | [`publish_input`], over an [`InputBatcher`] | [`PublisherConnection`] |
 //! | Manage streams | [`ControlClient`] | |
 //!
 //! A [`ResumingSubscriber`] yields each offset of a durable stream at most once, in order and without gaps, and a
-//! [`CursorFile`] carries its position across restarts. With a publisher id, [`feed`] stores each row exactly once.
-//! [`ClientError::is_retryable`] separates transient from permanent errors.
+//! [`CursorFile`] carries its position across restarts. With a publisher id, [`publish_input`] stores each row exactly
+//! once. [`ClientError::is_retryable`] separates transient from permanent errors.
 //!
 //! Among the streamcast crates, this one depends only on `streamcast-proto`.
 //!
@@ -74,7 +74,7 @@ pub use error::{ClientError, HttpStatusError, MarkMismatch};
 pub use publish::batch::{BatchEvent, BatchLimits, DeadLetterLines, InputBatcher};
 pub use publish::connection::PublisherConnection;
 pub use publish::input::{InputItem, MAX_LINE_BYTES, read_lines};
-pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, feed};
+pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, publish_input};
 pub use publish::window::{InputLine, PublishWindow, RejectedLine, ReplyOutcome};
 pub use reqwest::Method;
 pub use streamcast_proto::{

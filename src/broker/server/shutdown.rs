@@ -142,7 +142,10 @@ fn checkpoint_until_done<E: miette::Diagnostic>(database: &str, checkpoint: impl
         match checkpoint() {
             Ok(true) => return,
             Ok(false) => {
-                tracing::warn!(database, "waiting for another process to stop reading before checkpointing the deleted WAL");
+                tracing::warn!(
+                    database,
+                    "waiting for another process to stop reading before checkpointing the deleted WAL"
+                );
             }
             Err(error) => {
                 return tracing::error!(database, error = %error.coded(), "cannot checkpoint the WAL; its changes are not saved");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_client::{
-    BatchLimits, InputBatcher, PublishError, PublishEvent, PublishOptions, StreamAddress, feed, read_lines,
+    BatchLimits, InputBatcher, PublishError, PublishEvent, PublishOptions, StreamAddress, publish_input, read_lines,
 };
 
 use self::dead_letter::{DeadLetterFile, is_device};
@@ -114,7 +114,7 @@ pub(crate) fn run(args: PublishArgs) -> CliResult {
         let mut signals = ShutdownSignals::listen().with_hangup();
         let report =
             |event: PublishEvent<'_>| handle_event(event, &options, &mut dead_letters, &mut progress, &mut write_error);
-        feed(&options, &mut batches, signals.next(), report).await
+        publish_input(&options, &mut batches, signals.next(), report).await
     });
     progress.finish();
     if let Some(warning) = dead_letters.rerun_warning() {
@@ -186,7 +186,7 @@ fn handle_event(
             }
             progress.note(&text);
         }
-        PublishEvent::Refused(rejected) => {
+        PublishEvent::Rejected(rejected) => {
             progress.reject(rejected);
             if let Err(error) = dead_letters.add(rejected) {
                 *write_error = Some(error);

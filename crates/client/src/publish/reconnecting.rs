@@ -58,7 +58,7 @@ pub enum PublishEvent<'e> {
         dup: u64,
     },
     /// A row was rejected and not stored. Returning `Break` from the callback ends the run.
-    Refused(&'e RejectedLine),
+    Rejected(&'e RejectedLine),
     /// A commit failed or the connection was lost, and the publisher will retry.
     Retrying {
         /// Message and code of the error.
@@ -137,7 +137,7 @@ struct ReconnectingPublisher<'f, F> {
 /// # Errors
 /// [`PublishError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
 /// stored.
-pub async fn feed<F>(
+pub async fn publish_input<F>(
     options: &PublishOptions,
     batches: &mut InputBatcher,
     interrupted: impl Future<Output = ()>,
@@ -317,7 +317,7 @@ where
     /// Reports rejected rows in line order, and stops the run at the first for which the callback returns `Break`.
     fn report_rejected(&mut self, rejected: &[RejectedLine]) {
         if let Some(rejected) =
-            rejected.iter().find(|rejected| (self.report)(PublishEvent::Refused(rejected)).is_break())
+            rejected.iter().find(|rejected| (self.report)(PublishEvent::Rejected(rejected)).is_break())
         {
             let line = rejected.line.number;
             self.window.discard_unsent_after(line);
