@@ -152,7 +152,7 @@ class IngestFormats(unittest.TestCase):
         early = pa.table({"a": [None] * 3000 + ["1700-01-01 00:00:00.000001000"]})
         self.assert_loaded(TEXT, written(datetime(1700, 1, 1, microsecond=1)), early)
         for last in (datetime(9999, 12, 31), datetime(1, 1, 1)):
-            self.assert_rejected(TEXT, written(last), "write it in microseconds")
+            self.assert_rejected(TEXT, written(last), "Write it in microseconds")
 
     def test_an_interval_does_not_lose_its_months_or_turn_negative(self):
         def written(interval: str) -> bytes:

@@ -140,7 +140,7 @@ class LocalTableSafeguardTests(TwoBrokerCase):
             hint = broker.table() / "metadata/version-hint.text"
             for text in "", hint.read_text()[:20], "00000-expired":
                 hint.write_text(text)
-                self.assertRegex(command(broker, "retire", "t").stderr, r"(?s)version-hint.text: .*\[version_hint_corrupt\].*delete the file")
+                self.assertRegex(command(broker, "retire", "t").stderr, r"(?s)version-hint.text: .*\[version_hint_corrupt\].*Delete the file")
             hint.unlink()
             self.assert_succeeds(broker, "retire", "t")
             self.assertEqual(broker.published(), [1, 2, 3])

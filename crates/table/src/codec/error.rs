@@ -10,18 +10,18 @@ use streamcast_sys::enospc_hint;
 pub enum ParquetCodecError {
     /// The stream's schema cannot be represented as an Iceberg table.
     #[error("schema cannot be stored as a table: {0}")]
-    #[diagnostic(code(table_layout_invalid), help("change the schema so that it stays within the stated limit"))]
+    #[diagnostic(code(table_layout_invalid), help("Change the schema so that it stays within the stated limit."))]
     InvalidLayout(String),
     /// The schema stored in a table or in the stream metadata is corrupt or unsupported.
     #[error("invalid stored schema: {0}")]
     #[diagnostic(
         code(stored_schema_invalid),
-        help("the table or stream metadata is corrupt or comes from another program; restore it from a backup")
+        help("The table or stream metadata is corrupt or comes from another program; restore it from a backup.")
     )]
     InvalidStoredSchema(String),
     /// A file system operation failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
-    #[diagnostic(code(parquet_io), help("check the free space and permissions of the directory"))]
+    #[diagnostic(code(parquet_io), help("Check the free space and permissions of the directory."))]
     Io {
         /// The failed operation, as a verb phrase.
         action: &'static str,
@@ -32,7 +32,7 @@ pub enum ParquetCodecError {
     },
     /// A journal row is not canonical JSON for the log's schema.
     #[error("corrupt row at offset {offset}: {reason}")]
-    #[diagnostic(code(journal_row_corrupt), help("restore the journal from a backup"))]
+    #[diagnostic(code(journal_row_corrupt), help("Restore the journal from a backup."))]
     CorruptRow {
         /// Offset of the corrupt row.
         offset: i64,
@@ -54,7 +54,7 @@ pub enum ParquetCodecError {
     NoRows,
     /// The Parquet encoder failed.
     #[error("cannot write {}: {source}", .path.display())]
-    #[diagnostic(code(parquet_write), help("check the free space on the file's volume"))]
+    #[diagnostic(code(parquet_write), help("Check the free space on the file's volume."))]
     Write {
         /// Path of the file being written.
         path: PathBuf,
@@ -65,7 +65,7 @@ pub enum ParquetCodecError {
     #[error("cannot read {file}: {reason}")]
     #[diagnostic(
         code(parquet_unreadable),
-        help("check that the disk or bucket is available; if the file is corrupt, restore it from a backup")
+        help("Check that the disk or bucket is available; if the file is corrupt, restore it from a backup.")
     )]
     Unreadable {
         /// Path or URI of the file.

@@ -18,7 +18,7 @@ pub enum TableError {
     #[error("{hint} is missing; the newest metadata version is {stem}")]
     #[diagnostic(
         code(version_hint_missing),
-        help("write the name of the newest metadata version, as given in the message, into version-hint.text")
+        help("Write the name of the newest metadata version, as given in the message, into version-hint.text.")
     )]
     VersionHintMissing {
         /// URI of the missing hint file.
@@ -28,7 +28,7 @@ pub enum TableError {
     },
     /// A metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
     #[error("corrupt table file {uri}: {reason}")]
-    #[diagnostic(code(table_file_corrupt), help("restore the file from a backup"))]
+    #[diagnostic(code(table_file_corrupt), help("Restore the file from a backup."))]
     Corrupt {
         /// URI of the corrupt file.
         uri: String,
@@ -40,8 +40,8 @@ pub enum TableError {
     #[diagnostic(
         code(version_hint_corrupt),
         help(
-            "delete the file; the broker then looks for the newest metadata version. Do not restore it from a \
-             backup, which may name an expired version"
+            "Delete the file; the broker then looks for the newest metadata version. Do not restore it from a \
+             backup, which may name an expired version."
         )
     )]
     CorruptVersionHint {
@@ -55,8 +55,8 @@ pub enum TableError {
     #[diagnostic(
         code(table_unsupported),
         help(
-            "another program wrote or changed the table; if it belongs to a stream, write the name of the last \
-             metadata version before that change into metadata/version-hint.text"
+            "Another program wrote or changed the table; if it belongs to a stream, write the name of the last \
+             metadata version before that change into metadata/version-hint.text."
         )
     )]
     Unsupported {
@@ -67,14 +67,14 @@ pub enum TableError {
     },
     /// The table to be created already exists.
     #[error("table {location} already exists")]
-    #[diagnostic(code(table_exists), help("use the existing table, or choose another location"))]
+    #[diagnostic(code(table_exists), help("Use the existing table, or choose another location."))]
     AlreadyExists {
         /// URI of the table.
         location: String,
     },
     /// No table exists at the location.
     #[error("no table at {location}")]
-    #[diagnostic(code(table_not_found), help("check the location and that its volume is mounted"))]
+    #[diagnostic(code(table_not_found), help("Check the location and that its volume is mounted."))]
     NotFound {
         /// URI at which the table was expected.
         location: String,
@@ -83,7 +83,7 @@ pub enum TableError {
     #[error("table {location} was rolled back, replaced or changed by another program")]
     #[diagnostic(
         code(table_diverged),
-        help("the next attempt reopens the table; if this repeats, stop the other program that writes to it")
+        help("The next attempt reopens the table; if this repeats, stop the other program that writes to it.")
     )]
     Diverged {
         /// URI of the table.
@@ -103,8 +103,8 @@ pub enum TableError {
     #[diagnostic(
         code(table_file_conflict),
         help(
-            "another program changed the table, or the data root was restored from an older backup and has reissued \
-             offsets; undo the change, or `restore` the stream into a new data root"
+            "Another program changed the table, or the data root was restored from an older backup and has reissued \
+             offsets; undo the change, or `restore` the stream into a new data root."
         )
     )]
     FileConflict {
@@ -121,7 +121,7 @@ pub enum TableError {
     },
     /// Every commit attempt lost to a concurrent writer.
     #[error("commit to table {location} conflicted with another writer {attempts} times in a row")]
-    #[diagnostic(code(table_commit_contended), help("stop the other broker that writes this stream"))]
+    #[diagnostic(code(table_commit_contended), help("Stop the other broker that writes this stream."))]
     Contended {
         /// URI of the table.
         location: String,
@@ -133,8 +133,8 @@ pub enum TableError {
     #[diagnostic(
         code(table_owner_mismatch),
         help(
-            "stop this broker; rows that it has not committed to the table exist only in its data root. To continue \
-             here instead, stop the other broker and `restore` the stream into a new data root"
+            "Stop this broker; rows that it has not committed to the table exist only in its data root. To continue \
+             here instead, stop the other broker and `restore` the stream into a new data root."
         )
     )]
     OwnerMismatch {
@@ -147,7 +147,7 @@ pub enum TableError {
     #[error("table {location} was written by a newer broker (writer epoch {found}, ours {ours})")]
     #[diagnostic(
         code(table_fenced),
-        help("only one broker may write a stream; stop one of the two and restart the other")
+        help("Only one broker may write a stream; stop one of the two and restart the other.")
     )]
     Fenced {
         /// URI of the table.
@@ -159,7 +159,7 @@ pub enum TableError {
     },
     /// The table cannot be deleted because its log is not retired.
     #[error("cannot delete table {location}: it is not marked as retired (litelink.retired)")]
-    #[diagnostic(code(table_not_retired), help("retire the log first"))]
+    #[diagnostic(code(table_not_retired), help("Retire the log first."))]
     NotRetired {
         /// URI of the table.
         location: String,

@@ -9,7 +9,7 @@ use streamcast_sys::enospc_hint;
 pub enum StoreError {
     /// The URI is malformed or has an unsupported scheme.
     #[error("invalid object URI {uri}: {reason}")]
-    #[diagnostic(code(store_uri_invalid), help("use file:///absolute/path or s3://bucket/key"))]
+    #[diagnostic(code(store_uri_invalid), help("Use file:///absolute/path or s3://bucket/key."))]
     InvalidUri {
         /// The URI as given.
         uri: String,
@@ -20,7 +20,7 @@ pub enum StoreError {
     #[error("invalid S3 configuration: {reason}")]
     #[diagnostic(
         code(s3_config_invalid),
-        help("correct the setting in the configuration file, the AWS_* environment variables or the AWS profile")
+        help("Correct the setting in the configuration file, the AWS_* environment variables or the AWS profile.")
     )]
     InvalidConfig {
         /// Description of the invalid setting.
@@ -28,15 +28,15 @@ pub enum StoreError {
     },
     /// The S3 endpoint uses plain HTTP to a remote host without `allow_http`.
     #[error("the S3 endpoint uses http:// to a remote host")]
-    #[diagnostic(code(s3_endpoint_insecure), help("use an https:// endpoint, or set allow_http"))]
+    #[diagnostic(code(s3_endpoint_insecure), help("Use an https:// endpoint, or set allow_http."))]
     InsecureEndpoint,
     /// The AWS profile obtains its credentials in a way that is not supported.
     #[error("AWS profile {profile:?} uses {setting}, which is not supported")]
     #[diagnostic(
         code(s3_profile_unsupported),
         help(
-            "use a profile with static credentials; for the machine's own credentials, select no profile and set \
-             AWS_CONFIG_FILE=/dev/null"
+            "Use a profile with static credentials; for the machine's own credentials, select no profile and set \
+             AWS_CONFIG_FILE=/dev/null."
         )
     )]
     UnsupportedCredentialSource {
@@ -50,8 +50,8 @@ pub enum StoreError {
     #[diagnostic(
         code(s3_profile_not_found),
         help(
-            "set AWS_SHARED_CREDENTIALS_FILE to the profile's file, or select no profile to use the machine's own \
-             credentials"
+            "Set AWS_SHARED_CREDENTIALS_FILE to the profile's file, or select no profile to use the machine's own \
+             credentials."
         )
     )]
     ProfileNotFound {
@@ -62,7 +62,7 @@ pub enum StoreError {
     #[error("no S3 credentials are configured and AWS_EC2_METADATA_DISABLED is set")]
     #[diagnostic(
         code(s3_metadata_disabled),
-        help("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile")
+        help("Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile.")
     )]
     InstanceMetadataDisabled,
     /// The object does not exist.
@@ -75,7 +75,7 @@ pub enum StoreError {
     /// The bucket does not exist. Distinct from [`StoreError::NotFound`], so that it is never mistaken for a deleted
     /// object.
     #[error("the bucket of {uri} does not exist")]
-    #[diagnostic(code(bucket_not_found), help("create the bucket or correct the URI"))]
+    #[diagnostic(code(bucket_not_found), help("Create the bucket or correct the URI."))]
     BucketNotFound {
         /// URI of the requested object.
         uri: String,
@@ -86,8 +86,8 @@ pub enum StoreError {
     #[diagnostic(
         code(table_directory_missing),
         help(
-            "mount the volume or restore the symlink; work resumes automatically. Only if the data is lost, \
-             recreate the directory with any file in it"
+            "Mount the volume or restore the symlink; work resumes automatically. Only if the data is lost, \
+             recreate the directory with any file in it."
         )
     )]
     DirectoryMissing {
@@ -98,7 +98,7 @@ pub enum StoreError {
     #[error("table directory {} no longer resolves to {}", .directory.display(), .target.display())]
     #[diagnostic(
         code(table_directory_replaced),
-        help("restore the symlink; work resumes automatically. If the tables were moved, restart the broker")
+        help("Restore the symlink; work resumes automatically. If the tables were moved, restart the broker.")
     )]
     DirectoryReplaced {
         /// Path of the required directory.
@@ -108,7 +108,7 @@ pub enum StoreError {
     },
     /// The object exceeds the size limit for reading it into memory.
     #[error("{uri} has {size_bytes} bytes, over the limit of {max_bytes}")]
-    #[diagnostic(code(object_too_large), help("metadata files are never this large; restore the file from a backup"))]
+    #[diagnostic(code(object_too_large), help("Metadata files are never this large; restore the file from a backup."))]
     TooLarge {
         /// URI of the object.
         uri: String,
@@ -119,7 +119,7 @@ pub enum StoreError {
     },
     /// The store rejected the credentials or denied the operation.
     #[error("access denied to {uri}: {reason}")]
-    #[diagnostic(code(s3_access_denied), help("check the credentials and their permissions on the bucket"))]
+    #[diagnostic(code(s3_access_denied), help("Check the credentials and their permissions on the bucket."))]
     AccessDenied {
         /// URI of the object.
         uri: String,
@@ -130,7 +130,7 @@ pub enum StoreError {
     #[error("no credentials for {uri}: none are configured and the instance metadata request failed ({reason})")]
     #[diagnostic(
         code(s3_no_credentials),
-        help("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile")
+        help("Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile.")
     )]
     NoCredentials {
         /// URI of the object.
@@ -142,7 +142,7 @@ pub enum StoreError {
     #[error("untrusted TLS certificate for {uri}: {reason}")]
     #[diagnostic(
         code(s3_certificate_untrusted),
-        help("install the issuing CA certificate, or set SSL_CERT_FILE to a file that contains it")
+        help("Install the issuing CA certificate, or set SSL_CERT_FILE to a file that contains it.")
     )]
     UntrustedCertificate {
         /// URI of the object.
@@ -155,8 +155,8 @@ pub enum StoreError {
     #[diagnostic(
         code(s3_certificate_is_ca),
         help(
-            "give the store a certificate with basicConstraints=critical,CA:FALSE; trusting the current one does \
-             not help"
+            "Give the store a certificate with basicConstraints=critical,CA:FALSE; trusting the current one does \
+             not help."
         )
     )]
     CaCertificateAsLeaf {
@@ -169,7 +169,7 @@ pub enum StoreError {
     #[error("cannot {action} {uri}: {reason}")]
     #[diagnostic(
         code(store_unavailable),
-        help("check that the object store is reachable; the operation can be retried")
+        help("Check that the object store is reachable; the operation can be retried.")
     )]
     Unavailable {
         /// The failed operation, as a verb.
@@ -183,7 +183,7 @@ pub enum StoreError {
     #[error("write to {uri} was not confirmed: {reason}")]
     #[diagnostic(
         code(store_write_ambiguous),
-        help("check that the object store is reachable; the operation can be retried")
+        help("Check that the object store is reachable; the operation can be retried.")
     )]
     AmbiguousWrite {
         /// URI of the object.
@@ -193,7 +193,7 @@ pub enum StoreError {
     },
     /// A local file system operation failed.
     #[error("cannot {action} {uri}: {source}{}", enospc_hint(.source))]
-    #[diagnostic(code(store_io), help("check the free space and permissions of the directory"))]
+    #[diagnostic(code(store_io), help("Check the free space and permissions of the directory."))]
     Io {
         /// The failed operation, as a verb.
         action: &'static str,

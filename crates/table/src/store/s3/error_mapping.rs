@@ -222,7 +222,7 @@ mod tests {
         let text =
             "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
         let mapped = to_store_error(&generic(text), RequestKind::Write, "u", &[]);
-        assert!(mapped.is_transient() && mapped.with_help().to_string().contains("set AWS_ACCESS_KEY_ID"), "{mapped}");
+        assert!(mapped.is_transient() && mapped.with_help().to_string().contains("Set AWS_ACCESS_KEY_ID"), "{mapped}");
         let no_role =
             generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
         assert!(matches!(to_store_error(&no_role, RequestKind::Read, "u", &[]), StoreError::NoCredentials { .. }));
