@@ -56,7 +56,7 @@ const MIRI_FILTERS: &str = "feed:: conn:: wheel:: frame:: inbound:: head:: inbox
 
 /// Regenerates the generated reference pages (or, without `update`, checks them) and builds the API documentation.
 pub(crate) fn docs(job: &Job, update: bool) -> Result {
-    let mut test = cargo::checked("test --test reference_docs")?;
+    let mut test = cargo::checked("test --test reference_docs --test error_reference")?;
     if update {
         test.env("UPDATE_DOCS", "1");
     }
