@@ -22,7 +22,7 @@ fn main() -> io::Result<()> {
     fs::create_dir_all(&man)?;
     fs::create_dir_all(&completions)?;
 
-    let mut command = streamcast_uring::cli::command();
+    let mut command = streamcast_uring::cli_command();
     clap_mangen::generate_to(command.clone(), &man)?;
     let name = command.get_name().to_owned();
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {

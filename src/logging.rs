@@ -15,21 +15,21 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 /// Environment variable with `tracing_subscriber::EnvFilter` directives that refine the log level.
-pub const LOG_FILTER_ENV: &str = "STREAMCAST_LOG";
+pub(crate) const LOG_FILTER_ENV: &str = "STREAMCAST_LOG";
 
 /// Time that a log line waits for a blocked standard error. After one timeout, lines are dropped without waiting until
 /// a write succeeds.
-pub const WRITE_TIMEOUT_MS: i32 = 500;
+pub(crate) const WRITE_TIMEOUT_MS: i32 = 500;
 
 /// Whether `output` becomes writable within [`WRITE_TIMEOUT_MS`].
 #[must_use]
-pub fn is_writable(output: &impl AsRawFd) -> bool {
+pub(crate) fn is_writable(output: &impl AsRawFd) -> bool {
     !stays_blocked(output, WRITE_TIMEOUT_MS)
 }
 
 /// Whether `output` remains unwritable for `for_ms` milliseconds.
 #[must_use]
-pub fn stays_blocked(output: &impl AsRawFd, for_ms: i32) -> bool {
+pub(crate) fn stays_blocked(output: &impl AsRawFd, for_ms: i32) -> bool {
     let mut poll_fd = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
     // SAFETY: the pointer refers to one `pollfd` that outlives the call.
     let mut poll = || unsafe { libc::poll(&raw mut poll_fd, 1, for_ms) };
@@ -124,7 +124,7 @@ impl Write for TimeoutStderr {
 /// Escapes control characters other than tab, so that untrusted text cannot inject log lines or terminal sequences. The
 /// escapes are JSON's, so a line of JSON keeps its meaning.
 #[must_use]
-pub fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
@@ -151,7 +151,7 @@ impl<'w> FormatFields<'w> for PrintableFields {
 
 /// Output format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Text if standard error is a terminal, else JSON.
     #[default]
     Auto,
@@ -163,7 +163,7 @@ pub enum LogFormat {
 
 /// An error from initialising logging.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum LoggingError {
+pub(crate) enum LoggingError {
     /// The log filter contains an invalid directive.
     #[error("invalid log filter in {LOG_FILTER_ENV}: {0}")]
     #[diagnostic(
@@ -181,7 +181,7 @@ pub enum LoggingError {
 ///
 /// # Errors
 /// Fails if a filter directive is invalid or a logger is already installed.
-pub fn init_logging(level: &str, format: LogFormat) -> Result<(), LoggingError> {
+pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), LoggingError> {
     let directives = std::env::var(LOG_FILTER_ENV).unwrap_or_default();
     // Directives are added to the level. On its own, a module directive, or a typo such as `warning` that parses as
     // one, would silence all other modules.

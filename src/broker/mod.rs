@@ -11,10 +11,11 @@ mod server;
 mod stream;
 
 pub use error::BrokerError;
-pub use host::directories::nearest_directory;
-pub use host::limits::{check_thread_limit, locked_bytes_needed};
-pub use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
-pub use preflight::{check_config, config_warnings};
-pub use server::{Broker, announce, serve};
-pub use stream::cleanup::vacate_name_offline;
-pub use stream::lake_setup::{accept_loss, open_data_root, s3_config};
+pub(crate) use host::directories::nearest_directory;
+pub(crate) use host::limits::{check_thread_limit, locked_bytes_needed};
+pub(crate) use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
+pub(crate) use preflight::{check_config, config_warnings};
+pub use server::Broker;
+pub(crate) use server::{announce, serve};
+pub(crate) use stream::cleanup::vacate_name_offline;
+pub(crate) use stream::lake_setup::{accept_loss, open_data_root, s3_config};

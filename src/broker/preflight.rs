@@ -19,7 +19,7 @@ use crate::config::{BrokerConfig, ConfigKey, SettingError, StreamConfig};
 ///
 /// # Errors
 /// Returns the first problem that would prevent the broker from starting.
-pub fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
+pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     directories::check_directories(config)?;
     warn_of_ignored_keywords(config);
     security::open_authenticator(config, || (), &PanicMonitor::default())?;
@@ -62,7 +62,7 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
 
 /// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
 /// manager may pass sockets and run the broker later, as another user or with other variables.
-pub fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     let conflict = config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
         let error = BrokerError::AddressConflict { address, listen: config.listen };
         UnusableSettingError::UnlessSocketActivated(error).for_key(ConfigKey::ControlListen)

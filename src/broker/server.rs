@@ -37,7 +37,7 @@ use streamcast_sys::{
 };
 
 use self::http_setup::{handoff, start_http};
-pub use self::main_loop::{announce, serve};
+pub(crate) use self::main_loop::{announce, serve};
 use super::commit_dispatch::CommitDispatcher;
 use super::error::BrokerError;
 use super::host::sockets::BoundSockets;

@@ -22,7 +22,7 @@ mod values;
 
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use error::ConfigError;
-pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
+pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
 pub use lake::{LakeMaintenanceConfig, S3AccessConfig};
 pub use memory::MemoryConfig;
 pub use model::{
@@ -33,7 +33,8 @@ pub(crate) use problem::ConfigProblem;
 pub use registry::{HistoryGuard, RegistryConfig, StorageProfile};
 pub use setting::{ConfigFile, ConfigKey, SettingError};
 pub use streamcast_sys::CoreOptions;
-pub use validate::{EXAMPLE_CONFIG, load_schema};
+pub use validate::EXAMPLE_CONFIG;
+pub(crate) use validate::load_schema;
 
 #[cfg(test)]
 mod tests;

@@ -14,6 +14,7 @@ use super::error::{ConfigError, SourceFile};
 use super::problem::ConfigProblem;
 
 /// Parses JSON and rejects duplicate keys, which would silently drop a column.
+#[expect(clippy::disallowed_methods, reason = "a custom visitor builds the value and gives no key special treatment")]
 pub(super) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
     let mut parser = serde_json::Deserializer::from_str(text);
     let value = UniqueKeysVisitor.deserialize(&mut parser)?;

@@ -18,7 +18,7 @@ pub const EXAMPLE_CONFIG: &str = include_str!("example.toml");
 ///
 /// # Errors
 /// Fails if the file is unreadable or not valid JSON; the error has the line and column.
-pub fn load_schema(path: &Path) -> Result<Value, ConfigError> {
+pub(crate) fn load_schema(path: &Path) -> Result<Value, ConfigError> {
     schema::parse_json_file(path, &file::read_text(path)?)
 }
 

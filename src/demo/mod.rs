@@ -10,6 +10,6 @@ mod root;
 mod run;
 mod streams;
 
-pub use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions};
-pub use root::DemoRoot;
-pub use run::{DemoError, RunningBrokerInfo, run};
+pub(crate) use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions};
+pub(crate) use root::DemoRoot;
+pub(crate) use run::{DemoError, RunningBrokerInfo, run};

@@ -10,11 +10,11 @@ pub(super) const MIN_RATE_ROWS_PER_S: f64 = 1.0;
 /// Highest allowed trade rate, in rows per second.
 pub(super) const MAX_RATE_ROWS_PER_S: f64 = 100_000.0;
 /// Default trade rate, in rows per second. The log then grows by about 2 MB per minute.
-pub const DEFAULT_RATE_ROWS_PER_S: f64 = 200.0;
+pub(crate) const DEFAULT_RATE_ROWS_PER_S: f64 = 200.0;
 
 /// Options of the `demo` command.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DemoOptions {
+pub(crate) struct DemoOptions {
     /// Data root to use and keep. `None` uses a temporary directory that is removed on exit.
     pub root: Option<PathBuf>,
     /// Listen address; port 0 picks a free port.

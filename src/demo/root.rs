@@ -13,7 +13,7 @@ const MAX_TRIES: u32 = 16;
 const MARKER_FILE: &str = ".demo";
 
 /// The demo's data root. A temporary one is removed recursively on drop.
-pub struct DemoRoot {
+pub(crate) struct DemoRoot {
     path: PathBuf,
     /// The temporary directory, kept open so that its inode number cannot be reused.
     temporary: Option<File>,
@@ -24,7 +24,7 @@ impl DemoRoot {
     ///
     /// # Errors
     /// Fails if the temporary directory cannot be created.
-    pub fn new(given: Option<PathBuf>) -> io::Result<Self> {
+    pub(crate) fn new(given: Option<PathBuf>) -> io::Result<Self> {
         if let Some(path) = given {
             return Ok(Self { path, temporary: None });
         }
@@ -42,12 +42,12 @@ impl DemoRoot {
     }
 
     /// Path of the data root.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Whether the directory is removed on drop.
-    pub fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         self.temporary.is_some()
     }
 
@@ -66,7 +66,7 @@ impl DemoRoot {
     }
 
     /// Removes the directory now if it is temporary.
-    pub fn remove(&self) {
+    pub(crate) fn remove(&self) {
         // Compare inodes: the directory may have been moved and replaced by another.
         let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
         let made = self.temporary.as_ref().and_then(|made| inode(made.metadata()));

@@ -18,7 +18,7 @@ use super::streams::{HOST, TRADES, config};
 use crate::config::BrokerConfig;
 
 /// The address and runtime of the demo's broker, once it is serving.
-pub struct RunningBrokerInfo {
+pub(crate) struct RunningBrokerInfo {
     /// The broker's listen address.
     pub address: SocketAddr,
     /// The broker's background runtime, on which the demo's publishers run.
@@ -27,7 +27,7 @@ pub struct RunningBrokerInfo {
 
 /// An error from running the demo; `E` is the broker's error type.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum DemoError<E: miette::Diagnostic + 'static> {
+pub(crate) enum DemoError<E: miette::Diagnostic + 'static> {
     /// The trade rate is outside the allowed range.
     #[error("rate {0} is not between {MIN_RATE_ROWS_PER_S} and {MAX_RATE_ROWS_PER_S} rows per second")]
     #[diagnostic(code(demo_invalid_rate))]
@@ -56,7 +56,7 @@ pub enum DemoError<E: miette::Diagnostic + 'static> {
 ///
 /// # Errors
 /// Fails if the options are invalid or `serve` fails.
-pub fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
+pub(crate) fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
     E: miette::Diagnostic + 'static,
     S: FnOnce(BrokerConfig, Arc<DemoRoot>, Box<dyn FnOnce(RunningBrokerInfo) + Send>) -> Result<(), E>,

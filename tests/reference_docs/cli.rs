@@ -1,7 +1,7 @@
 //! `docs/reference/cli.md`, generated from the clap definition.
 
 use clap::{Arg, Command};
-use streamcast_uring::cli::{COMMAND_GROUPS, EXIT_CODES, command};
+use streamcast_uring::{COMMAND_GROUPS, EXIT_CODES, cli_command};
 
 use crate::{check_page, markdown_table};
 
@@ -19,7 +19,7 @@ type OptionRow = [String; 2];
 
 #[test]
 fn cli_reference_is_current() {
-    let root = command();
+    let root = cli_command();
     let find = |name: &&str| root.find_subcommand(name).expect("a grouped command exists");
     let shared = shared_options(&root);
     assert!(shared.iter().any(|[option, _]| option == "`--root DIR`"), "{shared:?}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use miette::Diagnostic as _;
-use streamcast_uring::config::{BrokerConfig, EXAMPLE_CONFIG};
+use streamcast_uring::{BrokerConfig, EXAMPLE_CONFIG};
 
 use crate::{check_page, markdown_table};
 

@@ -23,11 +23,11 @@ mod tests {
 
     #[test]
     fn clock_outside_http_date_range_is_rejected() {
-        for good in [UNIX_EPOCH, SystemTime::now(), UNIX_EPOCH + Duration::from_secs(MAX_HTTP_DATE_S - 1)] {
-            check_clock(good).expect("valid time");
+        for valid in [UNIX_EPOCH, SystemTime::now(), UNIX_EPOCH + Duration::from_secs(MAX_HTTP_DATE_S - 1)] {
+            check_clock(valid).expect("valid time");
         }
-        for bad in [UNIX_EPOCH - Duration::from_secs(1), UNIX_EPOCH + Duration::from_secs(MAX_HTTP_DATE_S)] {
-            assert!(matches!(check_clock(bad), Err(BrokerError::Clock)), "{bad:?}");
+        for invalid in [UNIX_EPOCH - Duration::from_secs(1), UNIX_EPOCH + Duration::from_secs(MAX_HTTP_DATE_S)] {
+            assert!(matches!(check_clock(invalid), Err(BrokerError::Clock)), "{invalid:?}");
         }
     }
 }

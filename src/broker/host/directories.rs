@@ -41,7 +41,7 @@ fn directories(config: &BrokerConfig) -> impl Iterator<Item = ConfiguredDirector
 /// # Errors
 /// [`io::ErrorKind::NotADirectory`] if a path component is a file; other errors if a component cannot be inspected or
 /// is a dangling symlink.
-pub fn nearest_directory(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn nearest_directory(path: &Path) -> io::Result<PathBuf> {
     for ancestor in std::path::absolute(path)?.ancestors() {
         match ancestor.metadata() {
             Ok(found) if found.is_dir() => return Ok(ancestor.to_owned()),

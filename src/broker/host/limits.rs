@@ -34,7 +34,7 @@ const PROBE_STACK_BYTES: usize = 64 << 10;
 
 /// The `RLIMIT_MEMLOCK`, in bytes, that a broker with `shards` shards needs.
 #[must_use]
-pub fn locked_bytes_needed(shards: usize) -> u64 {
+pub(crate) fn locked_bytes_needed(shards: usize) -> u64 {
     (shards as u64 * SHARD_LOCKED_BYTES).max(MIN_LOCKED_BYTES)
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn reader_threads(config: &BrokerConfig, plan: &CorePlan) -> usize {
 ///
 /// # Errors
 /// [`BrokerError::ThreadLimit`] if a thread cannot be spawned.
-pub fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Result<(), BrokerError> {
+pub(crate) fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Result<(), BrokerError> {
     let needed = plan.shards.len() * SHARD_THREADS + reader_threads(config, plan) + OTHER_THREADS;
     let gate = RwLock::new(());
     thread::scope(|scope| {

@@ -80,7 +80,7 @@ fn block_signals() -> std::io::Result<(libc::sigset_t, libc::sigset_t)> {
 ///
 /// # Errors
 /// Returns the error of `work`, or of changing the signal mask.
-pub fn with_signals_blocked<T>(work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
+pub(crate) fn with_signals_blocked<T>(work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
     let (_, before) = block_signals()?;
     let outcome = work();
     // SAFETY: `before` was initialised by `pthread_sigmask`.
@@ -89,14 +89,14 @@ pub fn with_signals_blocked<T>(work: impl FnOnce() -> std::io::Result<T>) -> std
 }
 
 /// Ignores SIGXFSZ, so that a write beyond `ulimit -f` returns an error instead of silently killing the process.
-pub fn ignore_sigxfsz() {
+pub(crate) fn ignore_sigxfsz() {
     // SAFETY: `SIG_IGN` installs no handler code.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
 /// Whether SIGHUP is ignored, as under `nohup`. Call this before installing a SIGHUP handler.
 #[must_use]
-pub fn is_sighup_ignored() -> bool {
+pub(crate) fn is_sighup_ignored() -> bool {
     // SAFETY: `sigaction` is plain data that the call fills in; a null new action changes nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();

@@ -20,7 +20,7 @@ use crate::config::{BrokerConfig, ConfigFile};
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints `text` to standard output unless that would block. The broker keeps serving if its output is not read.
-pub fn announce(text: &str) {
+pub(crate) fn announce(text: &str) {
     if crate::logging::is_writable(&std::io::stdout()) {
         let _ = std::io::stdout().write_all(text.as_bytes());
     }
@@ -33,7 +33,7 @@ pub fn announce(text: &str) {
 ///
 /// # Errors
 /// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
-pub fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
+pub(crate) fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
     let is_serving = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
     let mut broker = Broker::start(config)?;

@@ -55,7 +55,7 @@ pub(crate) fn remove_from_catalog(catalog: &FileCatalog, deleted: &DeletedStream
 ///
 /// # Errors
 /// Fails on I/O errors, and while the deleted stream may still have tables under `published`.
-pub fn vacate_name_offline(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
+pub(crate) fn vacate_name_offline(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
     let (root, deletions) = (journal.root(), unfinished(journal, name)?);
     move_to_trash(root, &deletions, false)?;
     check_location_free(root, &deletions, name, published)

@@ -158,7 +158,7 @@ pub(crate) fn ignored_declaration(
 ///
 /// # Errors
 /// Fails if the data root is locked by another process, missing or corrupt.
-pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
+pub(crate) fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
     Ok(with_stream_settings(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
 }
 
@@ -167,7 +167,10 @@ pub fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataR
 ///
 /// # Errors
 /// Fails if the data root cannot be opened or repaired.
-pub fn accept_loss(config: &BrokerConfig, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
+pub(crate) fn accept_loss(
+    config: &BrokerConfig,
+    report: &mut dyn FnMut(&DataLossReport),
+) -> Result<(), LifecycleError> {
     let root =
         with_stream_settings(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
     // Streams unknown to the journal cannot be repaired here, but the operator must learn of them.
@@ -229,7 +232,7 @@ pub(crate) fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> Main
 
 /// Converts the `[s3]` configuration to object store settings.
 #[must_use]
-pub fn s3_config(config: &BrokerConfig) -> S3Config {
+pub(crate) fn s3_config(config: &BrokerConfig) -> S3Config {
     let config::S3AccessConfig { endpoint, region, profile, path_style, allow_http, conditional_put } =
         config.s3.clone();
     S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
