@@ -3,6 +3,8 @@
 //! Run with `cargo bench --bench columns`. Prints rows per second of wall time and of CPU time; the latter is less
 //! sensitive to other load.
 
+#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
+
 use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

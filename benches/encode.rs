@@ -3,6 +3,8 @@
 //! Run with `cargo bench --bench encode`. Prints nanoseconds per row: mean, p50, p99, p99.9 and maximum over many short
 //! rounds.
 
+#![expect(clippy::print_stdout, reason = "benchmarks print their results")]
+
 use std::hint::black_box;
 use std::time::Instant;
 

@@ -5,6 +5,8 @@
 //! send `append`, `replace`, `truncate`, `expire`, `sweep`, `retire`, `set`, `files`, `state` or `delete`. S3 settings
 //! come from the environment.
 
+#![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a test driver with trusted input")]
+
 use std::collections::BTreeMap;
 use std::io::BufRead as _;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! Exit codes and messages of the binary's commands. Tests that need a running broker are in `cli_broker.rs`.
 
+#![expect(clippy::disallowed_methods, reason = "the tests parse trusted JSON")]
+
 use std::fs::OpenOptions;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

@@ -1,5 +1,7 @@
 //! Tests of `publish`, `subscribe`, `remote` and `serve`. Each test starts its own broker.
 
+#![expect(clippy::disallowed_methods, reason = "the tests parse trusted JSON")]
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Output, Stdio};

@@ -3,8 +3,7 @@
 //! The parsers of the auth, api and table crates are included by path instead of linked, so that the sanitizer build
 //! needs neither SQLite, Arrow nor an HTTP server. Their items are crate-private, so the checks for them live here.
 
-// The included files contain more than the parsers under test.
-#![allow(dead_code)]
+#![expect(dead_code, reason = "the included files contain more than the parsers under test")]
 
 mod auth;
 mod batches;

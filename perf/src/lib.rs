@@ -30,6 +30,7 @@
 //! # Ok::<(), streamcast_perf::ScenarioError>(())
 //! ```
 
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a development tool")]
 #![warn(missing_docs, unreachable_pub)]
 
 mod affinity;

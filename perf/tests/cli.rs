@@ -1,5 +1,7 @@
 //! End-to-end tests of the `streamcast-perf` binary: runs, reports, the remote agent and error messages.
 
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -7,6 +7,12 @@
 //!
 //! Run with `cargo bench -p streamcast-shards --bench records [-- SOCKETS ROUNDS]`.
 
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "a benchmark prints its results and joins its threads"
+)]
+
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;

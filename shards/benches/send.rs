@@ -6,6 +6,12 @@
 //!
 //! Run with `cargo bench -p streamcast-shards --bench send [-- SOCKETS ROUNDS]`.
 
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "a benchmark prints its results and joins its threads"
+)]
+
 use std::net::TcpStream;
 use std::os::fd::{AsRawFd, IntoRawFd};
 use std::sync::Arc;

@@ -2,6 +2,12 @@
 //!
 //! `cargo run --release -p streamcast-shards --example echo -- 127.0.0.1:9001`
 
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "the example prints its address and joins its shards"
+)]
+
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicIsize;

@@ -37,6 +37,8 @@
 //! }
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
+
 mod connection;
 mod driver;
 mod engine;

@@ -2,6 +2,8 @@
 //!
 //! This crate must not depend on the server crates: it has to compile in seconds on a fresh clone.
 
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a development tool")]
+
 mod cargo;
 mod checks;
 mod dist;

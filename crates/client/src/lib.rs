@@ -57,6 +57,8 @@
 //! # }
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
+
 mod address;
 mod backoff;
 mod connection;

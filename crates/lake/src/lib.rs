@@ -61,6 +61,8 @@
 //! # }
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
+
 mod boxed;
 mod catalog;
 mod lifecycle;

@@ -66,6 +66,7 @@ fn properties(inner: impl Strategy<Value = String>) -> impl Strategy<Value = Str
 }
 
 /// Generates a compiled schema with up to three columns, possibly nested.
+#[expect(clippy::unwrap_used, reason = "test support; the generated schema is valid")]
 pub fn arb_schema() -> impl Strategy<Value = Schema> {
     properties(spec()).prop_map(|members| Schema::compile_text(&format!("{{{members}}}"), false).unwrap())
 }

@@ -139,6 +139,7 @@ impl ConflationBuffer {
 }
 
 /// Reduces a replay page to the latest row of each key.
+#[expect(clippy::disallowed_methods, reason = "runs on a reader thread")]
 pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<ConflationSpec>) -> Vec<u8> {
     let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowIndex::new());
     for (number, frame) in iter_frames(frames).enumerate() {

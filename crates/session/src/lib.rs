@@ -33,6 +33,8 @@
 //! assert!(snapshot.find("trades").is_none());
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
+
 mod app;
 mod append;
 mod backpressure;

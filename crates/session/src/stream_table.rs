@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
@@ -400,9 +400,10 @@ impl StreamTable {
 
 /// Publishes the current [`StreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
 /// lock is taken only after a change.
+#[expect(clippy::disallowed_types, reason = "a shard takes this lock only after the stream table has changed")]
 pub struct SharedStreamTable {
     version: AtomicU64,
-    current: Mutex<Arc<StreamTable>>,
+    current: std::sync::Mutex<Arc<StreamTable>>,
     /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
 }
@@ -410,8 +411,13 @@ pub struct SharedStreamTable {
 impl SharedStreamTable {
     /// Creates the shared table with its initial contents.
     #[must_use]
+    #[expect(clippy::disallowed_types, reason = "creates the lock without taking it")]
     pub fn new(table: StreamTable) -> Self {
-        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(table)), erasures: AtomicU64::new(0) }
+        Self {
+            version: AtomicU64::new(1),
+            current: std::sync::Mutex::new(Arc::new(table)),
+            erasures: AtomicU64::new(0),
+        }
     }
 
     /// Returns the current snapshot.

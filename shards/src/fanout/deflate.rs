@@ -142,6 +142,7 @@ impl FrameCompressor {
 /// The first frame stays uncompressed so that the page's offset can still be read. The other frames refer only to data
 /// within the page. Calls the background throttle while it works.
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "runs on a reader thread")]
 pub fn deflate_page(frames: &[u8]) -> Vec<u8> {
     let Some((first, rest)) = split_first_frame(frames) else { return Vec::new() };
     let mut out = Vec::with_capacity(frames.len() / 2);

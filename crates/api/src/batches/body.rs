@@ -34,6 +34,7 @@ pub(crate) type InvalidEntries = Vec<(usize, String)>;
 ///
 /// # Errors
 /// 400 for a malformed body, 413 if a size limit is exceeded, 422 listing the invalid entries.
+#[expect(clippy::allow_attributes, reason = "the lint does not fire in every build of this file")]
 #[allow(dead_code, reason = "used by the tests and the fuzz targets")]
 pub(crate) fn parse_insert(
     body: &[u8],

@@ -63,6 +63,7 @@ impl CursorCodec {
 
     /// Returns the id of the entry at `offset`.
     #[must_use]
+    #[expect(clippy::allow_attributes, reason = "the lint does not fire in every build of this file")]
     #[allow(dead_code, reason = "used by the tests and the fuzz targets")]
     pub(crate) fn entry_id(&self, offset: i64) -> String {
         ascii_string(|out| self.push_entry_id(out, offset))

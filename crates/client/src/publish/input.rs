@@ -86,6 +86,7 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
 
 /// Classifies a line as a row or a rejection; `None` for a blank line. A row must be exactly one JSON object, because
 /// rows are concatenated into arrays.
+#[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
 fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
     let rejected = |text: String, detail: &str| {
         Some(InputItem::Rejected(RejectedLine { line: InputLine { number, text }, detail: detail.to_owned() }))

@@ -131,6 +131,7 @@ impl PageReader {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     fn accept_page(&mut self, body: &[u8]) -> Result<(), ClientError> {
         let page: PageResponse<'_> = serde_json::from_slice(body)
             .map_err(|error| ClientError::Protocol(format!("invalid page of rows: {error}")))?;
@@ -159,6 +160,7 @@ impl PageReader {
 }
 
 /// Keeps only the last row for each combination of values in `columns`. An absent value equals null.
+#[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
 fn keep_latest(rows: &mut VecDeque<RowFrame>, columns: &[String]) {
     let key = |row: &RowFrame| -> Option<Vec<String>> {
         let values: HashMap<String, &RawValue> = serde_json::from_str(row.json()).ok()?;

@@ -95,6 +95,7 @@ impl WriterContext<'_> {
     ///
     /// # Errors
     /// Fails if SQLite fails; nothing is erased in that case.
+    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
     pub fn erase(
         &mut self,
         stream: u32,

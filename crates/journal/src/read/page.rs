@@ -269,6 +269,7 @@ impl<'a> PageBuilder<'a> {
 
     /// Adds one row to the page. Returns false when the page accepts no more rows.
     #[inline]
+    #[expect(clippy::disallowed_methods, reason = "the rows were read from committed storage")]
     fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
         if !self.has_capacity() || (offset != self.next && !self.skip_to(offset)) {
             return false;

@@ -130,6 +130,7 @@ impl JournalStore {
         self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipt_count.restore(receipts))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
     fn try_commit(
         &mut self,
         plan: &TransactionPlan,
@@ -307,6 +308,7 @@ impl JournalStore {
 
     /// Voids a failed `COMMIT` and determines its result: `None` if it had no effect, or a proof if its rows are
     /// durable after all.
+    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
     fn after_failed_commit(
         &mut self,
         plan: &TransactionPlan,

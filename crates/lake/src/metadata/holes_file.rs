@@ -64,6 +64,7 @@ impl HolesFile {
     ///
     /// # Errors
     /// Fails if the JSON is invalid, the format version is unsupported, or the holes are out of order.
+    #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let written: HolesFileJson = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if written.streamcast_holes != FORMAT {

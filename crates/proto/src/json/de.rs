@@ -14,6 +14,7 @@ pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 ///
 /// # Errors
 /// Any serde_json error, or an error if the first key of an object is [`RESERVED_KEY`].
+#[expect(clippy::disallowed_methods, reason = "this is the guarded wrapper")]
 pub fn deserialize<'t, T: Deserialize<'t>>(text: &'t (impl AsRef<[u8]> + ?Sized)) -> serde_json::Result<T> {
     let text = text.as_ref();
     if memchr::memchr_iter(b'{', text).any(|at| strip_reserved_key(text[at + 1..].trim_ascii_start()).is_some()) {

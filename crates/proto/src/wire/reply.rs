@@ -124,6 +124,7 @@ impl PublishReply {
     ///
     /// # Errors
     /// [`FrameDecodeError`] if the frame is not a valid reply.
+    #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     pub fn parse(frame: &str) -> Result<Self, FrameDecodeError> {
         #[derive(Deserialize)]
         struct RawReply {

@@ -160,6 +160,7 @@ impl<B: AsRef<str>> DecodedRow<B> {
     ///
     /// # Errors
     /// [`FrameDecodeError`] if the payload is not of the form `[offset,ts,{…}]`.
+    #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     pub fn parse(frame: B) -> Result<Self, FrameDecodeError> {
         let invalid = |detail: String| FrameDecodeError::new("row frame", detail);
         let text = frame.as_ref();

@@ -1,5 +1,7 @@
 //! Loads the server certificate, private key and client CAs from PEM files, and reloads them at run time.
 
+#![expect(clippy::disallowed_types, reason = "only the HTTP and reload threads take this lock")]
+
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};

@@ -24,6 +24,7 @@ pub(crate) fn register(env: &mut Env) {
     env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("not registered yet");
     cel::add_overload!(env, fn check_string: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
         .expect("not registered yet");
+    // panics: this overload id is registered only here.
     cel::add_overload!(env, fn pass_through: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
         .expect("not registered yet");
 }

@@ -198,7 +198,6 @@ impl NamePagination {
 }
 
 /// Checks that the caller has `control.read` on all streams, then parses the pagination parameters.
-#[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
 fn authorize_listing(caller: &HttpCaller, query: Option<&str>) -> Result<NamePagination, Response<Body>> {
     caller.require_all(AuthAction::ControlRead)?;
     let invalid = || error_envelope(StatusCode::BAD_REQUEST, "invalid_pagination");

@@ -106,7 +106,6 @@ impl HttpCaller {
     ///
     /// # Errors
     /// The 403 response, or 401 for an anonymous caller.
-    #[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
     pub(crate) fn require_all(&self, action: AuthAction) -> Result<(), Response<Body>> {
         match self.principal.grants().patterns(action).contains(&ResourcePattern::Everything) {
             true => Ok(()),
@@ -119,7 +118,6 @@ impl HttpCaller {
     ///
     /// # Errors
     /// The 403 response, or 401 for an anonymous caller.
-    #[expect(clippy::result_large_err, reason = "the error is the HTTP response and is returned immediately")]
     pub(crate) fn require(&self, action: AuthAction, resource: AuthResource<'_>) -> Result<(), Response<Body>> {
         match self.allows(action, resource) {
             true => Ok(()),
