@@ -43,7 +43,7 @@ class DeclaredStreams(CliTestCase):
             execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()
             await self.begin(*remote, "retire", "r")
-            await eventually(lambda: "cannot forget publishers" in broker.log_path.read_text(), "the last mark is not reached")
+            await eventually(lambda: "cannot clear publisher marks" in broker.log_path.read_text(), "the last mark is not reached")
             broker.kill()
             self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
             execute(journal, "DROP TRIGGER last")
@@ -252,7 +252,7 @@ class DeclaredStreams(CliTestCase):
             migrate = "migrate", "r", "--schema", schema_file(broker, WIDER)
             self.assertRegex(await self.offline(broker, *migrate), "still declares .* with other columns; .* the next start fails")
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", r"\g<0>\nmigrate = true", before))
-            self.assertIn("the next start migrates it", await self.offline(broker, *migrate))
+            self.assertIn("the next start migrates the stream back", await self.offline(broker, *migrate))
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", 'schema_file = "schema.json"', before))
             self.assertNotIn("still declares", await self.offline(broker, *migrate))
 
@@ -432,7 +432,7 @@ class DeclaredStreams(CliTestCase):
                 self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
                 self.assertFalse((old.home / "new").exists())
             config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
-            self.assertIn("[published_location_in_use]", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
+            self.assertIn("[directory_claimed]", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
             await self.offline(old, "flush", "r")
             await self.command("restore", "r", "--published", tables, *place)
 

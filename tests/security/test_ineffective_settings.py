@@ -38,7 +38,7 @@ class IneffectiveSettingWarnings(unittest.TestCase):
         column = '[stream.schema.properties.a]\ntype = "integer"\n'
         for text, word in [(schema + 'published = "s3://b/p"\n' + column, "published"), (schema + column + 'auth.policy = "p"\n', "auth")]:
             with self.subTest(word):
-                self.assertRegex(self.stderr_of("--check", files={"streamcast.toml": text}), f"keyword .*{word}.*no effect")
+                self.assertRegex(self.stderr_of("--check", files={"streamcast.toml": text}), f"ignoring a schema keyword.*unsupported keyword .*{word}")
         self.assertEqual(self.stderr_of("--check", files={"streamcast.toml": schema + column}), "")
 
     def test_grants_and_origins_that_can_never_match_cause_a_warning(self):
