@@ -374,7 +374,7 @@ class BatchEndpointTests(ApiCase):
         slow = self.large_batches_beside(40, b"PATCH /v1/streams/slow", json.dumps({"validator": source}).encode())
         ended = select.select(slow, [], [], 0)[0]
         self.assertLess(len(ended), 36, "all that were before it had to begin first")
-        self.assertIn(b"does not compile", slow[0].recv(4096))
+        self.assertIn(b"invalid_validator", slow[0].recv(4096))
 
     async def test_erasures_with_long_filters_do_not_block_large_batches(self):
         # The unknown field makes each request fail right after its filter is parsed.

@@ -124,5 +124,5 @@ class StreamLifecycleErasureTests(ApiCase):
         self.broker.root = self.broker.home / "job#1"
         await self.broker.start()
         self.assertGreaterEqual(self.api.create("t").status, 500)
-        self.assertIn("which ends the path of a URI", self.broker.tail())
+        self.assertRegex(self.broker.log_path.read_text(), r"job#1.*\[invalid_published_location\]")
         self.assertEqual(self.api.get("/v1/streams/t").status, 404)

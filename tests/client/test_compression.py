@@ -51,7 +51,7 @@ class PermessageDeflate(AsyncTestCase):
             for first, wanted, reading in readers:
                 self.assertEqual(await reading, [r for r in everything[first - 1:] if wanted(r[0])])
             counted = await broker.metrics()
-            made, read = (counted[f'streamcast_deflate_{what}_bytes_total{{shard="0"}}'] for what in ("made", "read"))
+            made, read = (counted[f'streamcast_deflate_{what}_bytes_total{{shard="0"}}'] for what in ("output", "read"))
             self.assertLess(2 * made, read)
 
     async def test_slow_compressed_subscriber_catches_up_from_the_log(self):

@@ -52,6 +52,6 @@ class CloseCauses(AsyncTestCase):
                         await subscriber.recv()
                 self.assertEqual(end.exception.sent.code, 1009)
             await self.closed(broker, "peer", 5)
-            told = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "too large" in line]
+            told = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "closed with 1009" in line]
             self.assertEqual(set(told), {"r"})
             self.assertLessEqual(len(told), 1 + (time.monotonic() - began) // 60)

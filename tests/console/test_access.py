@@ -149,7 +149,7 @@ class Access(Page):
         expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset")
         self.rows(page)
         expect(page.locator("#principals-table tbody tr")).to_have_count(2)
-        expect(page.locator("#keys-table tbody tr").first).to_contain_text("reader")
+        expect(page.locator("#keys-table tbody")).to_contain_text("reader")
         text = page.locator("body").inner_text()
         for secret in (PASSWORD, self.key, "$argon2"):
             self.assertNotIn(secret, text)

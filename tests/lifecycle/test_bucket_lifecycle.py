@@ -223,7 +223,7 @@ async def stale_backup(scratch):
     try:
         await server.start()
     except StartFailed as refused:
-        return check("stale data root" in str(refused), refused)
+        return check("[stale_journal]" in str(refused), refused)
     await server.stop()
     check(False, "offset 2 would have been given out again")
 

@@ -62,7 +62,7 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
         self.deleted()
         client.put_object(**plain, Body=late)
         self.broker.config.write_text(self.declared)
-        self.assert_refused(self.broker, "serve", why=f"delete {self.published}/t/t.metadata.json")
+        self.assert_refused(self.broker, "serve", why=f"{self.published}/t/t.metadata.json [stray_metadata_copy]")
         client.delete_object(**plain)
         await self.assert_can_publish()
 

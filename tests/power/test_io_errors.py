@@ -20,7 +20,7 @@ class IoErrorTests(unittest.TestCase):
             broker.kill()
             (broker.root / "journal.db").unlink()
             log = broker.root / "journal.db-wal"
-            with self.assertRaisesRegex(AssertionError, "cannot read .*journal.db-wal"):
+            with self.assertRaisesRegex(AssertionError, "journal.db-wal is unreadable"):
                 broker.start(failing(log, "openat", "EMFILE"))
             self.assertTrue(log.stat().st_size)
 
@@ -35,7 +35,7 @@ class IoErrorTests(unittest.TestCase):
             broker.publish_to("t", 3)
             broker.stop()
             (broker.table() / "data/sealed/stray.parquet").touch()
-            self.assertRaisesRegex(AssertionError, "cannot look at .*stray.parquet", broker.start, failing("stray.parquet"))
+            self.assertRaisesRegex(AssertionError, "cannot stat .*stray.parquet", broker.start, failing("stray.parquet"))
 
     def test_unreadable_directory_blocks_stream_creation(self):
         with LakeBroker() as broker:

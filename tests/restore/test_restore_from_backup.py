@@ -113,7 +113,7 @@ class DiskBackupTests(CommandCase):
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
             away = broker.root.rename(broker.home / "away")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{away}", why=f"--published file://{tables}/t")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{away}", why=f'file://{tables}/t now belongs to another stream named "t" [restore_stream_replaced]')
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 

@@ -387,7 +387,7 @@ class ReplacedDatabaseTests(AsyncCase):
                 commits = log.read_bytes()
                 self.assertTrue(commits)
                 (broker.root / name).write_bytes(b"junk" * 10)
-                self.assertRaisesRegex(AssertionError, f"{name}.* (no|not a) database", broker.start)
+                self.assertRaisesRegex(AssertionError, f"{name}.* not (a|an SQLite) database", broker.start)
                 self.assertTrue(log.read_bytes() == commits, "the log is not as the crash has left it")
 
 

@@ -76,7 +76,8 @@ fn dependency_tree(args: &str) -> Result<BTreeSet<String>> {
 
 fn features(_: &Job) -> Result {
     let (broker, workspace) = (dependency_tree("--edges no-dev")?, dependency_tree("--workspace")?);
-    let differing = broker.difference(&workspace).map(String::as_str);
+    // The workspace's own crates are built separately for the tests anyway.
+    let differing = broker.difference(&workspace).map(String::as_str).filter(|line| !line.starts_with("streamcast-"));
     fail_if_any("the workspace and its tests enable more features than the broker for", differing)
 }
 

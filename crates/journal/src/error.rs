@@ -68,7 +68,7 @@ pub enum JournalError {
         source: std::io::Error,
     },
     /// SQLite ran out of disk space for a commit or for the WAL index.
-    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(code(journal_disk_full), help("Free up space on the data root's disk."))]
     DiskFull {
         /// The failed operation, as a verb phrase.
@@ -79,7 +79,7 @@ pub enum JournalError {
         source: rusqlite::Error,
     },
     /// SQLite could not open or create one of the journal's files.
-    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(
         code(journal_cannot_open),
         help(
@@ -96,7 +96,7 @@ pub enum JournalError {
         source: rusqlite::Error,
     },
     /// A SQLite operation failed for any other reason.
-    #[error("cannot {action} in journal {}: {source}", .path.display())]
+    #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(
         code(journal_sqlite),
         help("Check the disk for errors, and that no other program has locked or changed the journal.")
