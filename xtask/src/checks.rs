@@ -52,7 +52,7 @@ pub(crate) const CHECKS: &[Check] = {
 const SERVER_ONLY_PACKAGES: [&str; 4] = ["glommio", "rusqlite", "libsqlite3-sys", "parquet"];
 
 /// Test filters for Miri, which supports neither io_uring nor our socket options nor CPU pinning.
-const MIRI_FILTERS: &str = "feed:: conn:: wheel:: frame:: inbound:: head:: inbox::";
+const MIRI_FILTERS: &str = "ring:: connection::state:: timer_wheel:: frame:: decoder:: handshake:: inbox::";
 
 /// Regenerates the generated reference pages (or, without `update`, checks them) and builds the API documentation.
 pub(crate) fn docs(job: &Job, update: bool) -> Result {

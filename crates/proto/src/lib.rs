@@ -71,7 +71,7 @@ pub use loopback::is_loopback_authority;
 pub use row::encode::{RowEncodeError, push_canonical_row};
 pub use row::index::RowIndex;
 pub use row::node::{BigInteger, JsonNode, JsonView, TreeEntries};
-pub use s3_uri::{check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
+pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
     BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema,
     SchemaError,

@@ -1,5 +1,19 @@
 //! Parsing and validation of `s3://` table locations. Only names that all S3 clients interpret alike are accepted.
 
+/// Reason why an `s3://` location is invalid. Callers report it under their own error code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidS3Location {
+    /// The bucket name is empty.
+    #[error("the bucket name is empty")]
+    EmptyBucket,
+    /// The bucket name has an unsupported character.
+    #[error("a bucket name may contain only letters, digits, `-`, `.` and `_`")]
+    BucketCharacter,
+    /// A segment of the object key is empty, `.` or `..`.
+    #[error("an object key must not have an empty, `.` or `..` segment")]
+    KeySegment,
+}
+
 /// Splits `s3://bucket/key` into the bucket and the possibly empty key, without validating either. Returns `None` for
 /// other schemes.
 #[must_use]
@@ -16,25 +30,24 @@ pub fn is_s3_uri(uri: &str) -> bool {
 /// Validates a bucket name.
 ///
 /// # Errors
-/// A description of the problem if the name is empty or has characters other than ASCII letters, digits, `-`, `.` and
-/// `_`.
-pub fn check_bucket_name(name: &str) -> Result<(), &'static str> {
+/// Fails if the name is empty or has characters other than ASCII letters, digits, `-`, `.` and `_`.
+pub fn check_bucket_name(name: &str) -> Result<(), InvalidS3Location> {
     if name.is_empty() {
-        return Err("the bucket name is empty");
+        return Err(InvalidS3Location::EmptyBucket);
     }
     if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')) {
         return Ok(());
     }
-    Err("a bucket name may contain only letters, digits, `-`, `.` and `_`")
+    Err(InvalidS3Location::BucketCharacter)
 }
 
 /// Validates an object key or key prefix, which may be empty.
 ///
 /// # Errors
-/// A description of the problem if a path segment is empty, `.` or `..`.
-pub fn check_object_key(key: &str) -> Result<(), &'static str> {
+/// Fails if a path segment is empty, `.` or `..`.
+pub fn check_object_key(key: &str) -> Result<(), InvalidS3Location> {
     if !key.is_empty() && key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err("an object key must not have an empty, `.` or `..` segment");
+        return Err(InvalidS3Location::KeySegment);
     }
     Ok(())
 }

@@ -37,7 +37,9 @@ impl FilterMemoryBudget {
         if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && self.used_bytes() + bytes as u64 > self.max_bytes {
             // Clients do not retry after close code 4400, so use it only for a filter that can never fit.
             return Err(if bytes as u64 > self.max_bytes {
-                CloseReason::BadRequest { detail: "the filter exceeds the memory limit; use a smaller filter".to_owned() }
+                CloseReason::BadRequest {
+                    detail: "the filter exceeds the memory limit; use a smaller filter".to_owned(),
+                }
             } else {
                 CloseReason::FilterMemoryExhausted
             });

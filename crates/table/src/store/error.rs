@@ -14,7 +14,7 @@ pub enum StoreError {
         /// The URI as given.
         uri: String,
         /// The violated rule.
-        reason: &'static str,
+        reason: String,
     },
     /// The S3 configuration is invalid.
     #[error("invalid S3 configuration: {reason}")]

@@ -99,7 +99,10 @@ impl TempFile {
     /// Creates an empty temporary file in the directory of `path`.
     pub(super) fn create_beside(path: &Path) -> Result<(Self, File), StoreError> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-            return Err(StoreError::InvalidUri { uri: uri::local_uri(path), reason: "the path has no file name" });
+            return Err(StoreError::InvalidUri {
+                uri: uri::local_uri(path),
+                reason: "the path has no file name".into(),
+            });
         };
         let temporary = Self(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())));
         let file = File::create_new(&temporary.0).map_err(io_error("write", path))?;

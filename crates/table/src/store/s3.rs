@@ -177,7 +177,7 @@ impl S3Bucket {
     fn key(&self, key: &str) -> Result<Key, StoreError> {
         Key::parse(key).map_err(|_| StoreError::InvalidUri {
             uri: self.uri(key),
-            reason: "S3 keys must not have control characters or empty segments",
+            reason: "S3 keys must not have control characters or empty segments".into(),
         })
     }
 

@@ -17,7 +17,7 @@ pub(super) enum ObjectLocation {
 
 /// Parses `file:///absolute/path`, an absolute path, or `s3://bucket/key`. Trailing slashes are dropped.
 pub(super) fn parse(uri: &str) -> Result<ObjectLocation, StoreError> {
-    let invalid = |reason| Err(StoreError::InvalidUri { uri: uri.to_owned(), reason });
+    let invalid = |reason: &str| Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: reason.into() });
     if uri.contains('\0') {
         return invalid("contains a NUL byte");
     }
@@ -25,7 +25,7 @@ pub(super) fn parse(uri: &str) -> Result<ObjectLocation, StoreError> {
         let key = key.trim_end_matches('/');
         return match check_bucket_name(bucket).and_then(|()| check_object_key(key)) {
             Ok(()) => Ok(ObjectLocation::S3 { bucket: bucket.to_owned(), key: key.to_owned() }),
-            Err(reason) => invalid(reason),
+            Err(error) => invalid(&error.to_string()),
         };
     }
     let path = match uri.strip_prefix("file://") {
@@ -54,7 +54,7 @@ pub(super) fn from_path(path: &Path) -> Result<String, StoreError> {
     let uri = local_uri(path);
     match path.to_str() {
         Some(_) => Ok(uri),
-        None => Err(StoreError::InvalidUri { uri, reason: "the path is not UTF-8" }),
+        None => Err(StoreError::InvalidUri { uri, reason: "the path is not UTF-8".into() }),
     }
 }
 

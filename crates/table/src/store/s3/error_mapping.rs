@@ -49,7 +49,7 @@ pub(crate) fn to_store_error(
         Error::UnknownConfigurationKey { .. } | Error::NotImplemented { .. } | Error::NotSupported { .. } => {
             StoreError::InvalidConfig { reason }
         }
-        Error::InvalidPath { .. } => StoreError::InvalidUri { uri, reason: "not a valid S3 key" },
+        Error::InvalidPath { .. } => StoreError::InvalidUri { uri, reason: "not a valid S3 key".into() },
         _ if kind == RequestKind::Write && !is_definite_rejection(&full) => StoreError::AmbiguousWrite { uri, reason },
         _ => {
             let action = match kind {

@@ -28,7 +28,7 @@ impl ObjectStoreClient {
     /// If a write fails for another reason, or `conditional_put` is disabled.
     pub async fn probe_preconditions(&self, uri: &str) -> Result<PreconditionSupport, StoreError> {
         let ObjectLocation::S3 { bucket, key } = self.resolve(uri)? else {
-            return Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: "not an s3:// URI" });
+            return Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: "not an s3:// URI".into() });
         };
         let bucket = self.bucket(&bucket)?;
         let if_none_match = bucket.rejects_put(&key, PutMode::Create).await?;
