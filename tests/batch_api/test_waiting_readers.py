@@ -149,7 +149,7 @@ class StreamDeletionReaderTests(WaitingReaderCase):
             await asyncio.sleep(0.01 * number)
             self.assertEqual((await in_thread(self.api.call, "DELETE", "/v1/streams/s")).status, 202)
             self.assertEqual(await asyncio.gather(*readers), [(410, "stream_deleted")] * 3)
-        self.assertNotRegex(self.broker.log_path.read_text(), "cannot read|cannot be read")
+        self.assertNotRegex(self.broker.log_path.read_text(), "cannot read|cannot access|replay read failed")
 
 
 class BrokerShutdownReaderTests(WaitingReaderCase):

@@ -44,7 +44,7 @@ class CloseCauses(AsyncTestCase):
             async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST, max_size=2 << 20) as subscriber:
                 await subscriber.recv()
             await self.closed(broker, "peer", 2)
-            self.assertNotIn("too large", broker.log_path.read_text())
+            self.assertNotIn("closed with 1009", broker.log_path.read_text())
             began = time.monotonic()
             for _ in range(3):
                 with self.assertRaises(ConnectionClosed) as end:
