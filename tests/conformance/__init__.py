@@ -1,1 +1,1 @@
-"""The wire contract, compared with recordings of the Python reference server."""
+"""Protocol conformance tests, compared against recordings of the Python reference server."""

@@ -1,4 +1,7 @@
-"""Sections 6, 12 and 13 over what chance makes, always the same: schemas, nested rows, filters."""
+"""Schemas, nested rows and filters generated randomly from fixed seeds.
+
+See docs/reference/column-types.md.
+"""
 
 import asyncio
 import json
@@ -7,7 +10,7 @@ from urllib.parse import quote, quote_plus
 
 from harness import case, schema, stream
 
-# -- schemas, good and bad ----------------------------------------------------------
+# -- valid and invalid schemas ------------------------------------------------------
 
 TYPES = ["boolean", "integer", "number", "string"]
 FORMATS = ["int32", "int64", "float", "double", "bytes4", "bytes", "bytes0", "bytes04", "bytes4 ", "uuid", "date-time", "", None, 1]
@@ -19,7 +22,7 @@ def unions(dice, kind):
 
 
 def any_column(dice, depth):
-    """A column as somebody might write it who has not read section 12."""
+    """Generates a column definition that may be invalid."""
     kind = dice.choice(TYPES * 3 + ["object", "array"] * (4 * min(depth, 1)) + ["any"])
     spec = {"type": unions(dice, kind)}
     if dice.random() < 0.2:
@@ -45,7 +48,7 @@ def any_fields(dice, depth):
 
 @case("schemas", start=False)
 async def _(t):
-    """300 of them, in one process."""
+    """Compiles 300 random schemas in one process."""
     schemas = [{"type": "object"} | any_fields(random.Random(seed), seed % 3) for seed in range(300)]
     path = t.scratch / "schemas.json"
     path.write_text(json.dumps(schemas))
@@ -75,8 +78,10 @@ WILD = [
 
 
 def column(dice, depth, within_null=False):
-    """A good column, and a function that writes values for it, some of them wild. Below a struct that may be null every
-    field may be (Q3)."""
+    """Returns a valid column and a generator of values for it, some of them invalid.
+
+    All fields of a nullable struct are nullable, because the reference server cannot replay the null otherwise.
+    """
     kind = dice.choice(["struct", "map", "list"] if depth else list(LEAVES))
     nullable = within_null or dice.random() < 0.4
     if kind == "struct":
@@ -161,7 +166,7 @@ for _seed in range(3):
 
     @case(f"filters/{_seed}", stream("r", schema(k={"type": "integer"}, **{name: spec for name, (spec, _) in KEPT.items()})))
     async def _(t, rows=_rows, filters=_filters):
-        """Which rows (by k) each filter lets through, live and replayed."""
+        """Logs the keys of the rows that each filter matches, live and replayed."""
         live = [await t.open("r", f"?where={quote(text)}") for text in filters]
         greetings = [await peer.next() for peer in live]
         await t.publish("r", "[" + ",".join(rows) + "]")

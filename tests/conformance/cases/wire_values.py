@@ -1,5 +1,9 @@
-"""Sections 3.3, 3.5 and 13.2: one table of values against every type of column. Nested values and integers beyond 64 bits
-have cases of their own (quirk_q2)."""
+"""Tests one set of values against every column type.
+
+Nested values and integers beyond 64 bits have separate cases (quirk_q2).
+
+See docs/reference/column-types.md.
+"""
 
 from harness import case, schema, stream
 
@@ -44,7 +48,7 @@ for _name, _column in COLUMNS.items():
 
     @case(_name, stream("r", schema(v=_column)))
     async def _(t):
-        """What is taken is logged as it is stored, what is refused in one line an error."""
+        """Logs accepted values in their stored form, and rejected values on one line per error."""
         pub = await t.pub("r")
         for text in VALUES:
             pub.send(f'{{"v":{text}}}', log=False)

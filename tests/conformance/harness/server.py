@@ -19,7 +19,7 @@ from pathlib import Path
 UNSUPPORTED = 64
 OWN_ADAPTER = Path(__file__).resolve().parents[1] / "adapter"
 
-#: A socket named after each of the last ports that this process has chosen, so that no other that chooses meanwhile takes the same.
+#: Sockets named after recently chosen ports. They reserve those ports against concurrent test processes.
 _chosen: list[socket.socket] = []
 MAX_CHOSEN = 200
 
@@ -29,12 +29,12 @@ class Unsupported(Exception):
 
 
 class StartFailed(Exception):
-    """`serve` ended, or never listened."""
+    """`serve` exited or never started listening."""
 
 
 @cache
 def own_adapter():
-    """The adapter of streamcast-uring as a module."""
+    """Imports the streamcast-uring adapter as a module."""
     loader = SourceFileLoader("conformance_adapter", str(OWN_ADAPTER))
     module = module_from_spec(spec_from_loader(loader.name, loader))
     loader.exec_module(module)
@@ -47,12 +47,12 @@ class Adapter:
         self.command = [sys.executable, str(self.path)] if self.path.suffix == ".py" else [str(self.path)]
 
     def command_for(self, *words: str) -> list[str]:
-        """Our own adapter is only asked what it would become: its interpreter takes longer to start than the broker."""
+        """Returns the command for a verb. Our own adapter is resolved in-process, because Python starts slower than the broker."""
         is_own = self.command == [str(OWN_ADAPTER)]
         return (is_own and own_adapter().command_for(list(words))) or [*self.command, *words]
 
     def call(self, verb: str, *args: str, timeout: float = 120) -> str:
-        """Run an offline verb; its stdout."""
+        """Runs an offline verb and returns its stdout."""
         done = subprocess.run([*self.command, verb, *args], capture_output=True, text=True, timeout=timeout)
         if done.returncode == UNSUPPORTED:
             raise Unsupported(verb)
@@ -73,24 +73,27 @@ class VerbFailed(Exception):
 
 @cache
 def dying_with_parent() -> list[str]:
-    """Goes before a command; empty without util-linux. A `preexec_fn` would fork this whole process, which costs more than a server's start."""
+    """Returns a command prefix that kills the child when its parent exits; empty without util-linux.
+
+    A `preexec_fn` would fork this whole process, which is slower than starting a server.
+    """
     prefix = ["setpriv", "--pdeathsig", "KILL", "--"]
     return prefix if shutil.which("setpriv") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen:
-    """Start a server in a process group of its own, which does not outlive this process however it ends."""
+    """Starts a server in its own process group. The server is killed when this process exits."""
     with open(log, "ab") as out:
         return subprocess.Popen([*dying_with_parent(), *command], stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True)
 
 
 def free_port() -> int:
-    """Below those that Linux gives out by itself: other tests would get one of these before the server has it, or while it is down."""
+    """Picks a free port below the ephemeral range, so that the kernel cannot assign it while the server is down."""
     if len(_chosen) >= MAX_CHOSEN:
         _chosen.pop(0).close()
     while True:
         port = random.SystemRandom().randrange(10_000, 32_000)
-        # The name first: a port that is another's is not listened on even for a moment, in which its server may start.
+        # Reserve the name before probing, so that the probe never binds a port that another test's server needs.
         with contextlib.suppress(OSError), socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX) as name:
             socket.create_server(("127.0.0.1", port)).close()
             _chosen.append(name.dup())
@@ -115,7 +118,7 @@ class Server:
         words = ["serve", "--root", str(self.root), "--port", str(self.port), "--streams", str(path)]
         if config.get("registry"):
             words.append("--registry")
-        # The adapter has to see what a prefix changes, and needs a process of its own to keep to CORES.
+        # The adapter needs its own process to see a prefix's effects and to apply CORES.
         is_run = self.prefix or os.environ.get("CORES")
         command = [*self.prefix, *self.adapter.command, *words] if is_run else self.adapter.command_for(*words)
         self.process = spawn(command, self.log_path)
@@ -146,7 +149,7 @@ class Server:
         return self.process is not None and self.process.poll() is None
 
     async def stop(self, timeout: float = 40) -> int:
-        """SIGTERM and wait; the exit status."""
+        """Sends SIGTERM, waits and returns the exit status."""
         if self.alive:
             self.process.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + timeout

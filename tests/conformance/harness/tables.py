@@ -4,10 +4,10 @@ import json
 
 
 async def store(t, local: str, values: list, column: str = "v") -> None:
-    """Publish {column: value} once per JSON text in `values`; log the live and the replayed form.
+    """Publishes {column: value} for each JSON text in `values` and logs the live and replayed forms.
 
-    The live frame may equal the reference's (the sender's form) or the replayed bytes, which
-    section 3.5 recommends; where they are equal only one line is logged.
+    The live frame may have the sender's form, as in the reference server, or the replayed form, which is
+    recommended. If both are equal, only one line is logged.
     """
     sub = await t.sub(local)
     pub = await t.pub(local)
